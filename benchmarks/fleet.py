@@ -102,7 +102,7 @@ def _stay_connected(scope: Scope, plan: LinkPlan, journal: LinkJournal) -> Runni
         LinkSettings.of(link, site).rules,
         may_leave=lambda _: True,
         refusal=lambda _: "",
-        on_note=lambda _: None,
+        on_rpc=lambda _: None,
         on_step=lambda: None,
     )
 

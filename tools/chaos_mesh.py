@@ -25,7 +25,7 @@ from meshfold_mesh.member.enrolment.init_mesh import init_mesh
 from meshfold_mesh.member.enrolment.invites import Invites
 from meshfold_mesh.member.enrolment.join_client import join
 from meshfold_mesh.member.enrolment.local_enrolment import operator_of
-from meshfold_mesh.protocol.call import AnswerT, Call, RequestT
+from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.voter.voter_admin import VoterAdmin
@@ -77,7 +77,7 @@ async def _retry(attempt: Callable[[], Awaitable[object]]) -> None:
             await asyncio.sleep(1.0)
 
 
-async def ask_voters(driver: Node, call: Call[RequestT, AnswerT], request: RequestT) -> None:
+async def ask_voters(driver: Node, call: Call[RequestT, ResponseT], request: RequestT) -> None:
     """Send a command to the voters until they have done it."""
     await _retry(lambda: driver.admin.query(call, request))
 

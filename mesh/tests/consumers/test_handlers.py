@@ -196,7 +196,7 @@ async def test_on_a_live_route_a_failure_is_counted_and_not_repeated(mesh: Simul
     edge.graph.publish_many(COUNTS, [1, 0, 2])
     await mesh.advance(10)
     assert results == [6, 3]
-    assert (handler.counters["failed"], handler.counters["given_up"]) == (1, 1)
+    assert (handler.counters["failed"], handler.counters["discarded"]) == (1, 1)
     assert office.graph.failures()[0] == 1
 
 

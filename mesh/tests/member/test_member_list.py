@@ -10,7 +10,7 @@ import pytest
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import until
 from meshfold.core.errors import FrameRejected, GrantDenied, GrantRevoked
-from meshfold_mesh.member.member_list import Changes, ListedMember, MemberList
+from meshfold_mesh.member.member_list import ListedMember, MemberList, MemberListDelta
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence.member_subscriber import MemberSubscriber
 from meshfold_mesh.protocol.discovery import ALIVE, MemberChanges, MemberListVersion
@@ -26,7 +26,7 @@ def test_a_copy_catches_up_after_late_and_repeated_changes_of_several_voters(
     chance = random.Random(1)
     voters = (MemberList(), MemberList())
     copy = MemberList()
-    sent: list[Changes] = []
+    sent: list[MemberListDelta] = []
     for step in range(2000):
         voter = voters[chance.random() < 0.1]
         members = {tag: ListedMember("silent", chance.choice("xy")) for tag in chance.sample("abcdefgh", 6)}
@@ -53,7 +53,8 @@ async def test_a_subscriber_gets_the_list_once_and_then_signed_changes(mesh: Loc
 
         def states() -> list[str]:
             changes = (
-                Changes.verified(member_record, parts.trust.voters_by_tag) for member_record in records
+                MemberListDelta.verified(member_record, parts.trust.voters_by_tag)
+                for member_record in records
             )
             return [entry.state for one in changes for entry in one.entries.values()]
 
@@ -68,10 +69,10 @@ async def test_a_subscriber_gets_the_list_once_and_then_signed_changes(mesh: Loc
         assert all(query.wait and query.version for query in queries[1:])
         await scope.close()
 
-        by_member = Changes("", 0, 0, {}, False).sign(parts.me.keys, parts.me.context.cluster)
+        by_member = MemberListDelta("", 0, 0, {}, False).sign(parts.me.keys, parts.me.context.cluster)
         for forged in (by_member, records[0].replace(b"alive", b"gone"), records[0][:20], b""):
             with pytest.raises(FrameRejected):
-                Changes.verified(forged, parts.trust.voters_by_tag)
+                MemberListDelta.verified(forged, parts.trust.voters_by_tag)
 
 
 @pytest.mark.slow

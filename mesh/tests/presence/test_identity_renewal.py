@@ -23,7 +23,7 @@ from meshfold_mesh.base.files import write_private
 from meshfold_mesh.member.enrolment import MemberFolder
 from meshfold_mesh.member.enrolment.grant_files import read_identity
 from meshfold_mesh.member.enrolment.local_enrolment import IDENTITY_MS
-from meshfold_mesh.member.introduced import Introduced
+from meshfold_mesh.member.introduced import IdentityEnvelope
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
@@ -175,7 +175,7 @@ async def test_write_requests_and_their_answers_carry_the_renewed_identity(
     def note(message: Message) -> None:
         kind = message.subject.split(".")[2] if message.subject.startswith("mf.") else "answer"
         if kind in ("w", "answer"):
-            sender = Identity.parse(Introduced.parse(message.data).identity)
+            sender = Identity.parse(IdentityEnvelope.parse(message.data).identity)
             seen.setdefault(sender.tag, set()).add(sender.raw)
 
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:

@@ -12,7 +12,7 @@ from mesh.tests.support.node_parts import control_of, parts_of
 from meshfold.core.errors import GrantDenied, TooLarge, TransportTimeout, WiringError
 from meshfold.core.ports import Change
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_mesh.protocol.call import NOTHING, AnswerT, Call, RequestT
+from meshfold_mesh.protocol.call import NOTHING, Call, RequestT, ResponseT
 from meshfold_mesh.protocol.control_log import LOG_USAGE, OwnerUsage, WatchLog
 from meshfold_mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold_mesh.rpc import control_log
@@ -71,7 +71,7 @@ async def test_a_change_whose_answer_was_lost_is_applied_once(
         ask = voters.ask
         lost = [2]
 
-        async def lossy(call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT:
+        async def lossy(call: Call[RequestT, ResponseT], request: RequestT) -> ResponseT:
             answer = await ask(call, request)
             if lost[0] > 0:
                 lost[0] -= 1

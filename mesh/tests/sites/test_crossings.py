@@ -151,7 +151,7 @@ async def test_after_a_revocation_has_crossed_no_end_can_add_events_of_that_prod
     assert "revoke" in (await centre.command("audit log --node hub")).out
 
     with open_journal(LinkFolder(edge.folder("link-1"), centre.name).journal) as journal:
-        parcel = journal.parcel(journal.outgoing[STROKES.address], 1)
+        bundle = journal.bundle(journal.outgoing[STROKES.address], 1)
     link = centre.node("link-1")
     assert link is not None
     late = await centre.start("late")
@@ -164,7 +164,7 @@ async def test_after_a_revocation_has_crossed_no_end_can_add_events_of_that_prod
 
     async def store_again() -> None:
         await log.declare(mirror, "at_least_once", Retention())
-        await log.append(mirror, wrap(1, parcel, payloads=True))
+        await log.append(mirror, wrap(1, bundle, payloads=True))
 
     await link._reply(store_again())
     await centre.until(

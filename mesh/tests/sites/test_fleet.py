@@ -43,7 +43,7 @@ def handled(node: mf.Node, r: mf.Route[Any]) -> list[Event[Any]]:
     events: list[Event[Any]] = []
 
     @node.on(r, name="note/{route}")
-    def note(event: Event[Any]) -> None:
+    def rpc(event: Event[Any]) -> None:
         events.append(event)
 
     return events
@@ -433,5 +433,5 @@ async def test_a_site_at_its_quota_does_not_fill_the_journal(
         await engine.publish(pictures, centre.random.randbytes(400_000))
     await centre.advance(20)
     with open_journal(LinkFolder(centre.folder("link-1"), "north").journal) as journal:
-        lane = journal.incoming[pictures.address]
-    assert 10**6 < lane.head.size_bytes - lane.floor.size_bytes + lane.early.size_bytes < 2.5 * 10**6
+        channel = journal.incoming[pictures.address]
+    assert 10**6 < channel.head.size_bytes - channel.floor.size_bytes + channel.early.size_bytes < 2.5 * 10**6

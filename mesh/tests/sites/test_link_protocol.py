@@ -12,17 +12,17 @@ from mesh.tests.support.linking import MARKER, End, Simulation, forge
 from meshfold.core.errors import StoreUnavailable
 from meshfold_mesh.log.offset import SequenceRanges
 from meshfold_mesh.protocol.site_names import METADATA
-from meshfold_mesh.sites import Budget, Rules
+from meshfold_mesh.sites import Budget, LinkRules
 from meshfold_mesh.sites.journal import open_journal
 from meshfold_mesh.sites.messages import (
     RANGES_MAX,
-    Closing,
-    LaneReceipt,
-    Mark,
+    Bundle,
+    BundleFragment,
+    BundleTrailer,
+    ChannelOffset,
+    ChannelReceipt,
     Message,
     Offer,
-    Parcel,
-    ParcelPiece,
     Signed,
     decode_statement,
     encode,
@@ -57,12 +57,12 @@ def run_with_faults(sim: Simulation, steps: int, *, backups: bool) -> None:
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", SEEDS)
 def test_72_hours_of_outages_loss_reordering_and_crashes_deliver_all_once_and_in_order(seed: int) -> None:
-    with closing(Simulation(seed, Rules(interval_s=60))) as sim:
+    with closing(Simulation(seed, LinkRules(interval_s=60))) as sim:
         run_with_faults(sim, 72 * 60, backups=False)
         assert (sim.a.stored, sim.b.stored) == (sim.b.published, sim.a.published)
         for end in sim.ends:
             totals = end.journal.totals
-            original = sum(len(one.frames) for parcels in end.published.values() for one in parcels)
+            original = sum(len(one.frames) for bundles in end.published.values() for one in bundles)
             assert totals.repair_bytes and not totals.resets
             assert totals.frame_bytes == original
             assert totals.sent_bytes - totals.repair_bytes < 1.1 * original
@@ -70,7 +70,7 @@ def test_72_hours_of_outages_loss_reordering_and_crashes_deliver_all_once_and_in
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_journals_that_are_lost_or_rolled_back_are_repaired(seed: int) -> None:
-    with closing(Simulation(seed, Rules())) as sim:
+    with closing(Simulation(seed, LinkRules())) as sim:
         run_with_faults(sim, 500, backups=True)
         for sender, receiver in (sim.ends, sim.ends[::-1]):
             # Readers skip what is stored twice.
@@ -80,21 +80,21 @@ def test_journals_that_are_lost_or_rolled_back_are_repaired(seed: int) -> None:
 
 
 def test_a_sender_that_went_another_way_after_a_rollback_begins_a_new_chain() -> None:
-    with closing(Simulation(0, Rules())) as sim:
+    with closing(Simulation(0, LinkRules())) as sim:
         sim.a.publish("x")
         sim.settle()
         sim.a.db.backup(sim.a.backup)
         sim.a.publish("x")
         sim.settle()
         sim.a.restart(from_backup=True)
-        sim.a.published["x"][1] = other = Parcel(1, b"voucher", b"other frames")
+        sim.a.published["x"][1] = other = Bundle(1, b"voucher", b"other frames")
         sim.settle()
         assert sim.b.stored["x"][-1] == other
         assert sim.a.journal.totals.resets == sim.b.journal.totals.resets == 1
 
 
 def test_a_slow_path_causes_no_repairs() -> None:
-    with closing(Simulation(0, Rules())) as sim:
+    with closing(Simulation(0, LinkRules())) as sim:
         sim.delay_steps = 12
         for _ in range(100):
             sim.a.publish("x")
@@ -105,7 +105,7 @@ def test_a_slow_path_causes_no_repairs() -> None:
 
 def test_the_budget_survives_a_restart_and_keeps_room_for_priority() -> None:
     with closing(
-        Simulation(0, Rules(priority=("orders.>",), budget=Budget(10**6, 3600), interval_s=10))
+        Simulation(0, LinkRules(priority=("orders.>",), budget=Budget(10**6, 3600), interval_s=10))
     ) as sim:
         for _ in range(120):
             sim.a.publish("bulk", 10_000)
@@ -120,7 +120,7 @@ def test_the_budget_survives_a_restart_and_keeps_room_for_priority() -> None:
 
 
 def test_a_site_that_stays_away_gets_a_signed_record_of_what_it_missed() -> None:
-    with closing(Simulation(0, Rules(retention_s=200))) as sim:
+    with closing(Simulation(0, LinkRules(retention_s=200))) as sim:
         sim.a.publish("x")
         sim.settle()
         sim.loss = 1.0
@@ -131,17 +131,17 @@ def test_a_site_that_stays_away_gets_a_signed_record_of_what_it_missed() -> None
         sim.step(250)
         sim.a.publish("x")
         sim.settle()
-        lane = sim.b.journal.incoming["x"]
+        channel = sim.b.journal.incoming["x"]
         assert sim.b.stored["x"] == sim.a.published["x"][::4]
-        assert lane.missed == sim.a.journal.outgoing["x"].missed == 30
-        (gap,) = lane.gaps
+        assert channel.missed == sim.a.journal.outgoing["x"].missed == 30
+        (gap,) = channel.gaps
         offer = decode_statement(check_statement(link_id(sim.a.card, sim.b.card), sim.a.card, gap.offer))
         assert isinstance(offer, Offer) and (gap.after.events, offer.floor.events) == (10, 40)
 
 
 @pytest.mark.parametrize("side", [0, 1])
 def test_either_side_stops_a_route_at_once_and_the_others_go_on(side: int) -> None:
-    with closing(Simulation(0, Rules())) as sim:
+    with closing(Simulation(0, LinkRules())) as sim:
         sim.a.publish("x")
         sim.settle()
         sim.ends[side].denied.add("x")
@@ -155,7 +155,7 @@ def test_either_side_stops_a_route_at_once_and_the_others_go_on(side: int) -> No
 
 
 def test_a_relay_reads_and_alters_nothing_in_10000_attempts() -> None:
-    with closing(Simulation(0, Rules())) as sim:
+    with closing(Simulation(0, LinkRules())) as sim:
         rng = sim.rng
         for step in range(200):
             rng.choice(sim.ends).publish("x")
@@ -178,7 +178,7 @@ def test_a_relay_reads_and_alters_nothing_in_10000_attempts() -> None:
 
 
 def test_no_other_key_replaces_the_other_end() -> None:
-    with closing(Simulation(0, Rules())) as sim, closing(Simulation(1, Rules())) as thieves:
+    with closing(Simulation(0, LinkRules())) as sim, closing(Simulation(1, LinkRules())) as thieves:
         sim.a.publish("x")
         thief: End = thieves.b
         thief.peer = sim.a.card
@@ -192,13 +192,13 @@ def test_no_other_key_replaces_the_other_end() -> None:
 
 
 def test_impossible_statements_of_the_other_end_are_refused() -> None:
-    with closing(Simulation(0, Rules())) as sim:
+    with closing(Simulation(0, LinkRules())) as sim:
         sim.settle()
         sim.a.journal.totals.rejected.clear()
-        huge = Offer(bytes(8), 1, "x", False, Mark(2**62), Mark())
+        huge = Offer(bytes(8), 1, "x", False, ChannelOffset(2**62), ChannelOffset())
         tunnel = sim.b.tunnel
         for message in (
-            LaneReceipt(bytes(8), 1, Mark()),
+            ChannelReceipt(bytes(8), 1, ChannelOffset()),
             Signed(b"short"),
             Signed(tunnel.sign(encode(huge))),
             [3, 1],
@@ -206,11 +206,11 @@ def test_impossible_statements_of_the_other_end_are_refused() -> None:
             sim.inject(sim.b, message)
             sim.step(2)
         assert sim.a.journal.totals.rejected == {"sig": 1, "limit": 1, "decode": 2}
-        assert not sim.a.journal.lanes
+        assert not sim.a.journal.channels
 
 
 def test_newest_first_sends_the_backlog_backwards() -> None:
-    with closing(Simulation(0, Rules(newest_first=(">",)))) as sim:
+    with closing(Simulation(0, LinkRules(newest_first=(">",)))) as sim:
         for _ in range(300):
             sim.a.publish("x")
         sim.settle()
@@ -219,7 +219,7 @@ def test_newest_first_sends_the_backlog_backwards() -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_newest_first_on_a_path_that_is_too_slow_delivers_each_once_or_counts_it_as_missed(seed: int) -> None:
-    rules = Rules(newest_first=(">",), budget=Budget(2500, 1), retention_s=200, retention_bytes=2**20)
+    rules = LinkRules(newest_first=(">",), budget=Budget(2500, 1), retention_s=200, retention_bytes=2**20)
     with closing(Simulation(seed, rules)) as sim:
         sim.loss = sim.reordering = 0.03
         for _ in range(250):
@@ -228,17 +228,21 @@ def test_newest_first_on_a_path_that_is_too_slow_delivers_each_once_or_counts_it
             if sim.rng.random() < 0.01:
                 sim.rng.choice(sim.ends).restart()
             sim.step()
-            assert all(len(lane.early.numbers.ranges) < RANGES_MAX for lane in sim.b.journal.lanes)
+            assert all(len(channel.early.numbers.ranges) < RANGES_MAX for channel in sim.b.journal.channels)
         sim.step(200)
         sim.settle()
         stored = sim.b.stored["x"]
-        lane = sim.b.journal.incoming["x"]
-        assert 200 < len(set(stored)) == len(stored) == 750 - lane.missed // 10
-        assert (lane.early.numbers, lane.early.events, lane.early.size_bytes) == (SequenceRanges(), 0, 0)
+        channel = sim.b.journal.incoming["x"]
+        assert 200 < len(set(stored)) == len(stored) == 750 - channel.missed // 10
+        assert (channel.early.numbers, channel.early.events, channel.early.size_bytes) == (
+            SequenceRanges(),
+            0,
+            0,
+        )
 
 
 def test_metadata_goes_on_when_payloads_have_used_their_part_of_the_budget() -> None:
-    with closing(Simulation(0, Rules(metadata_first=(">",), budget=Budget(10**6, 86_400)))) as sim:
+    with closing(Simulation(0, LinkRules(metadata_first=(">",), budget=Budget(10**6, 86_400)))) as sim:
         for _ in range(50):
             sim.a.publish("x", 50_000)
             sim.a.publish("x" + METADATA, 200)
@@ -248,8 +252,8 @@ def test_metadata_goes_on_when_payloads_have_used_their_part_of_the_budget() -> 
 
 
 def test_the_budget_and_priority_of_the_receiver_hold_for_a_sender_without_any() -> None:
-    with closing(Simulation(0, Rules())) as sim:
-        sim.b.rules = Rules(priority=("orders.>",), budget=Budget(10**6, 86_400))
+    with closing(Simulation(0, LinkRules())) as sim:
+        sim.b.rules = LinkRules(priority=("orders.>",), budget=Budget(10**6, 86_400))
         sim.b.restart()
         for route in ("bulk", "orders.new") * 30:
             sim.a.publish(route, 50_000)
@@ -258,7 +262,7 @@ def test_the_budget_and_priority_of_the_receiver_hold_for_a_sender_without_any()
 
 
 def test_a_full_disk_confirms_nothing_that_it_does_not_hold(tmp_path: Path) -> None:
-    with closing(Simulation(0, Rules())) as sim:
+    with closing(Simulation(0, LinkRules())) as sim:
         sim.b.db.execute("PRAGMA max_page_count = 100")
 
         def fill() -> None:
@@ -269,7 +273,7 @@ def test_a_full_disk_confirms_nothing_that_it_does_not_hold(tmp_path: Path) -> N
         with pytest.raises(StoreUnavailable, match="full"), open_journal(tmp_path / "journal.db"):
             fill()
         sim.b.restart()
-        assert 0 < sim.a.journal.outgoing["x"].theirs.parcels <= sim.b.journal.incoming["x"].head.parcels
+        assert 0 < sim.a.journal.outgoing["x"].theirs.bundles <= sim.b.journal.incoming["x"].head.bundles
         sim.b.db.execute("PRAGMA max_page_count = 10000")
         sim.settle()
         assert sim.b.stored == sim.a.published
@@ -280,7 +284,7 @@ def test_a_full_disk_confirms_nothing_that_it_does_not_hold(tmp_path: Path) -> N
 def test_the_journal_keeps_twice_the_quota_of_a_site_and_loses_nothing(
     newest_first: tuple[str, ...], stores: bool
 ) -> None:
-    with closing(Simulation(0, Rules(newest_first=newest_first))) as sim:
+    with closing(Simulation(0, LinkRules(newest_first=newest_first))) as sim:
         sim.b.quota_bytes = 100_000
         sim.b.stores = stores
         sim.b.restart()
@@ -288,7 +292,7 @@ def test_the_journal_keeps_twice_the_quota_of_a_site_and_loses_nothing(
             sim.a.publish(route, 5000)
         for _ in range(60):
             sim.step()
-            (held_bytes,) = sim.b.db.execute("SELECT total(length(parcel)) FROM parcels").fetchone()
+            (held_bytes,) = sim.b.db.execute("SELECT total(length(bundle)) FROM bundles").fetchone()
             assert held_bytes < 210_000
         sim.b.stores = True
         sim.step(100)
@@ -299,7 +303,7 @@ def test_the_journal_keeps_twice_the_quota_of_a_site_and_loses_nothing(
 
 @pytest.mark.parametrize("size_max", [900, 100])
 def test_the_receiver_notices_a_relay_that_passes_only_small_messages(size_max: int) -> None:
-    with closing(Simulation(0, Rules())) as sim:
+    with closing(Simulation(0, LinkRules())) as sim:
         sim.a.publish("x")
         sim.settle()
         sim.size_max = size_max
@@ -314,7 +318,7 @@ def test_the_receiver_notices_a_relay_that_passes_only_small_messages(size_max: 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_newest_first_keeps_the_chunks_of_a_batch_together(seed: int) -> None:
-    with closing(Simulation(seed, Rules(newest_first=(">",), budget=Budget(2500, 1)))) as sim:
+    with closing(Simulation(seed, LinkRules(newest_first=(">",), budget=Budget(2500, 1)))) as sim:
         sim.loss = 0.1
         sim.reordering = 0.03
         sim.a.run_length = 5
@@ -326,7 +330,7 @@ def test_newest_first_keeps_the_chunks_of_a_batch_together(seed: int) -> None:
             sim.step()
         sim.step(100)
         sim.settle()
-        numbers = [sim.a.published["x"].index(parcel) for parcel in sim.b.stored["x"]]
+        numbers = [sim.a.published["x"].index(bundle) for bundle in sim.b.stored["x"]]
         incomplete = set[int]()
         assert numbers != sorted(numbers) == list(range(200))
         for run, chunk in (divmod(number, 5) for number in numbers):
@@ -338,7 +342,7 @@ def test_newest_first_keeps_the_chunks_of_a_batch_together(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_lie_of_the_other_end_breaks_the_journal(seed: int) -> None:
-    with closing(Simulation(seed, Rules(newest_first=(">",), retention_s=20))) as sim:
+    with closing(Simulation(seed, LinkRules(newest_first=(">",), retention_s=20))) as sim:
         rng = sim.rng
         victim = sim.a
         tunnel = sim.b.tunnel
@@ -348,37 +352,38 @@ def test_no_lie_of_the_other_end_breaks_the_journal(seed: int) -> None:
         def number() -> int:
             return rng.choice((*range(12), 2**60, 2**62))
 
-        def mark() -> Mark:
-            return Mark(number(), number(), number())
+        def mark() -> ChannelOffset:
+            return ChannelOffset(number(), number(), number())
 
         for serial in range(1, 200):
             ours = victim.journal.outgoing["x"]
             theirs = bytes([serial // 20] * 8)
             early = tuple((number(), number()) for _ in range(rng.randrange(3)))
-            asked = victim.endpoint._meeting.senders["x"]._offers.serial
+            asked = victim.endpoint._conversation.senders["x"]._offers.serial
             statements = (
                 Offer(
                     theirs,
                     serial,
                     rng.choice("yz"),
                     False,
-                    rng.choice((mark(), Mark(), Mark())),
+                    rng.choice((mark(), ChannelOffset(), ChannelOffset())),
                     mark(),
                     number(),
                 ),
-                LaneReceipt(
+                ChannelReceipt(
                     ours.id, asked, rng.choice((mark(), ours.floor, ours.head)), number(), early, number()
                 ),
             )
             lies: list[Message] = [Signed(tunnel.sign(encode(statement))) for statement in statements]
             lies += [
-                ParcelPiece(theirs, number(), 0, Closing(1, 0, (number(), number())), b"?") for _ in range(4)
+                BundleFragment(theirs, number(), 0, BundleTrailer(1, 0, (number(), number())), b"?")
+                for _ in range(4)
             ]
-            lies.append(ParcelPiece(theirs, number(), rng.choice((0, 600)), None, bytes(600)))
+            lies.append(BundleFragment(theirs, number(), rng.choice((0, 600)), None, bytes(600)))
             sim.inject(sim.b, *lies)
             victim.publish("x")
             sim.step()
-            assert all(victim.journal.lag_ms(lane) >= 0 for lane in victim.journal.lanes)
+            assert all(victim.journal.lag_ms(channel) >= 0 for channel in victim.journal.channels)
         assert victim.stored
         for one in sim.ends:
             one.restart()

@@ -17,7 +17,7 @@ from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.invites import Invites
 from meshfold_mesh.protocol.links import LINK_PLAN, LinkPlanQuery
 from meshfold_mesh.protocol.members import INVITE_PUT
-from meshfold_mesh.sites.door import DoorPlan, with_servers
+from meshfold_mesh.sites.relay_client import RelayPlan, with_servers
 from meshfold_mesh.sites.relay_connection import subject_prefix
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.links.link_token import SiteToken
@@ -153,12 +153,12 @@ async def test_links_from_before_and_after_a_removal_work_at_another_leader_and_
     engines = [await ship.start("engine") for ship in (old, new)]
     got: list[tuple[str | None, object]] = []
 
-    def note(event: mf.Event[object]) -> None:
+    def rpc(event: mf.Event[object]) -> None:
         got.append((event.site, event.value))
 
-    office.on(FUEL.at_site("*"))(note)
+    office.on(FUEL.at_site("*"))(rpc)
     for engine in engines:
-        engine.on(ORDERS.at_site("local"))(note)
+        engine.on(ORDERS.at_site("local"))(rpc)
 
     async def exchange(number: int) -> None:
         await office.publish(ORDERS, f"order {number}")
@@ -197,7 +197,7 @@ async def test_links_from_before_and_after_a_removal_work_at_another_leader_and_
 
 def test_one_server_of_a_direct_link_carries_the_sites_of_all_its_keys() -> None:
     cards = [Card(*[bytes([number]) * 32] * 5) for number in range(3)]
-    doors = [DoorPlan("ships", key_id, "url", "host:1", cards[key_id], None, True) for key_id in range(2)]
-    relayed = DoorPlan("office", 0, "url", "", cards[2], None, True)
-    (served,) = [door.served for door in with_servers([*doors, relayed]).values() if door.served]
+    plans = [RelayPlan("ships", key_id, "url", "host:1", cards[key_id], None, True) for key_id in range(2)]
+    relayed = RelayPlan("office", 0, "url", "", cards[2], None, True)
+    (served,) = [plan.served for plan in with_servers([*plans, relayed]).values() if plan.served]
     assert set(served) == {f"{subject_prefix(card)}.>" for card in cards[:2]}

@@ -30,8 +30,8 @@ from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.protocol.site_names import mirror_of
 from meshfold_mesh.protocol.store import DURABLE_CHECK, CheckStream
-from meshfold_mesh.sites import door
-from meshfold_mesh.sites.exchange import Question
+from meshfold_mesh.sites import relay_client
+from meshfold_mesh.sites.exchange import SiteCall
 from meshfold_mesh.sites.link import SiteLink
 from meshfold_mesh.sites.queries import SiteQueries
 
@@ -129,7 +129,7 @@ async def test_no_query_or_answer_of_the_other_site_ends_a_link_or_speaks_for_a_
 
     async def ask(kind: str, request: object) -> None:
         with contextlib.suppress(MeshfoldError):
-            await made["oslo"].exchange.ask(Question(kind, object, object), request, WAIT_S)
+            await made["oslo"].exchange.ask(SiteCall(kind, object, object), request, WAIT_S)
 
     monkeypatch.setattr(SiteQueries, "serve", record_and_serve)
     monkeypatch.setattr(SiteQueries, "_answer_why", lie)
@@ -172,7 +172,7 @@ async def test_nothing_that_a_relay_says_about_itself_ends_a_link(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
-    monkeypatch.setattr(door, "RETRY_S", 0.05)
+    monkeypatch.setattr(relay_client, "RETRY_S", 0.05)
     usual = {"server_id": "x", "version": "2.14.3", "headers": True, "max_payload": 1000}
     changes: list[dict[str, Any]] = [{"version": 7}, {"connect_urls": 7}, {"max_payload": "x"}, {}]
     infos = [b"\xff", b"7", b"[]", b"x" * 100_000, *(json.dumps(usual | one).encode() for one in changes)]

@@ -41,7 +41,7 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.protocol.store import CheckResponse
-from meshfold_mesh.sites.importer import LaneImporter
+from meshfold_mesh.sites.importer import ChannelImporter
 from meshfold_mesh.sites.journal import open_journal
 from meshfold_mesh.sites.relay_connection import SUBJECTS_DENIED
 from meshfold_mesh.transport import Login, NatsTransport
@@ -226,19 +226,19 @@ async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_int
 ) -> None:
     """Intervals are counted, not timed. The first one may have begun before the loss."""
     losses = list[int]()
-    check = LaneImporter.check
+    check = ChannelImporter.check
 
     def once_in_each_interval(
-        importer: LaneImporter, asked: list[tuple[int, bytes]], checked: CheckResponse
+        importer: ChannelImporter, asked: list[tuple[int, bytes]], checked: CheckResponse
     ) -> None:
         check(importer, asked, checked)
         losses.append(
-            importer._journal.totals.refills + (importer._lane.place != checked.generation.encode())
+            importer._journal.totals.refills + (importer._channel.cursor != checked.generation.encode())
         )
 
     def stored(refills: int) -> bool:
         with open_journal(folder_of(bergen, oslo).journal) as journal:
-            return journal.totals.refills >= refills and any(lane.done for lane in journal.lanes)
+            return journal.totals.refills >= refills and any(channel.done for channel in journal.channels)
 
     async def after_two_intervals() -> int:
         losses.clear()
@@ -256,7 +256,7 @@ async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_int
     async def count_nothing(*_: object) -> None:
         pass
 
-    monkeypatch.setattr(LaneImporter, "check", once_in_each_interval)
+    monkeypatch.setattr(ChannelImporter, "check", once_in_each_interval)
     async with (
         pair(tmp_path, relay) as (oslo, bergen),
         oslo.node("edge") as edge,

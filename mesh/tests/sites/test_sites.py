@@ -66,11 +66,11 @@ from meshfold_mesh.protocol.node_queries import AUDIT, GRAPH, AuditQuery, GraphQ
 from meshfold_mesh.protocol.site_names import mirror_of
 from meshfold_mesh.protocol.traces import Span, TraceQuery
 from meshfold_mesh.protocol.vouchers import OpenVoucher, VouchRequest
-from meshfold_mesh.sites import Rules
-from meshfold_mesh.sites.collector import Collector
+from meshfold_mesh.sites import LinkRules
+from meshfold_mesh.sites.collector import FrameCollector
 from meshfold_mesh.sites.journal import open_journal
-from meshfold_mesh.sites.merge_rules import Written, merge
-from meshfold_mesh.sites.messages import Parcel, encode
+from meshfold_mesh.sites.merge_rules import SiteValue, merge
+from meshfold_mesh.sites.messages import Bundle, encode
 from meshfold_mesh.sites.mirror import wrap
 from meshfold_mesh.telemetry import TelemetrySettings
 from meshfold_ops.lookup.traces import find_spans
@@ -156,9 +156,9 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
     tmp_path: Path, relay: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     closed = list[str]()
-    close = Collector.aclose
+    close = FrameCollector.aclose
 
-    async def record_and_close(collector: Collector) -> None:
+    async def record_and_close(collector: FrameCollector) -> None:
         if collector.caught_up:
             closed.append(collector._route.text)
         await close(collector)
@@ -170,8 +170,8 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
         async with parts_of(edge).store.routes.log.follow([state]) as log_reader:
             return {one.schema_id async for one in log_reader.backlog()} == {SNAPSHOT_SCHEMA}
 
-    monkeypatch.setattr(Collector, "aclose", record_and_close)
-    rules = Rules(RULES.routes, interval_s=0.2, retention_bytes=2**24, newest_first=(">",))
+    monkeypatch.setattr(FrameCollector, "aclose", record_and_close)
+    rules = LinkRules(RULES.routes, interval_s=0.2, retention_bytes=2**24, newest_first=(">",))
     state = route("edge", "line", "state", schema=Schema.bytes(), latest=True)
     blobs = [os.urandom(2**20) for _ in range(6)]
     last = os.urandom(100_000)
@@ -214,7 +214,7 @@ async def test_a_wiped_stream_and_lost_journals_are_repaired_without_duplicates(
 
 @pytest.mark.slow
 async def test_a_change_of_the_rules_also_stops_what_waits_in_the_journal(tmp_path: Path, relay: str) -> None:
-    rules = Rules(routes=(COUNTS.address, BLOBS.address), interval_s=0.2, blind=True)
+    rules = LinkRules(routes=(COUNTS.address, BLOBS.address), interval_s=0.2, blind=True)
     async with (
         pair(tmp_path, relay, rules) as (oslo, bergen),
         oslo.node("edge") as edge,
@@ -244,7 +244,7 @@ async def test_three_sites_that_send_everything_form_no_loop(tmp_path: Path, rel
             await stack.enter_async_context(site(tmp_path, name)) for name in ("oslo", "bergen", "bodo")
         ]
         for number, mesh in enumerate(meshes):
-            await connect(mesh, meshes[number - 1], relay, Rules(routes=(">",), retention_bytes=2**24))
+            await connect(mesh, meshes[number - 1], relay, LinkRules(routes=(">",), retention_bytes=2**24))
             async with mesh.node("edge") as edge:
                 await store(edge, edge.share(COUNTS), [number])
         ends = [(mesh, other) for mesh in meshes for other in meshes if mesh is not other]
@@ -281,25 +281,25 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
             await store(edge, edge.share(COUNTS), [7])
             await eventually(lambda: any(row.backlog for row in sites.status(folder).routes))
         with open_journal(folder.journal) as journal:
-            real = journal.parcel(journal.outgoing[COUNTS.address], 1)
+            real = journal.bundle(journal.outgoing[COUNTS.address], 1)
 
         def flips(data: bytes) -> list[bytes]:
             return [data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :] for at in range(0, len(data), 3)]
 
-        forged = [Parcel(1, one, real.frames) for one in flips(real.voucher)]
-        forged += [Parcel(1, real.voucher, one) for one in flips(real.frames)]
+        forged = [Bundle(1, one, real.frames) for one in flips(real.voucher)]
+        forged += [Bundle(1, real.voucher, one) for one in flips(real.frames)]
         async with bergen.node("link-1") as link:
             log = parts_of(link).store.routes.log
             mirror = mirror_of(COUNTS.addr, "oslo")
             await log.declare(mirror, "at_least_once", Retention())
-            for number, parcel in enumerate(forged, 1):
+            for number, bundle in enumerate(forged, 1):
                 with contextlib.suppress(FrameRejected):
-                    await log.append(mirror, wrap(number, parcel, payloads=True))
+                    await log.append(mirror, wrap(number, bundle, payloads=True))
             assert await arrivals(bergen, 0) == []
             await log.append(mirror, wrap(len(forged) + 1, real, payloads=True))
             assert values(await arrivals(bergen, 1)) == [7]
     with contextlib.closing(sqlite3.connect(folder.journal)) as db, db:
-        db.execute("UPDATE parcels SET parcel = ?", (encode(forged[-1]),))
+        db.execute("UPDATE bundles SET bundle = ?", (encode(forged[-1]),))
     (row,) = sites.verify(folder).routes
     assert (row.result, row.events[0].why) == ("differs", "damaged")
 
@@ -366,7 +366,7 @@ async def test_a_route_that_becomes_shreddable_while_its_link_runs_stays_here(
 async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
     tmp_path: Path, relay: str
 ) -> None:
-    rules = Rules(RULES.routes, interval_s=0.2, blind=True, metadata_first=(">",), newest_first=(">",))
+    rules = LinkRules(RULES.routes, interval_s=0.2, blind=True, metadata_first=(">",), newest_first=(">",))
     async with (
         pair(tmp_path, relay, rules) as (oslo, bergen),
         oslo.node("edge") as edge,
@@ -434,7 +434,7 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
 @pytest.mark.slow
 async def test_forwarding_in_a_ring_delivers_once_and_why_follows_it(tmp_path: Path, relay: str) -> None:
     """Oslo is linked only to Bergen, which forms a ring with the others."""
-    rules = Rules((">", "read.site.*.*.*.oslo"), interval_s=2, retention_bytes=2**24)
+    rules = LinkRules((">", "read.site.*.*.*.oslo"), interval_s=2, retention_bytes=2**24)
     async with contextlib.AsyncExitStack() as stack:
         oslo, *ring = [
             await stack.enter_async_context(site(tmp_path, one)) for one in ("oslo", "bergen", "bodo", "alta")
@@ -565,7 +565,7 @@ async def test_sites_that_wrote_the_same_keys_while_apart_merge_to_the_same_valu
 def test_a_merge_does_not_depend_on_the_order_of_the_sites(rule: Any) -> None:
     r = route("edge", "line", "level", schema=Schema.float().merged(rule), retention="7d")
     for numbers in ((1e16, 1.0, -1e16), (math.nan, 2.0, 2.0), (0.0, -0.0, math.nan)):
-        written = [Written(Graph().publish(r, number), 7) for number in numbers]
+        written = [SiteValue(Graph().publish(r, number), 7) for number in numbers]
         results = (merge(rule, order) for order in itertools.permutations(written))
         assert len({(repr(one.value), one.parents[0].id) for one in results}) == 1
 

@@ -7,10 +7,10 @@ from contextlib import closing
 import pytest
 
 from mesh.tests.support.timed_link import TimedLink
-from meshfold_mesh.sites import Budget, Rules
+from meshfold_mesh.sites import Budget, LinkRules
 from meshfold_mesh.sites.endpoint import BUDGET
-from meshfold_mesh.sites.messages import Parcel
-from meshfold_mesh.sites.notes import NOTE_BYTES_MAX
+from meshfold_mesh.sites.messages import Bundle
+from meshfold_mesh.sites.rpc_messages import RPC_BYTES_MAX
 from meshfold_security.tunnel import SESSION_MS, is_handshake
 
 PICTURE_BYTES = 500_000
@@ -19,7 +19,7 @@ DAY_S = 86_400
 
 @pytest.mark.parametrize(("bytes_per_s", "delay_ms"), [(2000, 300), (8000, 600), (100_000, 600), (10**7, 5)])
 def test_a_backlog_fills_the_line_and_a_priority_event_overtakes_it(bytes_per_s: int, delay_ms: int) -> None:
-    rules = Rules(priority=("alarm.>",))
+    rules = LinkRules(priority=("alarm.>",))
     with closing(TimedLink(rules, bytes_per_s=bytes_per_s, delay_ms=delay_ms)) as link:
         link.edge.publish("alarm.fire")
         link.run(20)
@@ -39,7 +39,7 @@ def test_a_backlog_fills_the_line_and_a_priority_event_overtakes_it(bytes_per_s:
 
 
 def test_the_window_shrinks_with_the_line() -> None:
-    with closing(TimedLink(Rules(priority=("alarm.>",)), bytes_per_s=100_000)) as link:
+    with closing(TimedLink(LinkRules(priority=("alarm.>",)), bytes_per_s=100_000)) as link:
         link.edge.publish("alarm.fire")
         for _ in range(8):
             link.edge.publish("pictures", PICTURE_BYTES)
@@ -52,7 +52,7 @@ def test_the_window_shrinks_with_the_line() -> None:
 
 @pytest.mark.parametrize("fault", ["outage", "edge", "centre"])
 def test_a_large_event_resumes_where_it_stopped(fault: str) -> None:
-    with closing(TimedLink(Rules())) as link:
+    with closing(TimedLink(LinkRules())) as link:
         link.edge.publish("pictures", PICTURE_BYTES)
         for _ in range(5):
             link.run(30, lambda: link.arrived("pictures"))
@@ -67,8 +67,8 @@ def test_a_large_event_resumes_where_it_stopped(fault: str) -> None:
         assert link.carried_bytes < 1.2 * PICTURE_BYTES
 
 
-def test_another_parcel_with_the_same_number_is_not_resumed() -> None:
-    with closing(TimedLink(Rules())) as link:
+def test_another_bundle_with_the_same_number_is_not_resumed() -> None:
+    with closing(TimedLink(LinkRules())) as link:
         link.edge.publish("pictures")
         link.run(10)
         link.edge.db.backup(link.edge.backup)
@@ -76,13 +76,13 @@ def test_another_parcel_with_the_same_number_is_not_resumed() -> None:
         link.run(5)
         assert link.centre.journal.incoming["pictures"].early.begun.size_bytes
         link.edge.restart(from_backup=True)
-        link.edge.published["pictures"][1] = Parcel(1, b"voucher", bytes(100_000))
+        link.edge.published["pictures"][1] = Bundle(1, b"voucher", bytes(100_000))
         link.run(60)
         assert link.centre.stored == link.edge.published
 
 
 def test_an_idle_link_costs_little_and_replaces_its_keys_every_hour() -> None:
-    with closing(TimedLink(Rules())) as link:
+    with closing(TimedLink(LinkRules())) as link:
         link.edge.publish("x")
         link.run(60)
         link.carried.clear()
@@ -92,12 +92,12 @@ def test_an_idle_link_costs_little_and_replaces_its_keys_every_hour() -> None:
         link.edge.publish("x")
         assert link.run(10, lambda: link.arrived("x") == 2) < 1
         for end in (link.edge, link.centre):
-            assert (end.endpoint.meetings, end.journal.totals.rejected) == (1, {})
+            assert (end.endpoint.conversations, end.journal.totals.rejected) == (1, {})
             assert not end.journal.totals.offline
 
 
 def test_an_end_that_is_alone_calls_rarely_and_forgets_its_keys() -> None:
-    with closing(TimedLink(Rules())) as link:
+    with closing(TimedLink(LinkRules())) as link:
         link.run(5)
         link.is_up = False
         assert link.run(60, lambda: link.edge.journal.totals.offline) <= 30
@@ -112,8 +112,8 @@ def test_an_end_that_is_alone_calls_rarely_and_forgets_its_keys() -> None:
 
 def test_control_messages_take_a_fifth_of_a_budget_at_most_and_events_the_rest() -> None:
     budget = Budget(14_000, 60)
-    with closing(TimedLink(Rules(), bytes_per_s=10**6)) as link:
-        link.edge.rules = Rules(budget=budget)
+    with closing(TimedLink(LinkRules(), bytes_per_s=10**6)) as link:
+        link.edge.rules = LinkRules(budget=budget)
         link.edge.restart()
         for _ in range(12):
             for route in range(24):
@@ -128,8 +128,8 @@ def test_control_messages_take_a_fifth_of_a_budget_at_most_and_events_the_rest()
 
 
 def test_small_events_of_many_routes_arrive_one_by_one_on_a_small_budget() -> None:
-    with closing(TimedLink(Rules())) as link:
-        link.edge.rules = Rules(budget=Budget(232, 1))
+    with closing(TimedLink(LinkRules())) as link:
+        link.edge.rules = LinkRules(budget=Budget(232, 1))
         link.edge.restart()
         link.edge.publish("pictures", PICTURE_BYTES)
         for route in range(24):
@@ -143,7 +143,7 @@ def test_small_events_of_many_routes_arrive_one_by_one_on_a_small_budget() -> No
 
 
 def test_a_step_of_the_wall_clock_gives_nothing_up() -> None:
-    with closing(TimedLink(Rules(retention_s=3600))) as link:
+    with closing(TimedLink(LinkRules(retention_s=3600))) as link:
         link.is_up = False
         link.edge.publish("x")
         link.run(10)
@@ -156,7 +156,7 @@ def test_a_step_of_the_wall_clock_gives_nothing_up() -> None:
 
 
 def test_each_end_knows_why_the_other_is_blocked() -> None:
-    with closing(TimedLink(Rules())) as link:
+    with closing(TimedLink(LinkRules())) as link:
         link.edge.denied.add("x")
         link.edge.publish("x")
         link.centre.journal.totals.problems["storing y"] = "the store is full"
@@ -172,21 +172,21 @@ def test_each_end_knows_why_the_other_is_blocked() -> None:
 
 
 def test_an_urgent_note_overtakes_events_and_a_large_note_and_survives_an_outage() -> None:
-    with closing(TimedLink(Rules())) as link:
+    with closing(TimedLink(LinkRules())) as link:
         edge = link.edge
         assert not edge.endpoint.post("early", b"", edge.now)
         edge.publish("pictures", PICTURE_BYTES)
         link.run(10)
-        assert not edge.endpoint.post("too large", bytes(NOTE_BYTES_MAX + 1), edge.now)
+        assert not edge.endpoint.post("too large", bytes(RPC_BYTES_MAX + 1), edge.now)
         assert edge.endpoint.post("spans", bytes(range(256)) * 200, edge.now, urgent=False)
         assert edge.endpoint.post("call", b"open", edge.now)
-        notes = link.centre.endpoint.notes
-        assert link.run(10, lambda: notes) < 3
+        rpcs = link.centre.endpoint.rpcs
+        assert link.run(10, lambda: rpcs) < 3
         link.is_up = False
         link.run(5)
         link.is_up = True
-        link.run(60, lambda: len(notes) == 2)
-        assert [note[:2] for note in notes] == [("call", b"open"), ("spans", bytes(range(256)) * 200)]
+        link.run(60, lambda: len(rpcs) == 2)
+        assert [rpc[:2] for rpc in rpcs] == [("call", b"open"), ("spans", bytes(range(256)) * 200)]
         assert not link.arrived("pictures")
 
 
@@ -194,26 +194,24 @@ def test_an_urgent_note_overtakes_events_and_a_large_note_and_survives_an_outage
 def test_a_note_is_dropped_after_its_deadline_whatever_the_clocks_and_the_relay_do(
     delay_ms: int, arrives: bool
 ) -> None:
-    with closing(TimedLink(Rules())) as link:
+    with closing(TimedLink(LinkRules())) as link:
         link.edge_wall_ms = -DAY_S * 1000
         link.run(1000)
         link.delay_ms = delay_ms
         assert link.centre.endpoint.post("call", b"open", link.centre.now, within_ms=2000)
         deadline_ms = link.edge.now.mono_ms + 2000
         link.run(20)
-        notes = link.edge.endpoint.notes
-        assert [deadline_ms - 500 < (note.deadline_ms or 0) <= deadline_ms for note in notes] == [
-            True
-        ] * arrives
+        rpcs = link.edge.endpoint.rpcs
+        assert [deadline_ms - 500 < (rpc.deadline_ms or 0) <= deadline_ms for rpc in rpcs] == [True] * arrives
         assert link.edge.journal.totals.rejected == ({} if arrives else {"time": 1})
 
 
 def test_a_deadline_holds_after_the_other_machine_has_slept() -> None:
-    with closing(TimedLink(Rules())) as link:
+    with closing(TimedLink(LinkRules())) as link:
         link.run(1000)
         link.edge_mono_ms -= 30_000
         link.run(100)
         link.delay_ms = 9000
         assert link.centre.endpoint.post("call", b"open", link.centre.now, within_ms=2000)
         link.run(20)
-        assert not link.edge.endpoint.notes
+        assert not link.edge.endpoint.rpcs

@@ -38,11 +38,11 @@ from meshfold_mesh.protocol.links import (
 from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.protocol.rules import RULES_APPLY, RULES_EXPORT, RulesQuery, RulesText
 from meshfold_mesh.rules.verbs import spell
-from meshfold_mesh.sites import LinkFolder, Rules
+from meshfold_mesh.sites import LinkFolder, LinkRules
 from meshfold_mesh.sites.endpoint import Endpoint, Now
 from meshfold_mesh.sites.folder import LinkSettings
 from meshfold_mesh.sites.journal import LinkJournal
-from meshfold_mesh.sites.messages import Parcel
+from meshfold_mesh.sites.messages import Bundle
 from meshfold_mesh.sites.relay_access import RelayAccess
 from meshfold_mesh.sites.server import run_links
 from meshfold_mesh.transport import Login, NatsTransport
@@ -51,7 +51,7 @@ from meshfold_mesh.transport.broker.server import find_server, guarded
 from meshfold_security import NodeKeys
 from meshfold_security.tunnel import Card, LinkKey, Tunnel
 
-RULES = Rules(routes=("read.logical.edge.line.>",), interval_s=0.2, retention_bytes=2**24)
+RULES = LinkRules(routes=("read.logical.edge.line.>",), interval_s=0.2, retention_bytes=2**24)
 Pair = tuple[LocalMesh, LocalMesh]
 LINK_NODE = "link-1"
 MARKER = b"what the relay must not see"
@@ -60,7 +60,7 @@ MARKER = b"what the relay must not see"
 class End:
     """A real endpoint, tunnel and journal. Lists stand for the store of its mesh. `restart` starts it."""
 
-    def __init__(self, rules: Rules, rng: random.Random) -> None:
+    def __init__(self, rules: LinkRules, rng: random.Random) -> None:
         self.rules = rules
         self.rng = rng
         self.key = LinkKey(rng.randbytes(32))
@@ -70,13 +70,13 @@ class End:
         self.now = Now(0, 0)
         self.db = sqlite3.connect(":memory:")
         self.backup = sqlite3.connect(":memory:")
-        self.published: dict[str, list[Parcel]] = {}
-        self.stored: dict[str, list[Parcel]] = {}
+        self.published: dict[str, list[Bundle]] = {}
+        self.stored: dict[str, list[Bundle]] = {}
         self.denied: set[str] = set()
         #: False: the store of its mesh takes nothing
         self.stores = True
         self.quota_bytes: int | None = None
-        #: parcels in each run
+        #: bundles in each run
         self.run_length = 1
 
     def restart(self, *, from_backup: bool = False) -> None:
@@ -97,31 +97,31 @@ class End:
         )
 
     def publish(self, route: str, size_bytes: int = 1000) -> None:
-        parcels = self.published.setdefault(route, [])
-        voucher = MARKER * 20 + bytes([len(parcels) // 50 % 256])
-        parcels.append(Parcel(10, voucher, MARKER + self.rng.randbytes(size_bytes)))
+        bundles = self.published.setdefault(route, [])
+        voucher = MARKER * 20 + bytes([len(bundles) // 50 % 256])
+        bundles.append(Bundle(10, voucher, MARKER + self.rng.randbytes(size_bytes)))
 
     def poll(self, now: Now) -> list[bytes]:
         journal = self.journal
-        for route, parcels in self.published.items():
-            lane = journal.outgoing.get(route) or journal.add_lane(
+        for route, bundles in self.published.items():
+            channel = journal.outgoing.get(route) or journal.add_channel(
                 route, self.rng.randbytes(8), outgoing=True, latest=False
             )
-            for parcel in parcels[lane.head.parcels :]:
-                journal.append(lane, parcel)
-                lane.open_run.parcels = lane.head.parcels % self.run_length
-                journal.end_run(lane, 0 if lane.open_run.parcels else self.run_length)
-        for route, lane in journal.incoming.items():
-            while self.stores and (number := journal.unstored(lane)) is not None:
-                self.stored.setdefault(route, []).append(journal.parcel(lane, number))
-                journal.stored(lane, number)
+            for bundle in bundles[channel.head.bundles :]:
+                journal.append(channel, bundle)
+                channel.open_run.bundles = channel.head.bundles % self.run_length
+                journal.end_run(channel, 0 if channel.open_run.bundles else self.run_length)
+        for route, channel in journal.incoming.items():
+            while self.stores and (number := journal.unstored(channel)) is not None:
+                self.stored.setdefault(route, []).append(journal.bundle(channel, number))
+                journal.stored(channel, number)
         return self.endpoint.poll(now)
 
 
 class Simulation:
     """Two ends, and a path that loses, repeats and reorders. A step is one interval."""
 
-    def __init__(self, seed: int, rules: Rules) -> None:
+    def __init__(self, seed: int, rules: LinkRules) -> None:
         self.rng = random.Random(seed)
         self.ends = self.a, self.b = End(rules, self.rng), End(rules, self.rng)
         self.a.peer = self.b.card
@@ -167,9 +167,9 @@ class Simulation:
         self.loss = self.reordering = 0.0
         self.step(120)
         for sender, receiver in (self.ends, self.ends[::-1]):
-            for route, lane in sender.journal.outgoing.items():
+            for route, channel in sender.journal.outgoing.items():
                 other = receiver.journal.incoming[route]
-                assert lane.head == lane.theirs == other.head == other.theirs
+                assert channel.head == channel.theirs == other.head == other.theirs
 
     def inject(self, sender: End, *messages: Any) -> None:
         """Put any messages on the line of an end, as if its endpoint had sent them."""
@@ -207,7 +207,7 @@ async def site(folder: Path, name: str) -> AsyncGenerator[LocalMesh]:
             yield mesh
 
 
-def table_of(rules: Rules, **more: object) -> str:
+def table_of(rules: LinkRules, **more: object) -> str:
     """Return the lines of a table of `[links]`."""
     routes = {
         "sends": rules.routes,
@@ -233,7 +233,9 @@ async def declare(mesh: LocalMesh, link: str, lines: str) -> None:
         await operator.admin.query(RULES_APPLY, RulesText(text))
 
 
-async def connect(one: LocalMesh, other: LocalMesh, relay: str, rules: Rules = RULES, **more: object) -> None:
+async def connect(
+    one: LocalMesh, other: LocalMesh, relay: str, rules: LinkRules = RULES, **more: object
+) -> None:
     """Let the second mesh join the first. Both have their folders afterwards, although no end has run."""
     await declare(one, other.name, table_of(rules, relay=relay, **more))
     await declare(other, one.name, table_of(rules, **more))
@@ -259,7 +261,7 @@ async def _prepare(mesh: LocalMesh, name: str, hello: bytes = b"") -> tuple[Plan
 
 
 @contextlib.asynccontextmanager
-async def pair(folder: Path, relay: str, rules: Rules = RULES) -> AsyncGenerator[Pair]:
+async def pair(folder: Path, relay: str, rules: LinkRules = RULES) -> AsyncGenerator[Pair]:
     async with site(folder, "oslo") as oslo, site(folder, "bergen") as bergen:
         await connect(oslo, bergen, relay, rules)
         yield oslo, bergen

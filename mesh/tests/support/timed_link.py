@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 
 from mesh.tests.support.linking import End
-from meshfold_mesh.sites import Rules
+from meshfold_mesh.sites import LinkRules
 from meshfold_mesh.sites.endpoint import Now
 
 #: What NATS adds to a message.
@@ -17,7 +17,7 @@ SUBJECT_BYTES = 40
 class TimedLink:
     """`edge` has joined `centre`. Both directions have the rate, and queues without a limit."""
 
-    def __init__(self, rules: Rules, *, bytes_per_s: int = 8000, delay_ms: int = 300) -> None:
+    def __init__(self, rules: LinkRules, *, bytes_per_s: int = 8000, delay_ms: int = 300) -> None:
         rng = random.Random(0)
         self.centre = End(rules, rng)
         self.edge = End(rules, rng)
@@ -79,7 +79,7 @@ class TimedLink:
         self._due_ms[end] = self.now_ms + max(10, end.endpoint.pause_ms(end.now))
 
     def arrived(self, route: str) -> int:
-        """Return how many parcels of a route the centre has."""
+        """Return how many bundles of a route the centre has."""
         return len(self.centre.stored.get(route, ()))
 
     def close(self) -> None:

@@ -190,7 +190,7 @@ async def test_a_lost_key_packet_is_asked_for_and_nothing_is_lost(mesh: LocalMes
             await until(lambda: delivered(reader) == load.sent - attach(reader) + 1)
             assert lost(reader) == {}
             assert parts_of(reader).policy_sync.pending.added > 0
-            assert parts_of(reader).policy_sync.pending.given_up == 0
+            assert parts_of(reader).policy_sync.pending.discarded == 0
         assert hub.name == "hub"
 
 
@@ -259,7 +259,7 @@ async def test_frames_whose_key_never_comes_are_lost_for_a_reason_that_is_named(
             with Load(edge) as load:
                 await until(lambda: delivered(reader) > 100)
                 await operator.admin.query(KEY_ROTATE, RotateKey("read.logical.edge.>"), node="hub")
-                await until(lambda: parts_of(reader).policy_sync.pending.given_up > 0)
+                await until(lambda: parts_of(reader).policy_sync.pending.discarded > 0)
             bridge: Any = reader.read(FLOW)
             await until(lambda: bridge.flow("outsider")[0].dropped.get("epoch_unknown", 0) > 0)
             assert bridge.flow("outsider")[0].unexplained == 0

@@ -30,7 +30,7 @@ from meshfold_mesh.member.enrolment.backup_file import create_backup, open_backu
 from meshfold_mesh.member.enrolment.init_mesh import init_mesh
 from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
 from meshfold_mesh.sites.journal import open_journal
-from meshfold_mesh.sites.rules import Rules
+from meshfold_mesh.sites.rules import LinkRules
 from meshfold_ops.cli.app import command_tree
 from meshfold_security.tunnel import Card
 from ops.tests.support.packing import network_source
@@ -65,7 +65,7 @@ def link_folder(folder: Path) -> list[Callable[[], object]]:
     made = LinkFolder(folder, "bergen")
     card = Card(bytes(32), bytes(16), bytes(32), bytes(32), bytes(32))
     with made.running():
-        made.prepare(LinkSettings("bergen", "bergen", Rules(), card, card))
+        made.prepare(LinkSettings("bergen", "bergen", LinkRules(), card, card))
     return [lambda: LinkFolder(folder, "bergen"), lambda: LinkFolder.all(folder)]
 
 

@@ -13,7 +13,7 @@ from meshfold_core.errors import ConfigError, MeshfoldError, NotLeader, Transpor
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.call import AnswerT, Call, RequestT
+from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
 from meshfold_mesh.protocol.consumers import CONSUMER_LETTERS, ChangedDeadLetters, ChangeDeadLetters
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
@@ -57,8 +57,8 @@ class TaskClient:
         self._host: Leadership | None = None
 
     async def ask(
-        self, call: Call[RequestT, AnswerT], request: RequestT, timeout_s: float | None = None
-    ) -> AnswerT:
+        self, call: Call[RequestT, ResponseT], request: RequestT, timeout_s: float | None = None
+    ) -> ResponseT:
         """Repeat a query until a host answers it.
 
         :raises TransportTimeout: if none does in time
@@ -93,7 +93,7 @@ class TaskClient:
         request = ChangeDeadLetters(*self._name, secrets.token_hex(8), action, ids)
         return await self.ask(CONSUMER_LETTERS, request, timeout_s)
 
-    async def _request_once(self, call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT:
+    async def _request_once(self, call: Call[RequestT, ResponseT], request: RequestT) -> ResponseT:
         host = self._host = self._host or await self._electorate.current(self._election)
         if host is None:
             raise self._no_host()

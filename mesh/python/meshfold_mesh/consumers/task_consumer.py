@@ -25,7 +25,7 @@ from meshfold_mesh.log.routes import DurableRoutes
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.rpc.election import MeshElectorate
+from meshfold_mesh.rpc.election import MeshElectionClient
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_security import Keyring
 
@@ -41,7 +41,7 @@ class ConsumerHost(NamedTuple):
     diagnostics: Diagnostics
     durable: DurableRoutes
     voters: VoterClient
-    electorate: MeshElectorate
+    electorate: MeshElectionClient
     scheduler: FairScheduler
     ask_reader: AskReader
 

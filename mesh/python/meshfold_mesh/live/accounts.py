@@ -38,7 +38,7 @@ class Keyless(NamedTuple):
     #: those whose last tally covers frames that still wait
     producers: Container[Producer]
     #: events whose key never arrived
-    given_up: int
+    discarded: int
 
 
 class LiveAccounts:
@@ -170,7 +170,7 @@ class LiveAccounts:
             pending = min(tally.pending + waiting, offered - have)
             lost = _with_reasons(lost, tally.dropped, unseen=offered - have - pending)
         offered += head
-        unknown = min(lost.get("link_loss", 0), keyless.given_up)
+        unknown = min(lost.get("link_loss", 0), keyless.discarded)
         if unknown:
             lost["link_loss"] -= unknown
             lost["epoch_unknown"] = unknown

@@ -29,7 +29,7 @@ class GraphEvents:
         self._taken = 0
         self._final: EdgeCounters | None = None
         #: events that are not tried again
-        self.given_up_events = 0
+        self.discarded_events = 0
 
     @property
     def counters(self) -> EdgeCounters:
@@ -49,7 +49,7 @@ class GraphEvents:
 
     def on_dead_letter(self, waiting: WaitingEvent[int], reason: str) -> None:
         """Count an event."""
-        self.given_up_events += 1
+        self.discarded_events += 1
 
     def guard(self, event: Event[Any]) -> None:
         """Return None: only a reader of the store knows of crashes."""

@@ -25,7 +25,7 @@ from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.route_claims import RouteUse
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.call import AnswerT, Call, RequestT
+from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
 from meshfold_mesh.protocol.live import OFFSETS, Offsets, OffsetsQuery
 from meshfold_mesh.protocol.paging import pages
 from meshfold_mesh.rpc.requester import Requester
@@ -48,8 +48,8 @@ _Offsets = dict[str, int]
 
 
 async def ask_when_back(
-    requester: Requester, node: Identity, call: Call[RequestT, AnswerT], request: RequestT
-) -> AnswerT:
+    requester: Requester, node: Identity, call: Call[RequestT, ResponseT], request: RequestT
+) -> ResponseT:
     """Ask a node until it answers. The caller limits the time."""
     while True:
         with contextlib.suppress(TransportTimeout):

@@ -13,18 +13,18 @@ from meshfold_core.errors import FrameRejected
 from meshfold_security import Identity
 from meshfold_security.frame import SENDER_TAG
 
-__all__ = ("Introduced", "introduce")
+__all__ = ("IdentityEnvelope", "introduce")
 
 
 @dataclass(frozen=True, slots=True)
-class Introduced:
+class IdentityEnvelope:
     """Sealed bytes behind the identity record of their sender. Nothing is verified yet."""
 
     identity: bytes
     sealed: bytes
 
     @classmethod
-    def parse(cls, data: bytes) -> Introduced:
+    def parse(cls, data: bytes) -> IdentityEnvelope:
         """Split what `introduce` joined.
 
         :raises FrameRejected: with reason `short` if the identity record is incomplete

@@ -18,7 +18,7 @@ from meshfold_mesh.member.directory import MEMBERS_MAX
 from meshfold_security import Identity, NodeKeys
 from meshfold_security.keys import verify
 
-__all__ = ("Changes", "ListedMember", "MemberList")
+__all__ = ("ListedMember", "MemberList", "MemberListDelta")
 
 DOMAIN: Final = b"MF1 member list"
 #: Members in one message.
@@ -35,7 +35,7 @@ class ListedMember(msgspec.Struct, frozen=True, array_like=True):
     identity: bytes = b""
 
 
-class Changes(msgspec.Struct, frozen=True):
+class MemberListDelta(msgspec.Struct, frozen=True):
     """What has changed in a list between two versions."""
 
     list_id: str
@@ -52,7 +52,7 @@ class Changes(msgspec.Struct, frozen=True):
         return keys.tag + keys.sign(DOMAIN, cluster + body) + body
 
     @staticmethod
-    def verified(record: bytes, voters: Mapping[bytes, Identity]) -> Changes:
+    def verified(record: bytes, voters: Mapping[bytes, Identity]) -> MemberListDelta:
         """Read a record.
 
         :raises FrameRejected: if none of the voters has signed it, or it is malformed
@@ -64,7 +64,7 @@ class Changes(msgspec.Struct, frozen=True):
             raise FrameRejected("member", "a member list of no voter")
         verify(voter.node_pub, DOMAIN, voter.cluster + body, signature)
         try:
-            return msgspec.json.decode(body, type=Changes)
+            return msgspec.json.decode(body, type=MemberListDelta)
         except (msgspec.DecodeError, ValueError) as error:
             raise FrameRejected("format", f"a member list: {error}") from None
 
@@ -89,14 +89,16 @@ class MemberList:
                 self.entries[tag] = entry
                 self._changed[tag] = self.version
 
-    def changes(self, list_id: str, version: int) -> Changes:
+    def changes(self, list_id: str, version: int) -> MemberListDelta:
         """The next changes for a copy. A copy of another list begins anew."""
         since = version if list_id == self.id else 0
         tags = list(islice((tag for tag, at in self._changed.items() if at > since), PAGE_MAX))
         last = self._changed[tags[-1]] if tags else self.version
-        return Changes(self.id, since, last, {tag: self.entries[tag] for tag in tags}, last < self.version)
+        return MemberListDelta(
+            self.id, since, last, {tag: self.entries[tag] for tag in tags}, last < self.version
+        )
 
-    def apply(self, changes: Changes) -> bool:
+    def apply(self, changes: MemberListDelta) -> bool:
         """Apply changes, unless they are old or leave a gap.
 
         Return whether the copy has caught up with their sender.

@@ -39,7 +39,7 @@ class PendingFrames:
         self._size_bytes = 0
         #: frames that ever waited, and those given up
         self.added = 0
-        self.given_up = 0
+        self.discarded = 0
 
     def __len__(self) -> int:
         return len(self._frames)
@@ -65,7 +65,7 @@ class PendingFrames:
     ) -> None:
         """Keep a frame until `release`, or `expire`. Without room it is given up at once."""
         if len(self._frames) >= FRAMES_MAX or self._size_bytes + len(message.data) > BYTES_MAX:
-            self.given_up += 1
+            self.discarded += 1
             give_up(message)
             return
         self._frames.append(_Pending(route, sender, message, now_ms, retry, give_up))
@@ -95,5 +95,5 @@ class PendingFrames:
             frame = self._frames.popleft()
             self._count[frame.route, frame.sender] -= 1
             self._size_bytes -= len(frame.message.data)
-            self.given_up += 1
+            self.discarded += 1
             frame.give_up(frame.message)

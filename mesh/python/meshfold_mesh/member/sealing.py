@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshfold_core.model.registry import FrameKind
-from meshfold_mesh.member.introduced import Introduced, introduce
+from meshfold_mesh.member.introduced import IdentityEnvelope, introduce
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_security import (
@@ -69,7 +69,7 @@ class Sealing:
 
         :raises FrameRejected: if the message or the identity in front of it is not authentic
         """
-        message = Introduced.parse(data)
+        message = IdentityEnvelope.parse(data)
         self._trust.directory.admit(message.identity)
         opened = self.opener.open_box(message.sealed, subject, any_time=True)
         self._me.clock.witness(opened.header.hlc)

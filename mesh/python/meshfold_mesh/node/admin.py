@@ -15,7 +15,7 @@ from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.node.session import Session
-from meshfold_mesh.protocol.call import NOTHING, AnswerT, Call, RequestT, Responses
+from meshfold_mesh.protocol.call import NOTHING, Call, RequestT, Responses, ResponseT
 from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.protocol.store import DURABLE_STORE, StoreSummary
 from meshfold_mesh.protocol.subjects import GROUP
@@ -50,13 +50,13 @@ class NodeAdmin:
     @overload
     def query(
         self,
-        call: Call[RequestT, AnswerT],
+        call: Call[RequestT, ResponseT],
         request: RequestT,
         /,
         *,
         node: str | None = None,
         timeout: Duration | None = None,
-    ) -> Reply[AnswerT]: ...
+    ) -> Reply[ResponseT]: ...
     @overload
     def query(
         self,
@@ -100,15 +100,15 @@ class NodeAdmin:
         return self._lifecycle.reply(self._query(call, request, node, timeout))
 
     async def _query(
-        self, call: Call[RequestT, AnswerT], request: RequestT, node: str | None, timeout_s: float | None
-    ) -> AnswerT:
+        self, call: Call[RequestT, ResponseT], request: RequestT, node: str | None, timeout_s: float | None
+    ) -> ResponseT:
         if node is None and call.answered_by != "node":
             return await self._session.voter_client.ask(call, request, timeout_s)
         return await self._session.inspector.ask(node, call, request, timeout_s)
 
     def query_all(
-        self, call: Call[RequestT, AnswerT], request: RequestT, /, *, timeout: Duration | None = None
-    ) -> Reply[Responses[AnswerT]]:
+        self, call: Call[RequestT, ResponseT], request: RequestT, /, *, timeout: Duration | None = None
+    ) -> Reply[Responses[ResponseT]]:
         """Send a control request to all live members and all voters, and collect their responses.
 
         Nodes that return an error or do not respond are listed in `silent` of the result.
@@ -183,10 +183,10 @@ class NodeAdmin:
 
     async def change_policy(
         self,
-        call: Call[RequestT, SignedChange[AnswerT]],
+        call: Call[RequestT, SignedChange[ResponseT]],
         request: RequestT,
-        done: Callable[[AnswerT, PolicyRecord], bool],
-    ) -> AnswerT:
+        done: Callable[[ResponseT, PolicyRecord], bool],
+    ) -> ResponseT:
         """Request a policy change, and verify it against the policy record that the voters have signed.
 
         The verification prevents a single compromised voter from pretending that the change was made.

@@ -85,7 +85,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.live.handler_spec import HandlerSpec
     from meshfold_mesh.log.options import ReadOptions
     from meshfold_mesh.node.processing.calls import Calls
-    from meshfold_mesh.sites.parts import Parts
+    from meshfold_mesh.sites.parts import LinkParts
 
 __all__ = ("Session",)
 
@@ -546,11 +546,11 @@ class Session:
         self.check_durability("reads", task.route, lambda: consumer.state == "closed")
         return consumer
 
-    def site_parts(self) -> Parts:
+    def site_parts(self) -> LinkParts:
         """Return the parts that links between sites need."""
-        from meshfold_mesh.sites.parts import Parts
+        from meshfold_mesh.sites.parts import LinkParts
 
-        return Parts(
+        return LinkParts(
             self.me,
             self.trust,
             self.sealing,

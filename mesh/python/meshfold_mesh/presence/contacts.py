@@ -26,7 +26,7 @@ from meshfold_mesh.protocol.records import Heartbeat, Tally
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_security.capability import pattern_overlap
 
-__all__ = ("Addressed", "Contacts")
+__all__ = ("AddressedHeartbeat", "Contacts")
 
 #: Heartbeats go on to a silent contact for this time, because only the network may be down.
 SILENT_S: Final = 60.0
@@ -36,7 +36,7 @@ RECIPIENTS_MAX: Final = 32
 PLAN_MS: Final = 30_000
 
 
-class Addressed(NamedTuple):
+class AddressedHeartbeat(NamedTuple):
     """A heartbeat and the subjects on which it is sent."""
 
     heartbeat: Heartbeat
@@ -78,18 +78,18 @@ class Contacts:
         """The contacts that got the last heartbeat, without voters."""
         return frozenset(self._addressed)
 
-    def address(self, heartbeat: Heartbeat) -> Iterator[Addressed]:
+    def address(self, heartbeat: Heartbeat) -> Iterator[AddressedHeartbeat]:
         """Cut our heartbeat down to what concerns each recipient."""
         own = self._me.identity.tag
         voters = [voter.tag for voter in self._trust.voters]
         for _, routes, reads, grants, heard, subjects in self._current_parts(heartbeat, voters):
             part = structs.replace(heartbeat, routes=routes, reads=reads, grants=grants, heard=heard)
-            yield Addressed(part, subjects)
+            yield AddressedHeartbeat(part, subjects)
         whole = structs.replace(heartbeat, heard=self._trust.directory.heard_incarnations(voters))
-        yield Addressed(whole, (self._subjects.node("h", own),))
+        yield AddressedHeartbeat(whole, (self._subjects.node("h", own),))
         if own in voters:
             brief = structs.replace(heartbeat, grants=[], routes=[], reads=[], brief=True)
-            yield Addressed(brief, (self._subjects.voter_beat(own),))
+            yield AddressedHeartbeat(brief, (self._subjects.voter_beat(own),))
 
     def _current_parts(self, heartbeat: Heartbeat, voters: list[bytes]) -> list[_Part]:
         trust = self._trust

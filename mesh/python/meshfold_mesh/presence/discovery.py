@@ -22,7 +22,7 @@ from meshfold_mesh.presence.contacts import Contacts
 from meshfold_mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold_mesh.presence.heartbeats import Heartbeats
 from meshfold_mesh.presence.introductions import Introductions
-from meshfold_mesh.presence.member_subscriber import Everyone, MemberSubscriber
+from meshfold_mesh.presence.member_subscriber import Membership, MemberSubscriber
 from meshfold_mesh.presence.saved_contacts import SavedContacts
 from meshfold_mesh.protocol.call import Call, RequestT
 from meshfold_mesh.protocol.consumers import CONSUMER_PRODUCER, FindProducer, ProducingTask
@@ -218,7 +218,7 @@ class Discovery:
         """
         return await self._voter_client.ask(CONSUMER_PRODUCER, FindProducer(producer))
 
-    async def everyone(self) -> Everyone:
+    async def everyone(self) -> Membership:
         """Return the members as the voters know them.
 
         If no voter answers, those that this node or its folder knows.
@@ -228,4 +228,4 @@ class Discovery:
         try:
             return await self.member_list.everyone()
         except (TransportTimeout, TransportClosed):
-            return Everyone([*self._trust.directory.present(), *self._saved.nearby()], [], complete=False)
+            return Membership([*self._trust.directory.present(), *self._saved.nearby()], [], complete=False)

@@ -23,7 +23,7 @@ from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.live.catch_up import Producer
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.diagnostics import Diagnostics
-from meshfold_mesh.member.introduced import Introduced
+from meshfold_mesh.member.introduced import IdentityEnvelope
 from meshfold_mesh.member.pattern_uses import uses_among
 from meshfold_mesh.member.policy_sync import OTHER_LIFE
 from meshfold_mesh.member.route_claims import RouteUse, parse_address
@@ -254,7 +254,7 @@ class HeartbeatReceiver:
     def _open(self, message: Message) -> tuple[Identity, Header, Heartbeat]:
         me = self._me
         subjects = self._connection.subjects
-        introduced = Introduced.parse(message.data)
+        introduced = IdentityEnvelope.parse(message.data)
         sender = self._trust.directory.admit(introduced.identity)
         if self._trust.is_retired(sender):
             raise FrameRejected("revoked", f"{sender.name} was retired")

@@ -13,11 +13,11 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError, TransportTimeout
 from meshfold_mesh.member.directory import HEARTBEAT_S, MEMBERS_MAX, Directory
 from meshfold_mesh.member.known_voters import KnownVoters
-from meshfold_mesh.member.member_list import PAGE_MAX, WAIT_S, Changes, MemberList
+from meshfold_mesh.member.member_list import PAGE_MAX, WAIT_S, MemberList, MemberListDelta
 from meshfold_mesh.protocol.discovery import ALIVE, MemberChanges, MemberListVersion
 from meshfold_security import Identity
 
-__all__ = ("Everyone", "MemberSubscriber")
+__all__ = ("MemberSubscriber", "Membership")
 
 #: A subscription ends if it was not renewed for this time.
 SUBSCRIBED_S: Final = 30.0
@@ -25,7 +25,7 @@ SUBSCRIBED_S: Final = 30.0
 PAGES_MAX: Final = 4 * MEMBERS_MAX // PAGE_MAX
 
 
-class Everyone(NamedTuple):
+class Membership(NamedTuple):
     """The members of the mesh."""
 
     living: list[Identity]
@@ -90,11 +90,11 @@ class MemberSubscriber:
         record = answer.changes
         voters = self._known_voters.by_tag
         # The voter may have been removed while it answered.
-        complete = record[:8] in voters and self._list.apply(Changes.verified(record, voters))
+        complete = record[:8] in voters and self._list.apply(MemberListDelta.verified(record, voters))
         self._voter = record[:8] if complete else b""
         return complete
 
-    async def everyone(self) -> Everyone:
+    async def everyone(self) -> Membership:
         """Return the members.
 
         :raises TransportTimeout: if no voter answers
@@ -108,8 +108,8 @@ class MemberSubscriber:
                 return self._copied()
         raise TransportTimeout("no voter has sent all of its member list", fix="try again")
 
-    def _copied(self) -> Everyone:
+    def _copied(self) -> Membership:
         entries = self._list.entries.values()
         admit = self._directory.admit
         living = [admit(entry.identity) for entry in entries if entry.state == "alive"]
-        return Everyone(living, sorted(entry.name for entry in entries if entry.state == "silent"))
+        return Membership(living, sorted(entry.name for entry in entries if entry.state == "silent"))

@@ -16,18 +16,18 @@ from meshfold_core.errors import FrameRejected
 
 __all__ = (
     "NOTHING",
-    "AnswerT",
     "Call",
     "ChangeRequest",
     "Count",
     "Empty",
     "Record",
     "RequestT",
+    "ResponseT",
     "Responses",
 )
 
 RequestT = TypeVar("RequestT")
-AnswerT = TypeVar("AnswerT")
+ResponseT = TypeVar("ResponseT")
 #: A number of things, an index or a version.
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
@@ -55,7 +55,7 @@ NOTHING: Final = Empty()
 
 
 @dataclass(frozen=True, eq=False)
-class Call(Generic[RequestT, AnswerT]):
+class Call(Generic[RequestT, ResponseT]):
     """A command, with the types of its request and of its answer.
 
     :raises TypeError: if the types do not treat unknown fields as `changes_mesh` demands
@@ -63,7 +63,7 @@ class Call(Generic[RequestT, AnswerT]):
 
     name: str
     request: type[RequestT]
-    answer: type[AnswerT]
+    answer: type[ResponseT]
     _: KW_ONLY
     #: `node`: the node that is asked. `voter`: any voter. `leader`: the voter that leads;
     #: the others raise `NotLeader`.
@@ -103,7 +103,7 @@ class Call(Generic[RequestT, AnswerT]):
         except (ValueError, RecursionError) as error:
             raise FrameRejected("format", f"invalid request `{self.name}`: {error!s:.200}") from None
 
-    def decode_response(self, data: bytes | msgspec.Raw, sender: str) -> AnswerT:
+    def decode_response(self, data: bytes | msgspec.Raw, sender: str) -> ResponseT:
         """Decode an answer of the node named `sender` from JSON.
 
         :raises FrameRejected: with reason `format` if it is malformed
@@ -117,11 +117,11 @@ class Call(Generic[RequestT, AnswerT]):
 
 
 @dataclass(frozen=True, slots=True)
-class Responses(Generic[AnswerT]):
+class Responses(Generic[ResponseT]):
     """What all nodes answered to one call."""
 
     #: by name of the node, in alphabetical order
-    answers: dict[str, AnswerT]
+    answers: dict[str, ResponseT]
     #: a text for each node that did not answer: its name, a colon and the reason
     silent: tuple[str, ...] = ()
 

@@ -13,12 +13,12 @@ import msgspec
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.field_types import Counts, Int64, Measure, Name, Text, clamp
 
-__all__ = ("LaneRow", "LinkReport", "LinkState", "LinkSummary", "LinkTraffic", "SiteBudget", "summary_of")
+__all__ = ("ChannelRow", "LinkReport", "LinkState", "LinkSummary", "LinkTraffic", "SiteBudget", "summary_of")
 
 LinkState = Literal["waiting", "offline", "blocked", "lagging", "current", "stopped"]
 
 
-class LaneRow(Record, frozen=True, kw_only=True):
+class ChannelRow(Record, frozen=True, kw_only=True):
     """The progress of one route in one direction. The figures count events."""
 
     route: Name
@@ -73,7 +73,7 @@ class LinkReport(Record, frozen=True, kw_only=True):
     #: by subject: those of this end, and those that the other one has told
     problems: dict[str, str]
     their_problems: dict[str, str] = {}
-    routes: Annotated[list[LaneRow], msgspec.Meta(max_length=4096)]
+    routes: Annotated[list[ChannelRow], msgspec.Meta(max_length=4096)]
 
 
 #: Characters of the reason for which a link is blocked.
@@ -118,11 +118,11 @@ def summary_of(link: LinkReport, silent_s: float, offline_max_s: float) -> LinkS
     """Return the summary of a report."""
     reasons = [f"{subject}: {problem}" for subject, problem in link.problems.items()]
     reasons += (f"at {link.site}, {subject}: {problem}" for subject, problem in link.their_problems.items())
-    reasons += (f"{lane.route}: {lane.refused}" for lane in link.routes if lane.refused)
+    reasons += (f"{channel.route}: {channel.refused}" for channel in link.routes if channel.refused)
     reasons += (
-        f"{lane.route}: the space keeps events for only {lane.kept_s:,} s"
-        for lane in link.routes
-        if lane.kept_s is not None
+        f"{channel.route}: the space keeps events for only {channel.kept_s:,} s"
+        for channel in link.routes
+        if channel.kept_s is not None
     )
     return LinkSummary(
         site=link.site,
@@ -139,8 +139,8 @@ def summary_of(link: LinkReport, silent_s: float, offline_max_s: float) -> LinkS
     )
 
 
-def _traffic(lanes: list[LaneRow], direction: Literal["in", "out"]) -> LinkTraffic:
-    rows = [lane for lane in lanes if lane.direction == direction and not lane.metadata]
+def _traffic(channels: list[ChannelRow], direction: Literal["in", "out"]) -> LinkTraffic:
+    rows = [channel for channel in channels if channel.direction == direction and not channel.metadata]
     return LinkTraffic(
         len(rows),
         clamp(sum(row.delivered for row in rows)),

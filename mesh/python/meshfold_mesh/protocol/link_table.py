@@ -48,7 +48,7 @@ class LinkTable(Record, frozen=True, kw_only=True, omit_defaults=True):
     store_bytes: int | None = None
     #: a site that is silent for longer is a problem
     offline_max_s: float = 300.0
-    # The rest is described by `meshfold_mesh.sites.Rules`.
+    # The rest is described by `meshfold_mesh.sites.LinkRules`.
     priority: tuple[str, ...] = ()
     newest_first: tuple[str, ...] = ()
     metadata_first: tuple[str, ...] = ()

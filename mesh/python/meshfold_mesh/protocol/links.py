@@ -55,7 +55,7 @@ __all__ = (
 )
 
 RequestT = TypeVar("RequestT")
-AnswerT = TypeVar("AnswerT")
+ResponseT = TypeVar("ResponseT")
 
 #: The other sites of one mesh.
 SITES_MAX: Final = 512
@@ -246,11 +246,11 @@ class SiteChunk(Record, frozen=True):
 def _call(
     name: str,
     request: type[RequestT],
-    answer: type[AnswerT],
+    answer: type[ResponseT],
     answered_by: Literal["leader", "node"] = "leader",
     *,
     repeatable: bool = True,
-) -> Call[RequestT, AnswerT]:
+) -> Call[RequestT, ResponseT]:
     return Call(
         name,
         request,

@@ -23,7 +23,7 @@ __all__ = (
 #: Begins the names of the nodes that may run the links of this mesh. The one that leads this election does.
 LINK_PREFIX: Final = "link-"
 LINKS_ELECTION: Final = "links"
-#: Behind an address, it names the lane that has only the metadata of that route.
+#: Behind an address, it names the channel that has only the metadata of that route.
 METADATA: Final = "#metadata"
 #: Where the addresses of the routes that other sites have sent begin.
 MIRRORS: Final = "read.site"
@@ -31,9 +31,9 @@ MIRRORS: Final = "read.site"
 SPANS: Final = Address.parse("link-spans/trace/spans")
 
 
-def address_of(lane: str) -> str:
-    """Return the address of the route that a lane carries."""
-    return lane.removesuffix(METADATA)
+def address_of(channel: str) -> str:
+    """Return the address of the route that a channel carries."""
+    return channel.removesuffix(METADATA)
 
 
 def is_mirror(pattern: str) -> bool:

@@ -22,7 +22,7 @@ from meshfold_core.errors import (
 from meshfold_core.model.arguments import check_size
 from meshfold_core.ports.control_log import Change, LogStatus, Versioned
 from meshfold_mesh.base.reply import Reply
-from meshfold_mesh.protocol.call import AnswerT, Call, RequestT
+from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
 from meshfold_mesh.protocol.control_log import (
     LOG_GET,
     LOG_SNAPSHOT,
@@ -135,7 +135,7 @@ class NodeLog:
         """
         return self._status()
 
-    async def _ask(self, call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT:
+    async def _ask(self, call: Call[RequestT, ResponseT], request: RequestT) -> ResponseT:
         """Ask until there is an answer, for at most `CALL_S`.
 
         :raises TransportTimeout: if the only voter did not answer

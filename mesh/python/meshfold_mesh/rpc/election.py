@@ -39,7 +39,7 @@ from meshfold_mesh.protocol.elections import (
 )
 from meshfold_mesh.rpc.voter_client import VoterClient
 
-__all__ = ("Election", "MeshElectorate")
+__all__ = ("Election", "MeshElectionClient")
 
 #: Seconds between two queries of an observer.
 OBSERVE_S: Final = 0.25
@@ -54,7 +54,7 @@ class _Campaign:
     ends_s: float = math.inf
 
 
-class MeshElectorate:
+class MeshElectionClient:
     """Campaigns and renews leases over queries to the voters.
 
     Implements `meshfold_consensus.ElectionClient`.
@@ -157,7 +157,7 @@ class Election:
     def __init__(
         self,
         name: str,
-        electorate: Callable[[], MeshElectorate],
+        electorate: Callable[[], MeshElectionClient],
         clock: Clock,
         run: Callable[[Coroutine[Any, Any, Any]], Reply[Any]],
     ) -> None:

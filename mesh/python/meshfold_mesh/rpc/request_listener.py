@@ -27,14 +27,14 @@ from meshfold_core.logs import get_logger
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.transport import Message
 from meshfold_mesh.member.connection import BrokerConnection
-from meshfold_mesh.member.introduced import Introduced, introduce
+from meshfold_mesh.member.introduced import IdentityEnvelope, introduce
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.records import Query, ResponseMessage, Write, decode, embed, encode
 from meshfold_mesh.protocol.writes import WriteOutcome
-from meshfold_mesh.rpc.requester import answer_subject
+from meshfold_mesh.rpc.requester import reply_subject
 from meshfold_security import Identity, OpenedControl
 from meshfold_security.channel import REQUEST, KeyShare, Party
 from meshfold_security.frame import ADDRESS_TAG, SENDER_TAG
@@ -152,7 +152,7 @@ class RequestListener(Generic[Request]):
 
         def seal(answer: ResponseMessage) -> bytes:
             body = encode(structs.replace(answer, share=share))
-            return sealing.seal_message(FrameKind.ANSWER, opened.sender, body, answer_subject(opened.header))
+            return sealing.seal_message(FrameKind.ANSWER, opened.sender, body, reply_subject(opened.header))
 
         if opened.stale and not sealing.nonce.proves(request.nonce, self._me.clock.mono_ms()):
             # After an unclean stop every sender is asked for this proof. Nothing is wrong with its request.
@@ -283,4 +283,4 @@ def _header(data: bytes) -> bytes:
 
     That has the tags of recipient and sender at the same place in boxes and on channels.
     """
-    return data if data.startswith(REQUEST) else Introduced.parse(data).sealed
+    return data if data.startswith(REQUEST) else IdentityEnvelope.parse(data).sealed

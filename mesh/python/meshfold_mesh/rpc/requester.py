@@ -23,19 +23,19 @@ from msgspec import Raw, structs
 from meshfold_core.errors import FrameRejected, TransportTimeout
 from meshfold_core.model.registry import FrameKind
 from meshfold_mesh.member.connection import BrokerConnection
-from meshfold_mesh.member.introduced import Introduced
+from meshfold_mesh.member.introduced import IdentityEnvelope
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import AnswerT, Call, RequestT
+from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
 from meshfold_mesh.protocol.records import Query, ResponseMessage, Write, decode, embed, encode
-from meshfold_mesh.rpc.answer_checks import check_answer
+from meshfold_mesh.rpc.response_checks import check_response
 from meshfold_security import Header, Identity
 from meshfold_security.channel import Channel, KeyShare, Party
 from meshfold_security.channel_table import RESET, open_reset
 from meshfold_security.wrap_record import WRAP_MAGIC
 
-__all__ = ("Requester", "answer_subject")
+__all__ = ("Requester", "reply_subject")
 
 #: How often one request is sealed: to newer wrapping keys, and with newer nonces.
 ATTEMPTS_MAX: Final = 8
@@ -73,15 +73,15 @@ class Requester:
     async def ask(
         self,
         recipient: Identity,
-        call: Call[RequestT, AnswerT],
+        call: Call[RequestT, ResponseT],
         request: RequestT,
         timeout_s: float | None = None,
         *,
         as_voter: bool = False,
-    ) -> AnswerT:
+    ) -> ResponseT:
         """Send a request to a node, once, and return its answer. Raises as `send`.
 
-        The answer contains only what the recipient may know (`answer_checks`).
+        The answer contains only what the recipient may know (`response_checks`).
 
         :param timeout_s: default: that of the call
         :param as_voter: use the subject on which the node answers only while it is a voter,
@@ -93,7 +93,7 @@ class Requester:
         subject = subjects.voter_queries(tag) if as_voter else subjects.node("q", tag)
         timeout_s = call.timeout_s if timeout_s is None else timeout_s
         document = await self.send(recipient, query, subject, timeout_s, is_frequent=call.is_frequent)
-        return check_answer(call.decode_response(document, recipient.name), recipient, self._trust.book)
+        return check_response(call.decode_response(document, recipient.name), recipient, self._trust.book)
 
     async def send(
         self,
@@ -205,7 +205,7 @@ class Requester:
             message = await self._connection.transport.request(
                 subject, request, timeout_s=max(0.0, end - asyncio.get_running_loop().time())
             )
-            reply = Introduced.parse(message.data)
+            reply = IdentityEnvelope.parse(message.data)
             # In both cases below the recipient has done nothing yet.
             if reply.sealed.startswith(WRAP_MAGIC):
                 self._take_wrap(reply, recipient)
@@ -218,7 +218,7 @@ class Requester:
                 self._nonces.popitem(last=False)
         raise FrameRejected("replay", f"{recipient.name} takes no question of ours for a fresh one")
 
-    def _take_wrap(self, reply: Introduced, recipient: Identity) -> None:
+    def _take_wrap(self, reply: IdentityEnvelope, recipient: Identity) -> None:
         directory = self._trust.directory
         tag = directory.admit(reply.identity).tag
         if tag != recipient.tag:
@@ -231,7 +231,7 @@ class Requester:
     def _open_answer(
         self, data: bytes, expected: Identity, request: bytes, share: KeyShare | None
     ) -> ResponseMessage:
-        subject = answer_subject(Header.parse(Introduced.parse(request).sealed))
+        subject = reply_subject(Header.parse(IdentityEnvelope.parse(request).sealed))
         opened = self._sealing.open_message(data, subject)
         if opened.sender.tag != expected.tag:
             raise FrameRejected("role", "another node answered")
@@ -247,7 +247,7 @@ class Requester:
         return answer
 
 
-def answer_subject(request: Header) -> str:
+def reply_subject(request: Header) -> str:
     """The name that the answer to a request is bound to. No other request of any node has it."""
     return f"answer.{request.sender_tag.hex()}.{request.incarnation.hex()}.{request.frame_ctr}"
 

@@ -14,7 +14,7 @@ from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import AnswerT, Call, RequestT
+from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
 from meshfold_mesh.protocol.records import Query, ResponseMessage, embed
 from meshfold_mesh.rpc.request_listener import RequestListener
 from meshfold_security import Identity
@@ -32,7 +32,7 @@ class Handlers(Protocol):
     """Where handlers of queries are registered."""
 
     def serve(
-        self, call: Call[RequestT, AnswerT], handler: Callable[[Identity, RequestT], Awaitable[AnswerT]]
+        self, call: Call[RequestT, ResponseT], handler: Callable[[Identity, RequestT], Awaitable[ResponseT]]
     ) -> None:
         """Answer a call with `handler(sender, request)` from now on."""
         ...
@@ -79,7 +79,7 @@ class Responder:
         return served is not None and served.call.has_own_limits
 
     def serve(
-        self, call: Call[RequestT, AnswerT], handler: Callable[[Identity, RequestT], Awaitable[AnswerT]]
+        self, call: Call[RequestT, ResponseT], handler: Callable[[Identity, RequestT], Awaitable[ResponseT]]
     ) -> None:
         """Answer a call with `handler(sender, request)` from now on.
 
@@ -87,7 +87,7 @@ class Responder:
         """
         self._served[call.name] = _Served(call, handler)
 
-    async def answer_self(self, call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT:
+    async def answer_self(self, call: Call[RequestT, ResponseT], request: RequestT) -> ResponseT:
         """Answer a request of this node itself, without the broker.
 
         It is checked like that of any other node.
@@ -95,7 +95,9 @@ class Responder:
         :raises ConfigError: if this node does not serve the call
         """
         served = self._find(call.name)
-        answer: AnswerT = await served.handler(self._me.identity, served.call.decode_request(embed(request)))
+        answer: ResponseT = await served.handler(
+            self._me.identity, served.call.decode_request(embed(request))
+        )
         return answer
 
     def _find(self, name: str) -> _Served:

@@ -16,7 +16,7 @@ from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.voter_list_sync import VoterListSync
-from meshfold_mesh.protocol.call import NOTHING, AnswerT, Call, RequestT
+from meshfold_mesh.protocol.call import NOTHING, Call, RequestT, ResponseT
 from meshfold_mesh.protocol.credentials import CHALLENGE
 from meshfold_mesh.protocol.elections import GROUP_LEADER, GroupName
 from meshfold_mesh.protocol.subjects import GROUP
@@ -87,11 +87,11 @@ class VoterClient:
     async def _ask_one(
         self,
         voter: Identity,
-        call: Call[RequestT, AnswerT],
+        call: Call[RequestT, ResponseT],
         request: RequestT,
         timeout_s: float,
         prove: Prove[RequestT] | None,
-    ) -> AnswerT:
+    ) -> ResponseT:
         if self.answers_itself and self._me.is_ours(voter):
             return await self._responder.answer_self(call, request)
         # An answer that is queued behind entries is not lost, and asking again would only add to the queue.
@@ -105,11 +105,11 @@ class VoterClient:
 
     async def ask_once(
         self,
-        call: Call[RequestT, AnswerT],
+        call: Call[RequestT, ResponseT],
         request: RequestT,
         timeout_s: float | None = None,
         prove: Prove[RequestT] | None = None,
-    ) -> AnswerT:
+    ) -> ResponseT:
         """Ask the leader, following redirects. If it does not answer, the next call asks another voter.
 
         :param timeout_s: for each voter that is asked
@@ -139,11 +139,11 @@ class VoterClient:
 
     async def ask(
         self,
-        call: Call[RequestT, AnswerT],
+        call: Call[RequestT, ResponseT],
         request: RequestT,
         timeout_s: float | None = None,
         prove: Prove[RequestT] | None = None,
-    ) -> AnswerT:
+    ) -> ResponseT:
         """Ask until a voter answers, over elections among them:
         for `ASK_S_MAX`, and each voter at least once.
 
@@ -175,12 +175,12 @@ class VoterClient:
 
     async def _poll(
         self,
-        call: Call[RequestT, AnswerT],
+        call: Call[RequestT, ResponseT],
         request: RequestT,
         timeout_s: float,
         prove: Prove[RequestT] | None,
-    ) -> AnswerT:
-        async def send(voter: Identity, timeout_s: float) -> AnswerT:
+    ) -> ResponseT:
+        async def send(voter: Identity, timeout_s: float) -> ResponseT:
             return await self._ask_one(voter, call, request, timeout_s, prove)
 
         def again() -> list[Identity]:
@@ -195,11 +195,11 @@ class VoterClient:
 
     async def _find_leader_and_ask(
         self,
-        call: Call[RequestT, AnswerT],
+        call: Call[RequestT, ResponseT],
         request: RequestT,
         timeout_s: float,
         prove: Prove[RequestT] | None,
-    ) -> AnswerT:
+    ) -> ResponseT:
         """Find the leader with a request that may be repeated, then send the one that may not."""
         loop = asyncio.get_running_loop()
         end_s = loop.time() + ASK_S_MAX

@@ -10,7 +10,7 @@ from typing import Any, Final, Generic
 
 from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.errors import MeshfoldError, NoQuorum, NotLeader, TransportClosed, TransportTimeout
-from meshfold_mesh.protocol.call import AnswerT
+from meshfold_mesh.protocol.call import ResponseT
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_security import Identity
 
@@ -28,7 +28,7 @@ SLOW_PAUSE_S_MAX: Final = 2.0
 TRANSIENT: Final = (TransportTimeout, TransportClosed, NotLeader, NoQuorum)
 
 
-class VoterPoll(Generic[AnswerT]):
+class VoterPoll(Generic[ResponseT]):
     """One request on its way to the voters. They are asked in rounds, and never twice at the same time.
 
     :param name: of the call
@@ -40,7 +40,7 @@ class VoterPoll(Generic[AnswerT]):
     def __init__(
         self,
         name: str,
-        send: Callable[[Identity, float], Coroutine[Any, Any, AnswerT]],
+        send: Callable[[Identity, float], Coroutine[Any, Any, ResponseT]],
         *,
         timeout_s: float,
         patience_s: float,
@@ -57,7 +57,7 @@ class VoterPoll(Generic[AnswerT]):
         self._voters: list[Identity] = []
         self._due: list[Identity] = []
         self._requests = Subtasks()
-        self._pending: dict[asyncio.Task[AnswerT], Identity] = {}
+        self._pending: dict[asyncio.Task[ResponseT], Identity] = {}
         #: tags of the voters that have had their turn
         self._tried: set[bytes] = set()
         self._leader_is_slow = False
@@ -67,7 +67,7 @@ class VoterPoll(Generic[AnswerT]):
 
     async def run(
         self, voters: list[Identity], again: Callable[[], list[Identity]]
-    ) -> tuple[Identity, AnswerT]:
+    ) -> tuple[Identity, ResponseT]:
         """Return the first answer, with the voter that gave it.
 
         :param voters: in the order in which they are asked
@@ -94,12 +94,12 @@ class VoterPoll(Generic[AnswerT]):
         self._voters = voters
         self._due = [voter for voter in voters if voter not in self._pending.values()]
 
-    async def _ask_next(self) -> tuple[Identity, AnswerT] | None:
+    async def _ask_next(self) -> tuple[Identity, ResponseT] | None:
         voter = self._due.pop(0)
         self._pending[self._requests.start(self._send(voter, self._timeout_s))] = voter
         return await self._collect(SILENT_S)
 
-    async def _pause(self, again: Callable[[], list[Identity]]) -> tuple[Identity, AnswerT] | None:
+    async def _pause(self, again: Callable[[], list[Identity]]) -> tuple[Identity, ResponseT] | None:
         """Wait after a round, and begin the next one if there is time."""
         late = self._loop.time() >= self._began_s + self._patience_s
         over = late and all(voter.tag in self._tried for voter in self._voters)
@@ -114,7 +114,7 @@ class VoterPoll(Generic[AnswerT]):
             self._timeout_s = min(2 * self._timeout_s, self._timeout_s_max)
         return answered
 
-    async def _collect(self, wait_s: float | None) -> tuple[Identity, AnswerT] | None:
+    async def _collect(self, wait_s: float | None) -> tuple[Identity, ResponseT] | None:
         """Wait until a pending request is done, or for some time. Return its answer, and note its error."""
         if not self._pending:
             await asyncio.sleep(wait_s or 0)

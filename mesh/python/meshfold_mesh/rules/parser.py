@@ -16,7 +16,7 @@ from meshfold_mesh.rules.checks import CHECKED_VERBS, check_can, check_cannot, m
 from meshfold_mesh.rules.document import Document, choices
 from meshfold_mesh.rules.lines import Place
 from meshfold_mesh.rules.link_parser import parse_link
-from meshfold_mesh.rules.reserved_names import refuse_reserved_name
+from meshfold_mesh.rules.reserved_names import reject_reserved_name
 from meshfold_mesh.rules.roles import MeshRules, Permission, Role
 from meshfold_mesh.rules.verbs import VERBS
 
@@ -106,7 +106,7 @@ class _Parser(Document):
                 place, f"{name!r} cannot be a node's name", "use a-z, 0-9 and -, and * for any of them"
             )
         with self.at(place):
-            refuse_reserved_name(name)
+            reject_reserved_name(name)
         return name
 
     def _time_ms(self, place: Place, value: object) -> int | None:

@@ -10,7 +10,7 @@ from typing import Final
 from meshfold_core.errors import ConfigError
 from meshfold_mesh.protocol.replicas import member_of
 
-__all__ = ("RESERVED_NAMES", "refuse_reserved_name")
+__all__ = ("RESERVED_NAMES", "reject_reserved_name")
 
 #: Each with what is kept under it.
 RESERVED_NAMES: Final = {
@@ -20,7 +20,7 @@ RESERVED_NAMES: Final = {
 }
 
 
-def refuse_reserved_name(name: str) -> None:
+def reject_reserved_name(name: str) -> None:
     """Return if a node may have this name.
 
     :raises ConfigError: if it is reserved

@@ -2,6 +2,6 @@
 
 from meshfold_mesh.sites.folder import LinkFolder
 from meshfold_mesh.sites.report import status, verify
-from meshfold_mesh.sites.rules import Budget, Rules
+from meshfold_mesh.sites.rules import Budget, LinkRules
 
-__all__ = ("Budget", "LinkFolder", "Rules", "status", "verify")
+__all__ = ("Budget", "LinkFolder", "LinkRules", "status", "verify")

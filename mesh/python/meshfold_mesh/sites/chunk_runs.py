@@ -1,4 +1,4 @@
-"""Runs: consecutive parcels that share the chunks of a large batch.
+"""Runs: consecutive bundles that share the chunks of a large batch.
 
 A reader holds only a few incomplete batches. So with newest first, a run overtakes only as a whole.
 """
@@ -14,14 +14,14 @@ from meshfold_core.model.registry import FrameKind
 from meshfold_mesh.log.entry import fill_entries
 from meshfold_security.frame import Flags, Header
 
-__all__ = ("RUN_MAX", "OpenRun", "fill_parcels")
+__all__ = ("RUN_MAX", "OpenRun", "fill_bundles")
 
-#: Parcels of a run. The largest batch has 128 chunks; a producer may have died before its last one.
+#: Bundles of a run. The largest batch has 128 chunks; a producer may have died before its last one.
 RUN_MAX: Final = 1024
 
 
-def fill_parcels(frames: list[bytes]) -> Iterator[list[bytes]]:
-    """Divide frames into parcels. One ends with each last chunk, or else large batches would share a run."""
+def fill_bundles(frames: list[bytes]) -> Iterator[list[bytes]]:
+    """Divide frames into bundles. One ends with each last chunk, or else large batches would share a run."""
     start = 0
     for end, frame in enumerate(frames, 1):
         if end == len(frames) or Header.parse(frame).flags & Flags.LAST:
@@ -30,22 +30,22 @@ def fill_parcels(frames: list[bytes]) -> Iterator[list[bytes]]:
 
 
 class OpenRun(msgspec.Struct):
-    """The parcels at the head of a lane whose batches are not complete yet."""
+    """The bundles at the head of a channel whose batches are not complete yet."""
 
-    parcels: int = 0
+    bundles: int = 0
     #: the producers whose last chunk is missing
     producers: list[bytes] = []
 
     def add(self, headers: Iterable[Header]) -> int:
-        """Take the frames of the next parcel. Return the length of the run if it ends here, or else 0."""
+        """Take the frames of the next bundle. Return the length of the run if it ends here, or else 0."""
         waiting = dict.fromkeys(self.producers, True)
         for header in headers:
             waiting[header.sender_tag] = header.kind is FrameKind.CHUNK and not header.flags & Flags.LAST
-        self.parcels = self.parcels + 1
+        self.bundles = self.bundles + 1
         self.producers = [tag for tag, waits in waiting.items() if waits]
-        if self.producers and self.parcels < RUN_MAX:
+        if self.producers and self.bundles < RUN_MAX:
             return 0
-        length = self.parcels
-        self.parcels = 0
+        length = self.bundles
+        self.bundles = 0
         self.producers = []
         return length

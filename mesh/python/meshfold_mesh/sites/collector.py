@@ -1,4 +1,5 @@
-"""`Collector`: the sealed frames of a durable route or of a mirror, verified, with vouchers, and each once.
+"""`FrameCollector`: the sealed frames of a durable route or of a mirror, verified, with vouchers,
+and each once.
 
 It decrypts none.
 """
@@ -34,13 +35,13 @@ from meshfold_mesh.sites.messages import encode, events_of
 from meshfold_security import Header
 from meshfold_security.epochs import unpack_vector
 
-__all__ = ("Collector", "first_place")
+__all__ = ("FrameCollector", "first_cursor")
 
 #: Frames are collected up to this size.
-PARCEL_BYTES: Final = 64 * 1024
+BUNDLE_BYTES: Final = 64 * 1024
 
 
-class _Place(msgspec.Struct, array_like=True):
+class _Cursor(msgspec.Struct, array_like=True):
     """Where a collector continues: in the store, by the counters of frames, and by the numbers of events."""
 
     store: ReaderOffset = msgspec.field(default_factory=ReaderOffset)
@@ -52,19 +53,19 @@ class _Place(msgspec.Struct, array_like=True):
     claimed: int = 0
 
 
-def first_place(route: Route[Any], *, is_new: bool) -> bytes:
-    """Return the place of a new lane.
+def first_cursor(route: Route[Any], *, is_new: bool) -> bytes:
+    """Return the place of a new channel.
 
     :param is_new: whether the route is newer than the link,
         so that all its events that have expired count as skipped
     """
-    return encode(_Place(ReaderOffset(passed={route.address: PassedCount("", 0, 0)} if is_new else {})))
+    return encode(_Cursor(ReaderOffset(passed={route.address: PassedCount("", 0, 0)} if is_new else {})))
 
 
-class Collector:
+class FrameCollector:
     """Collects the frames of one route.
 
-    After an error or a cancellation, make a new one from the last `place`.
+    After an error or a cancellation, make a new one from the last `cursor`.
 
     :param recipient: the name of the other site
     :param peer: the fingerprint of the other site, whose own frames are not sent back
@@ -79,12 +80,12 @@ class Collector:
         voters: VoterClient,
         log: DurableLog,
         route: Route[Any],
-        place: bytes,
+        cursor: bytes,
         recipient: bytes,
         peer: str,
     ) -> None:
-        self._place = msgspec.msgpack.decode(place, type=_Place) if place else _Place()
-        offset = self._place.store
+        self._cursor = msgspec.msgpack.decode(cursor, type=_Cursor) if cursor else _Cursor()
+        offset = self._cursor.store
         self._trust = trust
         self._sealing = sealing
         self._refusals = refusals
@@ -99,25 +100,25 @@ class Collector:
         self._peer = peer
         self._vouchers = Vouchers(voters)
         #: frames with a valid signature, each with the voucher that it came with, if any
-        self._found: list[tuple[bytes, bytes]] = []
-        self._found_bytes = 0
+        self._verified: list[tuple[bytes, bytes]] = []
+        self._verified_bytes = 0
 
     @property
-    def place(self) -> bytes:
+    def cursor(self) -> bytes:
         """The place behind the frames that `collect` has returned."""
-        return encode(self._place)
+        return encode(self._cursor)
 
     @property
     def skipped(self) -> int:
         """Events that were published, and will never be collected:
         they have expired in the store, or it has lost them.
         """
-        return min(2**60, self._place.skipped + self._place.store.missed)
+        return min(2**60, self._cursor.skipped + self._cursor.store.missed)
 
     async def unread(self) -> int:
         """Return how many events are stored behind the collected ones. Raises as `VoterClient.ask`."""
         state = await self._log.state(self._route)
-        return 0 if state is None else self._place.store.lag(self._route, state) or 0
+        return 0 if state is None else self._cursor.store.lag(self._route, state) or 0
 
     @property
     def caught_up(self) -> bool:
@@ -153,7 +154,7 @@ class Collector:
         if not is_mirror(route.address):
             writer = await self._log.proofs.writer(route.addr, tag, header.incarnation, entry)
             opener.verify_stored(route.addr, frame, writer, route.secrecy)
-            self._found.append((b"", frame))
+            self._verified.append((b"", frame))
         elif (batch := await self._log.opener.take(stored, Action.REPLAY_READ, self._numbering)) is not None:
             mirrored = unwrap(batch.meta, batch.payload)
             voucher = self._vouchers.check(mirrored.voucher)
@@ -164,8 +165,8 @@ class Collector:
                 # Such a copy could not be opened, and would displace the one that comes another way.
                 if unpack_vector(header.key_epochs) != voucher.vector:
                     raise FrameRejected("epoch", "the voucher has other keys")
-                self._found.append((voucher.raw, inner))
-        self._found_bytes += len(frame)
+                self._verified.append((voucher.raw, inner))
+        self._verified_bytes += len(frame)
 
     async def collect(self, linger_s: float, *, latest: bool) -> list[tuple[bytes, bytes]]:
         """Return the next (voucher, frame) and those that follow soon; none if there are none for a while.
@@ -176,11 +177,11 @@ class Collector:
         self._learn_from_consumer()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(linger_s) as linger:
-                while self._found and self._found_bytes < PARCEL_BYTES and not linger.expired():
+                while self._verified and self._verified_bytes < BUNDLE_BYTES and not linger.expired():
                     await self._frames.poll(self._take)
-        collected = self._found
-        self._found = []
-        self._found_bytes = 0
+        collected = self._verified
+        self._verified = []
+        self._verified_bytes = 0
         state = await self._log.state(self._route) if latest and collected else None
         new: list[tuple[bytes, bytes]] = []
         for theirs, frame in collected:
@@ -203,14 +204,14 @@ class Collector:
             if self._is_new(header, self._vouchers.check(voucher).fingerprint):
                 new.append((voucher, frame))
         if new and self.caught_up:
-            self._place.claimed = self._place.store.missed
+            self._cursor.claimed = self._cursor.store.missed
         return new
 
     def _is_new(self, header: Header, site: str) -> bool:
         """Record a frame. It is sealed only once, so its counter identifies it on whichever way it comes."""
-        place = self._place
+        cursor = self._cursor
         source = bytes.fromhex(site) + header.sender_tag + header.incarnation
-        frames = place.frames.touch(source + header.generation.to_bytes(4))
+        frames = cursor.frames.touch(source + header.generation.to_bytes(4))
         number = header.frame_ctr // 2 + 1
         if frames.leading(number, number):
             return False
@@ -218,14 +219,14 @@ class Collector:
         late = number < frames.last
         frames.add(number, number)
         if count := events_of(header):
-            events = place.events.touch(source)
+            events = cursor.events.touch(source)
             if late and events.ranges and events.ranges[0][0] < header.first_seq:
-                place.skipped = max(0, place.skipped - count)
+                cursor.skipped = max(0, cursor.skipped - count)
             elif events.ranges and not follows:
                 below = events.ranges[0][0] - header.first_seq - count
                 gap = max(0, below, header.first_seq - events.last - 1)
-                expired = min(gap, place.store.missed - place.claimed)
-                place.claimed += expired
-                place.skipped = min(2**60, place.skipped + gap - expired)
+                expired = min(gap, cursor.store.missed - cursor.claimed)
+                cursor.claimed += expired
+                cursor.skipped = min(2**60, cursor.skipped + gap - expired)
             events.add(header.first_seq, header.first_seq + count - 1)
         return True

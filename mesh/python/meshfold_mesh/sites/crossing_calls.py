@@ -22,16 +22,16 @@ from meshfold_mesh.protocol.invocations import INVOKE, InvocationOutcome, Invoca
 from meshfold_mesh.protocol.link_table import covers_for_site
 from meshfold_mesh.protocol.links import SITE_PAYLOAD, SITE_WRITE, SiteChunk, SiteWrite, SiteWritten
 from meshfold_mesh.protocol.live import ChunkPart
-from meshfold_mesh.sites.exchange import Question
+from meshfold_mesh.sites.exchange import SiteCall
 from meshfold_mesh.sites.link import SiteLink
-from meshfold_mesh.sites.parts import Parts
+from meshfold_mesh.sites.parts import LinkParts
 from meshfold_security import Identity
 
 __all__ = ("CrossingCalls",)
 
-_CALL: Final = Question("call", InvocationRequest, InvocationOutcome)
-_WRITE: Final = Question("write", SiteWrite, SiteWritten)
-_PAYLOAD: Final = Question("payload", SiteChunk, ChunkPart, urgent=False)
+_CALL: Final = SiteCall("call", InvocationRequest, InvocationOutcome)
+_WRITE: Final = SiteCall("write", SiteWrite, SiteWritten)
+_PAYLOAD: Final = SiteCall("payload", SiteChunk, ChunkPart, urgent=False)
 #: Bytes of a payload in one answer. On a slow line, a part that comes too late is sent again.
 PART_BYTES: Final = 64 * 1024
 #: The part of the time that the other site has to find a server.
@@ -45,7 +45,7 @@ class CrossingCalls:
     :param links: by site, as they change
     """
 
-    def __init__(self, parts: Parts, links: Mapping[str, SiteLink]) -> None:
+    def __init__(self, parts: LinkParts, links: Mapping[str, SiteLink]) -> None:
         self._parts = parts
         self._clock = parts.me.clock
         self._links = links

@@ -28,7 +28,7 @@ from meshfold_mesh.protocol.site_names import SPANS, mirror_of
 from meshfold_mesh.protocol.traces import NEW_SPANS, NewSpansQuery, TracedSpan
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.sites.link import SiteLink
-from meshfold_mesh.sites.parts import LinkNode, Parts
+from meshfold_mesh.sites.parts import LinkNode, LinkParts
 
 __all__ = ("CrossingSpans",)
 
@@ -51,7 +51,7 @@ class CrossingSpans:
     :param links: by site, as they change
     """
 
-    def __init__(self, parts: Parts, node: LinkNode, scope: Scope, links: Mapping[str, SiteLink]) -> None:
+    def __init__(self, parts: LinkParts, node: LinkNode, scope: Scope, links: Mapping[str, SiteLink]) -> None:
         self._parts = parts
         self._node = node
         self._scope = scope

@@ -9,73 +9,73 @@ from typing import Final
 
 from meshfold_core.errors import FrameRejected
 from meshfold_mesh.protocol.site_names import METADATA
-from meshfold_mesh.sites.journal import LANES_MAX, LinkJournal
+from meshfold_mesh.sites.journal import CHANNELS_MAX, LinkJournal
 from meshfold_mesh.sites.liveness import SILENT_INTERVALS
 from meshfold_mesh.sites.messages import (
-    PIECE_BYTES_MIN,
+    FRAGMENT_BYTES_MIN,
     PROBLEM_CHARACTERS_MAX,
     PROBLEMS_MAX,
-    Holding,
-    LaneReceipt,
+    BundleFragment,
+    ChannelReceipt,
     Message,
-    NotePiece,
     Offer,
-    ParcelPiece,
     Problems,
+    RpcFragment,
     Signed,
+    StoredReport,
     decode_statement,
     encode,
 )
-from meshfold_mesh.sites.meter import Meter, Now
-from meshfold_mesh.sites.notes import Note, NoteAssembly, NoteQueue
+from meshfold_mesh.sites.meter import BudgetMeter, Now
 from meshfold_mesh.sites.peer_connection import PeerConnection
-from meshfold_mesh.sites.receiver import LaneReceiver
-from meshfold_mesh.sites.rules import ORDINARY, Rules
-from meshfold_mesh.sites.sender import WAITING_INTERVALS, LaneSender
+from meshfold_mesh.sites.receiver import ChannelReceiver
+from meshfold_mesh.sites.rpc_messages import RpcMessage, RpcQueue, RpcReassembler
+from meshfold_mesh.sites.rules import ORDINARY, LinkRules
+from meshfold_mesh.sites.sender import WAITING_INTERVALS, ChannelSender
 from meshfold_security.tunnel import Tunnel, check_statement
 
 __all__ = ("BUDGET", "Endpoint", "Now")
 
 #: Receipts that wait for the line, and notes that wait to be taken.
-RECEIPTS_MAX: Final = 4 * LANES_MAX
-NOTES_MAX: Final = 4096
+RECEIPTS_MAX: Final = 4 * CHANNELS_MAX
+RPC_MESSAGES_MAX: Final = 4096
 #: The part of the budget that routes without priority may use, if others have it or metadata goes first.
 ORDINARY_SHARE: Final = 0.8
 #: The subject under which an end says that its budget makes it lag.
 BUDGET: Final = "budget"
 
 
-class _Meeting:
+class _Conversation:
     """What an end knows for as long as neither starts again."""
 
-    def __init__(self, number: int, receiver: LaneReceiver) -> None:
+    def __init__(self, number: int, receiver: ChannelReceiver) -> None:
         self.number = number
         self.receiver = receiver
-        self.senders: dict[str, LaneSender] = {}
+        self.senders: dict[str, ChannelSender] = {}
         #: by route
-        self.receipts: dict[str, LaneReceipt] = {}
-        self.urgent_notes = NoteQueue(urgent=True)
-        self.other_notes = NoteQueue(urgent=False)
-        self.assembly = NoteAssembly()
+        self.receipts: dict[str, ChannelReceipt] = {}
+        self.urgent_rpcs = RpcQueue(urgent=True)
+        self.other_rpcs = RpcQueue(urgent=False)
+        self.assembly = RpcReassembler()
         #: the problems that the other end knows, and since when
         self.told: dict[str, str] | None = None
         self.told_ms = 0
 
 
 class Endpoint:
-    """Copies the outgoing lanes of a journal to the other end, and fills its incoming ones.
+    """Copies the outgoing channels of a journal to the other end, and fills its incoming ones.
 
     :param may_leave: whether a route may be sent now
     :param refusal: says why a route may not enter now; empty if it may
     :param new_id: returns 8 random bytes
-    :param quota_bytes: as in `LaneReceiver`
+    :param quota_bytes: as in `ChannelReceiver`
     """
 
     def __init__(
         self,
         tunnel: Tunnel,
         journal: LinkJournal,
-        rules: Rules,
+        rules: LinkRules,
         *,
         may_leave: Callable[[str], bool],
         refusal: Callable[[str], str],
@@ -90,27 +90,27 @@ class Endpoint:
         self._new_id = new_id
         self._quota_bytes = quota_bytes
         self._totals = journal.totals
-        self._meter = Meter(journal.totals, rules.budget)
+        self._meter = BudgetMeter(journal.totals, rules.budget)
         self._connection = PeerConnection(tunnel, journal.totals, self._meter, rules.interval_ms)
-        self._meeting = self._new_meeting()
+        self._conversation = self._new_conversation()
         self._prune_ms = 0
         #: when the budget last held something back
         self._limited_ms: int | None = None
         #: notes that have arrived
-        self.notes: deque[Note] = deque()
+        self.rpcs: deque[RpcMessage] = deque()
 
-    def _new_meeting(self) -> _Meeting:
+    def _new_conversation(self) -> _Conversation:
         """Assume nothing about the other end: it may have started with another journal."""
-        receiver = LaneReceiver(self._journal, self._rules, self._refusal, self._quota_bytes)
-        return _Meeting(self._connection.meetings, receiver)
+        receiver = ChannelReceiver(self._journal, self._rules, self._refusal, self._quota_bytes)
+        return _Conversation(self._connection.conversations, receiver)
 
     @property
-    def meetings(self) -> int:
+    def conversations(self) -> int:
         """How often the ends have met anew, because one of them had started.
 
         Notes that were on their way then are lost.
         """
-        return self._connection.meetings
+        return self._connection.conversations
 
     def present(self, now: Now) -> bool:
         """Return whether the other end answers."""
@@ -119,8 +119,8 @@ class Endpoint:
     def receive(self, message: bytes, now: Now) -> None:
         """Take any bytes from the path. Invalid ones are counted by reason, and change nothing else."""
         messages = self._connection.receive(message, now)
-        if self._meeting.number != self._connection.meetings:
-            self._meeting = self._new_meeting()
+        if self._conversation.number != self._connection.conversations:
+            self._conversation = self._new_conversation()
         for inner in messages:
             try:
                 self._take(inner, now)
@@ -128,32 +128,37 @@ class Endpoint:
                 self._totals.reject(error.reason)
 
     def _take(self, message: Message, now: Now) -> None:
-        meeting = self._meeting
-        if isinstance(message, ParcelPiece):
-            meeting.receiver.take(message)
+        conversation = self._conversation
+        if isinstance(message, BundleFragment):
+            conversation.receiver.take(message)
         elif isinstance(message, Signed):
             self._take_statement(message.statement, now)
-        elif isinstance(message, Holding):
-            if sender := self._sender_of(message.lane):
-                sender.lane.held = message.held
+        elif isinstance(message, StoredReport):
+            if sender := self._sender_of(message.channel):
+                sender.channel.held = message.held
         elif isinstance(message, Problems):
             self._totals.their_problems = message.problems
-        elif (note := meeting.assembly.take(message, now.mono_ms)) is not None:
-            if len(self.notes) >= NOTES_MAX:
+        elif (rpc := conversation.assembly.take(message, now.mono_ms)) is not None:
+            if len(self.rpcs) >= RPC_MESSAGES_MAX:
                 raise FrameRejected("limit", "too many notes wait")
-            self.notes.append(note)
+            self.rpcs.append(rpc)
 
-    def _sender_of(self, lane_id: bytes) -> LaneSender | None:
-        return next((sender for sender in self._meeting.senders.values() if sender.lane.id == lane_id), None)
+    def _sender_of(self, channel_id: bytes) -> ChannelSender | None:
+        return next(
+            (sender for sender in self._conversation.senders.values() if sender.channel.id == channel_id),
+            None,
+        )
 
     def _take_statement(self, statement: bytes, now: Now) -> None:
-        meeting = self._meeting
+        conversation = self._conversation
         message = decode_statement(check_statement(self._tunnel.id, self._tunnel.theirs, statement))
         if isinstance(message, Offer):
-            if len(meeting.receipts) >= RECEIPTS_MAX:
+            if len(conversation.receipts) >= RECEIPTS_MAX:
                 raise FrameRejected("limit", "too many receipts wait")
-            meeting.receipts[message.route] = meeting.receiver.answer(message, statement, now.wall_ms)
-        elif sender := self._sender_of(message.lane):
+            conversation.receipts[message.route] = conversation.receiver.answer(
+                message, statement, now.wall_ms
+            )
+        elif sender := self._sender_of(message.channel):
             sender.take(message, statement, now.wall_ms)
 
     def post(
@@ -176,8 +181,8 @@ class Endpoint:
             return False
         if until_ms is not None and (deadline_ms is None or until_ms <= now.mono_ms):
             return False
-        queue = self._meeting.urgent_notes if urgent else self._meeting.other_notes
-        return queue.add(Note(kind, body, deadline_ms), until_ms)
+        queue = self._conversation.urgent_rpcs if urgent else self._conversation.other_rpcs
+        return queue.add(RpcMessage(kind, body, deadline_ms), until_ms)
 
     def poll(self, now: Now, *, online: bool = True) -> list[bytes]:
         """Commit the journal, and return the messages to send. Call it after changes, and after `pause_ms`.
@@ -192,36 +197,36 @@ class Endpoint:
         if self._connection.room_bytes(now, urgent=True):
             senders = sorted(self._allowed_senders(), key=self._rank_of)
             self._send_answers(now)
-            self._send_pieces(deque([self._meeting.urgent_notes]), 1, now, urgent=True)
+            self._send_fragments(deque([self._conversation.urgent_rpcs]), 1, now, urgent=True)
             self._send_offers(senders, now)
-            self._send_lanes(senders, now)
+            self._send_channels(senders, now)
             self._send_offers(senders, now)
         out = self._connection.finish(now)
         self._journal.commit()
         return out
 
     def pause_ms(self, now: Now) -> int:
-        """Return how long no `poll` is needed, unless a message arrives or a lane or a problem changes."""
-        meeting = self._meeting
+        """Return how long no `poll` is needed, unless a message arrives or a channel or a problem changes."""
+        conversation = self._conversation
         soonest_ms = self._rules.interval_ms // 2
         pause_ms = self._connection.due_ms(now) - now.mono_ms
         if pause_ms <= 0:
             # It waits for the allowance of control messages.
             return soonest_ms
-        senders = meeting.senders
+        senders = conversation.senders
         is_settled = (
-            not (meeting.receipts or meeting.urgent_notes or meeting.other_notes)
+            not (conversation.receipts or conversation.urgent_rpcs or conversation.other_rpcs)
             and all(route in senders and senders[route].is_settled for route in self._journal.outgoing)
-            and meeting.receiver.is_settled
-            and meeting.told == self._problems(now)
+            and conversation.receiver.is_settled
+            and conversation.told == self._problems(now)
         )
         return pause_ms if is_settled or not self.present(now) else min(pause_ms, soonest_ms)
 
     def _prune(self) -> None:
         journal = self._journal
         rules = self._rules
-        for lane in journal.lanes:
-            journal.prune(lane, journal.now_ms - int(rules.retention_s * 1000), rules.retention_bytes)
+        for channel in journal.channels:
+            journal.prune(channel, journal.now_ms - int(rules.retention_s * 1000), rules.retention_bytes)
         lag_ms = max(map(journal.lag_ms, journal.outgoing.values()), default=0)
         self._connection.lagging = lag_ms > SILENT_INTERVALS * rules.interval_ms
 
@@ -231,91 +236,95 @@ class Endpoint:
         since_ms = now.mono_ms - SILENT_INTERVALS * self._rules.interval_ms
         if self._connection.lagging and self._limited_ms is not None and self._limited_ms > since_ms:
             problems[BUDGET] = "it is spent, so events wait"
-        lanes = self._journal.outgoing.items()
-        if any(lane.backlog and not self._may_leave(route) for route, lane in lanes):
+        channels = self._journal.outgoing.items()
+        if any(channel.backlog and not self._may_leave(route) for route, channel in channels):
             problems["sending"] = "events wait on routes that this end may not send now"
         shown = islice((problems | self._totals.problems).items(), PROBLEMS_MAX)
         return {subject[:PROBLEM_CHARACTERS_MAX]: text[:PROBLEM_CHARACTERS_MAX] for subject, text in shown}
 
-    def _allowed_senders(self) -> list[LaneSender]:
-        senders = self._meeting.senders
-        for route, lane in self._journal.outgoing.items():
+    def _allowed_senders(self) -> list[ChannelSender]:
+        senders = self._conversation.senders
+        for route, channel in self._journal.outgoing.items():
             if route not in senders:
-                senders[route] = LaneSender(self._journal, lane, self._rules, self._new_id)
+                senders[route] = ChannelSender(self._journal, channel, self._rules, self._new_id)
         return [sender for route, sender in senders.items() if self._may_leave(route)]
 
-    def _rank_of(self, sender: LaneSender) -> tuple[int, bool]:
-        """Lanes are sent by priority, and metadata first within one."""
+    def _rank_of(self, sender: ChannelSender) -> tuple[int, bool]:
+        """Channels are sent by priority, and metadata first within one."""
         default = ORDINARY if self._rules.metadata_first else 0
-        return default if sender.rank is None else sender.rank, not sender.lane.route.endswith(METADATA)
+        return default if sender.rank is None else sender.rank, not sender.channel.route.endswith(METADATA)
 
     def _may_control(self, now: Now, *, needed: bool = True) -> bool:
         return self._connection.room_bytes(now, urgent=True) > 0 and self._meter.allows_control(needed=needed)
 
     def _send_answers(self, now: Now) -> None:
-        meeting = self._meeting
-        while meeting.receipts and self._may_control(now):
-            self._sign(meeting.receipts.pop(next(iter(meeting.receipts))), now)
-        while self._may_control(now) and (holding := meeting.receiver.next_holding(now.mono_ms)):
+        conversation = self._conversation
+        while conversation.receipts and self._may_control(now):
+            self._sign(conversation.receipts.pop(next(iter(conversation.receipts))), now)
+        while self._may_control(now) and (holding := conversation.receiver.next_stored_report(now.mono_ms)):
             self._connection.send(holding, now)
         problems = self._problems(now)
-        has_new_subjects = meeting.told is None or problems.keys() != meeting.told.keys()
+        has_new_subjects = conversation.told is None or problems.keys() != conversation.told.keys()
         pause_ms = 0 if has_new_subjects else WAITING_INTERVALS * self._rules.interval_ms
-        if problems != meeting.told and now.mono_ms >= meeting.told_ms + pause_ms and self._may_control(now):
-            meeting.told = problems
-            meeting.told_ms = now.mono_ms
+        if (
+            problems != conversation.told
+            and now.mono_ms >= conversation.told_ms + pause_ms
+            and self._may_control(now)
+        ):
+            conversation.told = problems
+            conversation.told_ms = now.mono_ms
             self._connection.send(Problems(problems), now)
 
-    def _send_offers(self, senders: list[LaneSender], now: Now) -> None:
+    def _send_offers(self, senders: list[ChannelSender], now: Now) -> None:
         for sender in senders:
             if sender.is_offer_due(now.mono_ms) and self._may_control(now, needed=sender.needs_receipt):
                 self._sign(sender.offer(now.mono_ms), now)
 
-    def _sign(self, statement: Offer | LaneReceipt, now: Now) -> None:
+    def _sign(self, statement: Offer | ChannelReceipt, now: Now) -> None:
         self._connection.send(Signed(self._tunnel.sign(encode(statement))), now)
 
-    def _send_lanes(self, senders: list[LaneSender], now: Now) -> None:
-        meeting = self._meeting
+    def _send_channels(self, senders: list[ChannelSender], now: Now) -> None:
+        conversation = self._conversation
         ranks = {
-            rank: deque[LaneSender | NoteQueue](equals) for rank, equals in groupby(senders, self._rank_of)
+            rank: deque[ChannelSender | RpcQueue](equals) for rank, equals in groupby(senders, self._rank_of)
         }
         lowest = ORDINARY if any(sender.rank is not None for sender in senders) else 0
         ordinary = ranks.setdefault(max([(lowest, True), *ranks]), deque())
-        if meeting.other_notes:
-            # Before or behind the lanes, as the count of packets has it,
+        if conversation.other_rpcs:
+            # Before or behind the channels, as the count of packets has it,
             # so that neither waits for the other to finish.
-            ordinary.insert(self._tunnel.sent % (len(ordinary) + 1), meeting.other_notes)
+            ordinary.insert(self._tunnel.sent % (len(ordinary) + 1), conversation.other_rpcs)
         for rank, turns in ranks.items():
             share = ORDINARY_SHARE if rank == (ORDINARY, True) else 1
-            self._send_pieces(turns, share, now, urgent=turns is not ordinary)
+            self._send_fragments(turns, share, now, urgent=turns is not ordinary)
 
-    def _send_pieces(
-        self, turns: deque[LaneSender | NoteQueue], share: float, now: Now, *, urgent: bool
+    def _send_fragments(
+        self, turns: deque[ChannelSender | RpcQueue], share: float, now: Now, *, urgent: bool
     ) -> None:
-        """Send pieces in turns, while the line has room and a part of the budget lasts."""
+        """Send fragments in turns, while the line has room and a part of the budget lasts."""
         connection = self._connection
-        senders = self._meeting.senders
+        senders = self._conversation.senders
         while turns and (room_bytes := connection.room_bytes(now, urgent=urgent)):
             left_bytes = self._meter.left_bytes(share) - connection.unsent_bytes
             if left_bytes <= 0:
                 self._limited_ms = now.mono_ms
                 return
             source = turns.popleft()
-            piece = self._next_piece(source, max(min(room_bytes, left_bytes), PIECE_BYTES_MIN), now)
-            if piece is None:
+            fragment = self._next_fragment(source, max(min(room_bytes, left_bytes), FRAGMENT_BYTES_MIN), now)
+            if fragment is None:
                 continue
-            connection.send(piece, now)
-            if isinstance(source, LaneSender) and source.keeps_turn:
+            connection.send(fragment, now)
+            if isinstance(source, ChannelSender) and source.keeps_turn:
                 turns.appendleft(source)
                 continue
             turns.append(source)
-            if isinstance(source, LaneSender):
-                senders[source.lane.route] = senders.pop(source.lane.route)
+            if isinstance(source, ChannelSender):
+                senders[source.channel.route] = senders.pop(source.channel.route)
 
-    def _next_piece(
-        self, source: LaneSender | NoteQueue, room_bytes: int, now: Now
-    ) -> ParcelPiece | NotePiece | None:
-        if isinstance(source, LaneSender):
+    def _next_fragment(
+        self, source: ChannelSender | RpcQueue, room_bytes: int, now: Now
+    ) -> BundleFragment | RpcFragment | None:
+        if isinstance(source, ChannelSender):
             return source.next(room_bytes, now.mono_ms)
         for _ in range(source.drop_late(now.mono_ms)):
             self._totals.reject("time")

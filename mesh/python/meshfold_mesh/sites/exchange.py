@@ -23,27 +23,27 @@ from meshfold_core.errors import ConfigError, FrameRejected, MeshfoldError, Tran
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX
 from meshfold_mesh.protocol.remote_errors import ErrorRecord
-from meshfold_mesh.sites.notes import Note
+from meshfold_mesh.sites.rpc_messages import RpcMessage
 
-__all__ = ("Question", "SiteExchange")
+__all__ = ("SiteCall", "SiteExchange")
 
 RequestT = TypeVar("RequestT")
-AnswerT = TypeVar("AnswerT")
+ResponseT = TypeVar("ResponseT")
 T = TypeVar("T")
 
 #: Questions of the other site that are worked on at once, and their bytes.
 OPEN_MAX: Final = 256
 OPEN_BYTES_MAX: Final = 8 * 1024 * 1024
-_ANSWER: Final = "answer"
+_RESPONSE: Final = "answer"
 
 
 @dataclass(frozen=True, slots=True)
-class Question(Generic[RequestT, AnswerT]):
+class SiteCall(Generic[RequestT, ResponseT]):
     """A kind of question, with the types of its request and its answer."""
 
     name: str
     request: type[RequestT]
-    answer: type[AnswerT]
+    response: type[ResponseT]
     #: whether it goes before the events
     urgent: bool = True
 
@@ -79,22 +79,22 @@ class SiteExchange:
         # An answer to a question of an earlier run must match none.
         self._numbers = itertools.count(int.from_bytes(os.urandom(7)))
         self._waiting: dict[int, asyncio.Future[_Envelope]] = {}
-        self._served: dict[str, tuple[Question[Any, Any], Callable[[Any, float], Awaitable[Any]]]] = {}
+        self._served: dict[str, tuple[SiteCall[Any, Any], Callable[[Any, float], Awaitable[Any]]]] = {}
         self._open = 0
         self._open_bytes = 0
 
     def serve(
-        self, question: Question[RequestT, AnswerT], handler: Callable[[RequestT, float], Awaitable[AnswerT]]
+        self, call: SiteCall[RequestT, ResponseT], handler: Callable[[RequestT, float], Awaitable[ResponseT]]
     ) -> None:
         """Answer a question with `handler(request, seconds left)`.
 
         A `MeshfoldError` that it raises is raised at the asker.
         """
-        self._served[question.name] = question, handler
+        self._served[call.name] = call, handler
 
     async def ask(
-        self, question: Question[RequestT, AnswerT], request: RequestT, timeout_s: float
-    ) -> AnswerT:
+        self, call: SiteCall[RequestT, ResponseT], request: RequestT, timeout_s: float
+    ) -> ResponseT:
         """Return the other site's answer.
 
         :raises TransportTimeout: if there is none in time;
@@ -103,53 +103,53 @@ class SiteExchange:
         """
         number = next(self._numbers)
         body = _encode(number, request)
-        if not self._post(question.name, body, within_ms=int(1000 * timeout_s), urgent=question.urgent):
+        if not self._post(call.name, body, within_ms=int(1000 * timeout_s), urgent=call.urgent):
             what = f"{self._site} is away, or the budget of its link is spent"
             raise TransportTimeout(what, fix="see `meshfold link ls`", subject=self._site, may_have_run=False)
         waiting = self._waiting[number] = asyncio.Future[_Envelope]()
         try:
-            answer = await asyncio.wait_for(waiting, timeout_s)
+            response = await asyncio.wait_for(waiting, timeout_s)
         except TimeoutError:
             what = f"{self._site} has not answered within {timeout_s:.3g} s"
             raise TransportTimeout(what, subject=self._site, timeout_s=timeout_s, may_have_run=True) from None
         finally:
             del self._waiting[number]
-        if answer.error is not None:
-            raise answer.error.to_error()
-        return _decode(answer.body, question.answer)
+        if response.error is not None:
+            raise response.error.to_error()
+        return _decode(response.body, call.response)
 
-    def take(self, note: Note) -> None:
+    def take(self, rpc: RpcMessage) -> None:
         """Take a note of the other end.
 
         :raises FrameRejected: if it is malformed
         """
-        envelope = _decode(note.body, _Envelope)
-        if note.kind == _ANSWER:
+        envelope = _decode(rpc.body, _Envelope)
+        if rpc.kind == _RESPONSE:
             if (waiting := self._waiting.get(envelope.id)) is not None and not waiting.done():
                 waiting.set_result(envelope)
-        elif self._open >= OPEN_MAX or self._open_bytes + len(note.body) > OPEN_BYTES_MAX:
+        elif self._open >= OPEN_MAX or self._open_bytes + len(rpc.body) > OPEN_BYTES_MAX:
             busy = WouldBlock("the other site has too many open questions", route="")
-            self._post(_ANSWER, _encode(envelope.id, None, ErrorRecord.of(busy)))
+            self._post(_RESPONSE, _encode(envelope.id, None, ErrorRecord.of(busy)))
         else:
             self._open += 1
-            self._open_bytes += len(note.body)
-            self._scope.isolate("answering the other site", self._answer(note, envelope))
+            self._open_bytes += len(rpc.body)
+            self._scope.isolate("answering the other site", self._respond(rpc, envelope))
 
-    async def _answer(self, note: Note, envelope: _Envelope) -> None:
-        left_s = min(((note.deadline_ms or 0) - self._clock.mono_ms()) / 1000, TIMEOUT_S_MAX)
+    async def _respond(self, rpc: RpcMessage, envelope: _Envelope) -> None:
+        left_s = min(((rpc.deadline_ms or 0) - self._clock.mono_ms()) / 1000, TIMEOUT_S_MAX)
         try:
-            if note.kind not in self._served:
+            if rpc.kind not in self._served:
                 raise ConfigError(
-                    f"the other site does not know {note.kind!r:.60}", fix="upgrade it", item="link"
+                    f"the other site does not know {rpc.kind!r:.60}", fix="upgrade it", item="link"
                 )
-            question, handler = self._served[note.kind]
+            call, handler = self._served[rpc.kind]
             with contextlib.suppress(TimeoutError):
                 if left_s > 0:
                     async with asyncio.timeout(left_s):
-                        answer = await handler(_decode(envelope.body, question.request), left_s)
-                    self._post(_ANSWER, _encode(envelope.id, answer), urgent=question.urgent)
+                        response = await handler(_decode(envelope.body, call.request), left_s)
+                    self._post(_RESPONSE, _encode(envelope.id, response), urgent=call.urgent)
         except MeshfoldError as error:
-            self._post(_ANSWER, _encode(envelope.id, None, ErrorRecord.of(error)))
+            self._post(_RESPONSE, _encode(envelope.id, None, ErrorRecord.of(error)))
         finally:
             self._open -= 1
-            self._open_bytes -= len(note.body)
+            self._open_bytes -= len(rpc.body)

@@ -1,4 +1,4 @@
-"""`LaneExporter`: fills an outgoing lane from this mesh's store,
+"""`ChannelExporter`: fills an outgoing channel from this mesh's store,
 and tells producers what the other site has.
 """
 
@@ -19,33 +19,33 @@ from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, pack, unpack
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.protocol.site_names import METADATA
-from meshfold_mesh.sites.chunk_runs import fill_parcels
-from meshfold_mesh.sites.collector import Collector, first_place
+from meshfold_mesh.sites.channel import Channel
+from meshfold_mesh.sites.chunk_runs import fill_bundles
+from meshfold_mesh.sites.collector import FrameCollector, first_cursor
 from meshfold_mesh.sites.folder import LinkSettings
 from meshfold_mesh.sites.journal import LinkJournal
-from meshfold_mesh.sites.lane import Lane
-from meshfold_mesh.sites.messages import IN_FLIGHT_MAX, Parcel, ends_batch, events_of
+from meshfold_mesh.sites.messages import IN_FLIGHT_MAX, Bundle, ends_batch, events_of
 from meshfold_mesh.sites.mirror import split_frame
 from meshfold_mesh.sites.rules import covered
 from meshfold_security import Header
 from meshfold_security.voucher import Voucher
 
-__all__ = ("LaneExporter",)
+__all__ = ("ChannelExporter",)
 
 #: Attempts to tell a producer that its events have arrived.
 ACKNOWLEDGE_ATTEMPTS: Final = 5
 #: Intervals of lag beyond which a `latest` route that is sent newest first waits in the store.
 STALE_INTERVALS: Final = 10
-#: A full lane takes events again when its backlog is below this part of its space.
+#: A full channel takes events again when its backlog is below this part of its space.
 REFILL_SHARE: Final = 0.9
 #: Intervals between two counts of the events that wait for that.
 UNREAD_INTERVALS: Final = 30
 
 
-class LaneExporter:
-    """One lane that leaves.
+class ChannelExporter:
+    """One channel that leaves.
 
-    :param collector: creates a `Collector` from `route`, `place`, `recipient` and `peer`
+    :param collector: creates a `FrameCollector` from `route`, `cursor`, `recipient` and `peer`
     """
 
     def __init__(
@@ -53,9 +53,9 @@ class LaneExporter:
         *,
         directory: Directory,
         log: DurableLog,
-        collector: Callable[..., Collector],
+        collector: Callable[..., FrameCollector],
         journal: LinkJournal,
-        lane: Lane,
+        channel: Channel,
         route: Route[Any],
         settings: LinkSettings,
     ) -> None:
@@ -63,31 +63,33 @@ class LaneExporter:
         self._collector = collector
         self._log = log
         self._journal = journal
-        self._lane = lane
+        self._channel = channel
         self._route = route
         self._settings = settings
         self._rules = settings.rules
-        lane.place = lane.place or first_place(route, is_new=selects(journal.totals.listed, route.address))
-        #: when the lane last had all that was stored, by the clock of the event loop
+        channel.cursor = channel.cursor or first_cursor(
+            route, is_new=selects(journal.totals.listed, route.address)
+        )
+        #: when the channel last had all that was stored, by the clock of the event loop
         self.caught_up_s = 0.0
 
     def _waits_in_store(self) -> bool:
         """Whether new values are left in the store, where snapshots replace them by newer ones."""
-        lane = self._lane
+        channel = self._channel
         rules = self._rules
-        if not (lane.latest and covered(rules.newest_first, self._route.address)):
+        if not (channel.latest and covered(rules.newest_first, self._route.address)):
             return False
-        lag_ms = self._journal.lag_ms(lane)
+        lag_ms = self._journal.lag_ms(channel)
         return lag_ms > STALE_INTERVALS * rules.interval_ms
 
     async def fill(self, working: Callable[[], None]) -> None:
-        """Add frames to the lane until cancelled, or until they should wait in the store.
+        """Add frames to the channel until cancelled, or until they should wait in the store.
 
-        Raises as `Collector.collect`.
+        Raises as `FrameCollector.collect`.
 
         :param working: is called after each step
         """
-        lane = self._lane
+        channel = self._channel
         rules = self._rules
         settings = self._settings
         recipient = settings.site.encode()
@@ -95,8 +97,10 @@ class LaneExporter:
         if self._waits_in_store():
             return
         while True:
-            # A new collector learns what has expired while the lane was full.
-            collector = self._collector(route=self._route, place=lane.place, recipient=recipient, peer=peer)
+            # A new collector learns what has expired while the channel was full.
+            collector = self._collector(
+                route=self._route, cursor=channel.cursor, recipient=recipient, peer=peer
+            )
             async with contextlib.aclosing(collector):
                 await self._wait_for_room(collector, working)
                 while self._backlog_bytes() < rules.retention_bytes:
@@ -105,18 +109,18 @@ class LaneExporter:
                     await self._collect(collector, working)
 
     def _backlog_bytes(self) -> int:
-        lane = self._lane
-        return lane.head.size_bytes - max(lane.floor.size_bytes, lane.theirs.size_bytes)
+        channel = self._channel
+        return channel.head.size_bytes - max(channel.floor.size_bytes, channel.theirs.size_bytes)
 
-    async def _wait_for_room(self, collector: Collector, working: Callable[[], None]) -> None:
-        """Return when the lane has room. Until then, count what waits in the store."""
+    async def _wait_for_room(self, collector: FrameCollector, working: Callable[[], None]) -> None:
+        """Return when the channel has room. Until then, count what waits in the store."""
         rules = self._rules
 
         def has_room() -> bool:
             return self._backlog_bytes() < REFILL_SHARE * rules.retention_bytes
 
         while not has_room():
-            self._lane.unread = await collector.unread()
+            self._channel.unread = await collector.unread()
             working()
             await self._until(has_room, UNREAD_INTERVALS * rules.interval_s)
 
@@ -135,56 +139,56 @@ class LaneExporter:
         finally:
             self._journal.watchers.remove(check)
 
-    async def _collect(self, collector: Collector, working: Callable[[], None]) -> None:
-        lane = self._lane
-        collected = await collector.collect(self._rules.interval_s / 4, latest=lane.latest)
-        events = lane.head.events
+    async def _collect(self, collector: FrameCollector, working: Callable[[], None]) -> None:
+        channel = self._channel
+        collected = await collector.collect(self._rules.interval_s / 4, latest=channel.latest)
+        events = channel.head.events
         for voucher, group in groupby(collected, lambda pair: pair[0]):
             self._append(voucher, [frame for _, frame in group])
         # A snapshot has the effect of the events that `latest` removes.
-        skipped = 0 if lane.latest else collector.skipped
-        if collected or skipped != lane.skipped:
-            lane.place = collector.place
-            lane.skipped = skipped
-        lane.unread = 0 if collector.caught_up else max(0, lane.unread - (lane.head.events - events))
+        skipped = 0 if channel.latest else collector.skipped
+        if collected or skipped != channel.skipped:
+            channel.cursor = collector.cursor
+            channel.skipped = skipped
+        channel.unread = 0 if collector.caught_up else max(0, channel.unread - (channel.head.events - events))
         if collector.caught_up:
             self.caught_up_s = collector.entries.heard_at
         if collected or collector.caught_up:
             working()
 
     def _append(self, voucher: bytes, frames: list[bytes]) -> None:
-        lane = self._lane
-        payloads = not self._lane.route.endswith(METADATA)
+        channel = self._channel
+        payloads = not self._channel.route.endswith(METADATA)
         if not payloads:
             frames = [
                 split_frame(frame)[0] for frame in frames if Header.parse(frame).kind is FrameKind.EVENT
             ]
-        for group in fill_parcels(frames):
+        for group in fill_bundles(frames):
             headers = [Header.parse(frame) for frame in group]
             events = sum(events_of(header, payloads=payloads) for header in headers)
-            self._journal.append(lane, Parcel(events, voucher, pack(group)))
-            self._journal.end_run(lane, lane.open_run.add(headers))
+            self._journal.append(channel, Bundle(events, voucher, pack(group)))
+            self._journal.end_run(channel, channel.open_run.add(headers))
 
     async def acknowledge(self) -> None:
         """Tell producers which of their events the other site has signed for, until cancelled."""
-        lane = self._lane
+        channel = self._channel
         attempts = 0
         while True:
             if attempts:
                 await asyncio.sleep(self._rules.interval_s / 4)
-            await self._until(lambda: lane.done < lane.theirs.parcels)
-            first = max(lane.done, lane.floor.parcels)
-            last = min(lane.theirs.parcels, first + IN_FLIGHT_MAX)
+            await self._until(lambda: channel.done < channel.theirs.bundles)
+            first = max(channel.done, channel.floor.bundles)
+            last = min(channel.theirs.bundles, first + IN_FLIGHT_MAX)
             calls = (
                 self._log.acknowledge(
                     self._route,
-                    parcel.sender_tag,
-                    parcel.incarnation,
-                    parcel.first_seq + parcel.n_events - 1,
+                    bundle.sender_tag,
+                    bundle.incarnation,
+                    bundle.first_seq + bundle.n_events - 1,
                     "replicated",
-                    parcel.hlc if parcel.schema_id == SNAPSHOT_SCHEMA else 0,
+                    bundle.hlc if bundle.schema_id == SNAPSHOT_SCHEMA else 0,
                 )
-                for parcel in self._newest(range(first + 1, last + 1))
+                for bundle in self._newest(range(first + 1, last + 1))
             )
             try:
                 await all_of(calls)
@@ -192,20 +196,20 @@ class LaneExporter:
             except MeshfoldError:
                 attempts = (attempts + 1) % ACKNOWLEDGE_ATTEMPTS
             if not attempts:
-                lane.done = max(lane.done, last)
+                channel.done = max(channel.done, last)
                 await asyncio.sleep(0)
 
     def _newest(self, numbers: range) -> list[Header]:
-        """Return the last batch and the last part of a snapshot of each incarnation in these parcels."""
+        """Return the last batch and the last part of a snapshot of each incarnation in these bundles."""
         newest = dict[tuple[bytes, bytes, bool], Header]()
         directory = self._directory
         for number in numbers:
-            parcel = self._journal.parcel(self._lane, number)
+            bundle = self._journal.bundle(self._channel, number)
             with contextlib.suppress(FrameRejected):
-                for header in filter(ends_batch, map(Header.parse, unpack(parcel.frames))):
+                for header in filter(ends_batch, map(Header.parse, unpack(bundle.frames))):
                     # After a restart, the receipt may come before the voters have named the producer.
                     if directory.lookup(header.sender_tag) is None:
-                        directory.admit(Voucher.check(parcel.voucher).producer.raw)
+                        directory.admit(Voucher.check(bundle.voucher).producer.raw)
                     newest[header.sender_tag, header.incarnation, header.schema_id == SNAPSHOT_SCHEMA] = (
                         header
                     )

@@ -18,13 +18,13 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.protocol.link_report import LinkSummary, summary_of
 from meshfold_mesh.protocol.links import LinkPlan
 from meshfold_mesh.protocol.store import CHECKED_MAX, DURABLE_CHECK, CheckStream, ExpectedEntry, ListedRoute
-from meshfold_mesh.sites.door import Door, DoorPlan, trusted_relays, with_servers
 from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
-from meshfold_mesh.sites.importer import LaneImporter
+from meshfold_mesh.sites.importer import ChannelImporter
 from meshfold_mesh.sites.journal import open_journal
 from meshfold_mesh.sites.link import RETRY_S, PlannedEnd, SiteLink
-from meshfold_mesh.sites.parts import Parts
+from meshfold_mesh.sites.parts import LinkParts
 from meshfold_mesh.sites.relay_access import RelayAccess
+from meshfold_mesh.sites.relay_client import RelayClient, RelayPlan, trusted_relays, with_servers
 from meshfold_security import Identity
 
 __all__ = ("LinkFleet",)
@@ -32,12 +32,12 @@ __all__ = ("LinkFleet",)
 #: Seconds that a grant may be missing before that is a problem, and between two questions for it.
 GRANT_S: Final = 5.0
 
-_Entries = dict[LaneImporter, list[tuple[int, bytes]]]
+_Entries = dict[ChannelImporter, list[tuple[int, bytes]]]
 
 
-class _Kept(NamedTuple):
+class _ManagedLink(NamedTuple):
     planned: PlannedEnd
-    door: DoorPlan
+    client: RelayPlan
     scope: Scope
 
 
@@ -50,7 +50,7 @@ class LinkFleet:
 
     def __init__(
         self,
-        parts: Parts,
+        parts: LinkParts,
         scope: Scope,
         access: RelayAccess,
         on_start: Callable[[SiteLink], None],
@@ -61,9 +61,9 @@ class LinkFleet:
         self._access = access
         self._on_start = on_start
         self._on_admitted = on_admitted
-        self._doors: dict[DoorPlan, Door] = {}
+        self._clients: dict[RelayPlan, RelayClient] = {}
         #: by site: the links that should run, those that do, and why the others do not
-        self._kept: dict[str, _Kept] = {}
+        self._managed: dict[str, _ManagedLink] = {}
         self.links: dict[str, SiteLink] = {}
         self._failures: dict[str, str] = {}
         self._routes: list[ListedRoute] = []
@@ -82,68 +82,76 @@ class LinkFleet:
             if (site.link, site.key_id) in tables
         }
         trusted = trusted_relays(plan)
-        door_of = {name: DoorPlan.of(*planned, trusted) for name, planned in wanted.items()}
-        doors = {DoorPlan.of(link, None, trusted): link.seed for link in plan.links if link.invites}
-        doors |= {door_of[name]: planned.link.seed for name, planned in wanted.items()}
-        final = with_servers(doors)
-        doors = {final[door_plan]: seed for door_plan, seed in doors.items()}
-        door_of = {name: final[door_plan] for name, door_plan in door_of.items()}
-        for name, kept in list(self._kept.items()):
-            if wanted.get(name) != kept.planned or door_of[name] != kept.door:
-                await self._kept.pop(name).scope.close()
+        relay_of = {name: RelayPlan.of(*planned, trusted) for name, planned in wanted.items()}
+        clients = {RelayPlan.of(link, None, trusted): link.seed for link in plan.links if link.invites}
+        clients |= {relay_of[name]: planned.link.seed for name, planned in wanted.items()}
+        final = with_servers(clients)
+        clients = {final[relay_plan]: seed for relay_plan, seed in clients.items()}
+        relay_of = {name: final[relay_plan] for name, relay_plan in relay_of.items()}
+        for name, managed in list(self._managed.items()):
+            if wanted.get(name) != managed.planned or relay_of[name] != managed.client:
+                await self._managed.pop(name).scope.close()
                 self._failures.pop(name, None)
-        for door_plan in [door_plan for door_plan in self._doors if door_plan not in doors]:
-            await self._doors.pop(door_plan).scope.close()
-        for door_plan, seed in doors.items():
-            if door_plan not in self._doors:
-                self._doors[door_plan] = Door(
+        for relay_plan in [relay_plan for relay_plan in self._clients if relay_plan not in clients]:
+            await self._clients.pop(relay_plan).scope.close()
+        for relay_plan, seed in clients.items():
+            if relay_plan not in self._clients:
+                self._clients[relay_plan] = RelayClient(
                     self._parts,
-                    self._scope.child(f"link {door_plan.link}"),
-                    door_plan,
+                    self._scope.child(f"link {relay_plan.link}"),
+                    relay_plan,
                     seed,
                     self._access,
-                    on_problem=self._show_door_problems,
+                    on_problem=self._show_relay_problems,
                     on_admitted=self._on_admitted,
                 )
         for name, planned in wanted.items():
-            if name not in self._kept:
-                door = self._doors[door_of[name]]
-                kept = self._kept[name] = _Kept(planned, door_of[name], door.scope.child(name))
-                kept.scope.every("running", RETRY_S, partial(self._run, kept))
+            if name not in self._managed:
+                client = self._clients[relay_of[name]]
+                managed = self._managed[name] = _ManagedLink(
+                    planned, relay_of[name], client.scope.child(name)
+                )
+                managed.scope.every("running", RETRY_S, partial(self._run, managed))
 
-    def _show_door_problems(self) -> None:
+    def _show_relay_problems(self) -> None:
         for name, link in self.links.items():
-            if name in self._kept:
-                for subject, problem in self._doors[self._kept[name].door].problems.items():
+            if name in self._managed:
+                for subject, problem in self._clients[self._managed[name].client].problems.items():
                     link.set_problem(subject, problem)
 
-    async def _run(self, kept: _Kept) -> None:
+    async def _run(self, managed: _ManagedLink) -> None:
         """Run a link until it fails."""
-        name = kept.planned.site.name
+        name = managed.planned.site.name
         failures = asyncio.Queue[BaseException]()
         try:
             folder = LinkFolder(self._parts.me.context.state_dir, name)
             with folder.running():
-                folder.prepare(LinkSettings.of(*kept.planned))
+                folder.prepare(LinkSettings.of(*managed.planned))
                 with open_journal(folder.journal) as journal:
-                    async with kept.scope.child(
+                    async with managed.scope.child(
                         "end", on_failure=lambda _, error: failures.put_nowait(error)
                     ) as scope:
                         self._start(
-                            SiteLink(self._parts, scope, self._doors[kept.door].relay, kept.planned, journal)
+                            SiteLink(
+                                self._parts,
+                                scope,
+                                self._clients[managed.client].relay,
+                                managed.planned,
+                                journal,
+                            )
                         )
                         raise await failures.get()
         except Exception as error:  # noqa: BLE001 - the other sites must not depend on this one
             self._failures[name] = str(error) if isinstance(error, MeshfoldError) else error_text(error)
-            kept.scope.record_exception(f"the link to {name}", error)
+            managed.scope.record_exception(f"the link to {name}", error)
 
     def _start(self, link: SiteLink) -> None:
         self._failures.pop(link.name, None)
         self.links[link.name] = link
         link.scope.defer(partial(self.links.pop, link.name))
-        if hello := self._doors[self._kept[link.name].door].take_hello(link.settings.theirs):
+        if hello := self._clients[self._managed[link.name].client].take_hello(link.settings.theirs):
             link.end.take(hello)
-        self._show_door_problems()
+        self._show_relay_problems()
         link.export(self._routes)
         self._on_start(link)
 

@@ -21,7 +21,7 @@ from meshfold_mesh.base.files import read_named, write_private
 from meshfold_mesh.base.folders import FolderLock
 from meshfold_mesh.protocol.link_table import for_site
 from meshfold_mesh.protocol.links import LinkedSite, PlannedLink
-from meshfold_mesh.sites.rules import Budget, Rules
+from meshfold_mesh.sites.rules import Budget, LinkRules
 from meshfold_security.tunnel import Card
 
 __all__ = ("LinkFolder", "LinkSettings")
@@ -39,7 +39,7 @@ class LinkSettings(msgspec.Struct, frozen=True):
     site: str
     #: the table of the rules
     link: str
-    rules: Rules
+    rules: LinkRules
     ours: Card
     theirs: Card
 
@@ -47,7 +47,7 @@ class LinkSettings(msgspec.Struct, frozen=True):
     def of(cls, link: PlannedLink, site: LinkedSite) -> LinkSettings:
         """Return what the voters' plan says for one site."""
         table = link.table
-        rules = Rules(
+        rules = LinkRules(
             routes=for_site(table.leaving, site.name),
             accept=for_site(table.entering, site.name),
             priority=for_site(table.priority, site.name),

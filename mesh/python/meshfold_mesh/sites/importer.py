@@ -1,4 +1,6 @@
-"""`LaneImporter`: stores the parcels of an incoming lane in this mesh, and again if the broker loses them."""
+"""`ChannelImporter`: stores the bundles of an incoming channel in this mesh,
+and again if the broker loses them.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +19,14 @@ from meshfold_mesh.log import DurableLog, Origin, Retention, Sections
 from meshfold_mesh.log.entry import EntryHeader, fill_entries
 from meshfold_mesh.protocol.site_names import METADATA
 from meshfold_mesh.protocol.store import CheckResponse, DeclareResponse
+from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.journal import LinkJournal
-from meshfold_mesh.sites.lane import Lane
 from meshfold_mesh.sites.mirror import wrap
 from meshfold_mesh.sites.mirror_space import MirrorSpace
-from meshfold_mesh.sites.rules import Rules
+from meshfold_mesh.sites.rules import LinkRules
 from meshfold_security.voucher import Voucher
 
-__all__ = ("LaneImporter",)
+__all__ = ("ChannelImporter",)
 
 #: Entries that are tracked until the voters have counted them.
 #: Of further ones, only the last of each connection to the broker is: a broker loses the end of its stream.
@@ -33,27 +35,27 @@ ENTRIES_MAX: Final = 256
 ASK_S: Final = 1.0
 
 
-class LaneImporter:
-    """One lane that enters. Each batch of its mirror has one or more parcels."""
+class ChannelImporter:
+    """One channel that enters. Each batch of its mirror has one or more bundles."""
 
     def __init__(
         self,
         log: DurableLog,
         journal: LinkJournal,
-        lane: Lane,
+        channel: Channel,
         mirror: Route[Any],
-        rules: Rules,
+        rules: LinkRules,
     ) -> None:
         self._log = log
         self._journal = journal
-        self._lane = lane
+        self._channel = channel
         self.mirror = mirror
         self._rules = rules
         #: the last voucher whose schema the mirror was given
         self._voucher = b""
-        #: set it when the lane has new parcels
+        #: set it when the channel has new bundles
         self.wake = asyncio.Event()
-        self._space = MirrorSpace(journal, lane, rules)
+        self._space = MirrorSpace(journal, channel, rules)
         self._declared = False
         #: outages of the connection to the broker before the last entry
         self._outages = -1
@@ -61,31 +63,31 @@ class LaneImporter:
     @property
     def unchecked(self) -> list[tuple[int, bytes]]:
         """Number and digest of the entries whose loss the voters might not notice."""
-        return list(self._lane.entries)
+        return list(self._channel.entries)
 
     def check(self, asked: list[tuple[int, bytes]], checked: CheckResponse) -> None:
         """Take the voters' answer about `unchecked`.
 
         Store the journal again if the broker has lost anything.
         """
-        lane = self._lane
-        if lane.place != checked.generation.encode():
+        channel = self._channel
+        if channel.cursor != checked.generation.encode():
             self._declare_again()
         elif self.mirror.address in checked.lost:
-            if lane.entries[:1] == asked[:1]:
+            if channel.entries[:1] == asked[:1]:
                 self._store_again()
         else:
             counted = [entry for entry in asked if entry[0] <= checked.counted_seq]
             # Until the count is saved, the last of them stands for all.
             safe = {entry for entry in counted if entry[0] <= checked.saved_seq or entry != counted[-1]}
-            lane.entries = [entry for entry in lane.entries if entry not in safe]
+            channel.entries = [entry for entry in channel.entries if entry not in safe]
 
     def _declare_again(self) -> None:
         self._declared = False
         self.wake.set()
 
     def _store_again(self) -> None:
-        self._lane.place = b"lost"
+        self._channel.cursor = b"lost"
         self._declare_again()
 
     async def run(self, working: Callable[[], None]) -> None:
@@ -93,26 +95,26 @@ class LaneImporter:
 
         :param working: is called after each step
         """
-        lane = self._lane
+        channel = self._channel
         rules = self._rules
-        retention = Retention(None if lane.latest else rules.retention_s, rules.retention_bytes)
+        retention = Retention(None if channel.latest else rules.retention_s, rules.retention_bytes)
         if not self._voucher and (state := await self._log.state(self.mirror)) is not None:
             with contextlib.suppress(SchemaMismatch):
                 self.mirror = Route(self.mirror.addr, Schema.from_descriptor(state.schema))
         while True:
             declared = await self._log.declare(
-                self.mirror, "latest" if lane.latest else "at_least_once", retention
+                self.mirror, "latest" if channel.latest else "at_least_once", retention
             )
             generation = declared.generation
-            if lane.place not in (b"", generation.encode()):
+            if channel.cursor not in (b"", generation.encode()):
                 self._journal.totals.refills += 1
-                self._journal.store_again(lane)
-            lane.place = generation.encode()
+                self._journal.store_again(channel)
+            channel.cursor = generation.encode()
             self._declared = True
             await self._store(declared, working)
 
     def _takes_new_schema(self, voucher: bytes) -> bool:
-        """Give the mirror the schema of a parcel, so that commands can show its values.
+        """Give the mirror the schema of a bundle, so that commands can show its values.
 
         Return whether it was another one.
         """
@@ -126,9 +128,9 @@ class LaneImporter:
         return self.mirror.schema.id != before
 
     async def _store(self, declared: DeclareResponse, working: Callable[[], None]) -> None:
-        lane = self._lane
+        channel = self._channel
         journal = self._journal
-        payloads = not self._lane.route.endswith(METADATA)
+        payloads = not self._channel.route.endswith(METADATA)
         # Readers detect duplicates by the original frames,
         # so the batches of a mirror only need numbers that are new.
         origin = Origin.logical(b"link", os.urandom(8))
@@ -136,29 +138,29 @@ class LaneImporter:
         while self._declared:
             if self._space.ask_in_s() == 0:
                 self._space.take(await self._log.proofs.state(self.mirror.address, ASK_S))
-            number = journal.unstored(lane)
-            chain = lane.id
+            number = journal.unstored(channel)
+            chain = channel.id
             if number is None:
                 working()
                 self.wake.clear()
                 await wait_for_event(self.wake, self._space.ask_in_s())
                 continue
-            parcels, parcel = journal.joined(lane, number)
-            if self._takes_new_schema(parcel.voucher):
+            bundles, bundle = journal.joined(channel, number)
+            if self._takes_new_schema(bundle.voucher):
                 return
             try:
                 batch = wrap(
                     next(numbers),
-                    parcel,
+                    bundle,
                     payloads=payloads,
-                    after_gap=bool(lane.gaps) and number == lane.done + 1,
+                    after_gap=bool(channel.gaps) and number == channel.done + 1,
                 )
             except FrameRejected as error:
                 journal.totals.reject(error.reason)
             else:
                 await self._append(batch, origin, declared)
-            for stored in parcels if chain == lane.id else ():
-                journal.stored(lane, stored)
+            for stored in bundles if chain == channel.id else ():
+                journal.stored(channel, stored)
             working()
 
     async def _append(self, batch: Sections, origin: Origin, declared: DeclareResponse) -> None:
@@ -170,7 +172,7 @@ class LaneImporter:
             self._track(seq, digest)
 
     def _track(self, seq: int, digest: bytes) -> None:
-        entries = self._lane.entries
+        entries = self._channel.entries
         outages = self._log.jetstream.outages
         if len(entries) > ENTRIES_MAX and outages == self._outages and entries[-1][0] < seq:
             entries.pop()

@@ -1,4 +1,4 @@
-"""`LinkJournal`: the parcels of one end of a link, and how far each lane has come, in SQLite."""
+"""`LinkJournal`: the bundles of one end of a link, and how far each channel has come, in SQLite."""
 
 from __future__ import annotations
 
@@ -16,31 +16,31 @@ from meshfold_core.errors import FrameRejected
 from meshfold_core.formats import Format
 from meshfold_mesh.log.disk.sqlite import connect, typed_errors
 from meshfold_mesh.log.entry import unpack
+from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.chunk_runs import RUN_MAX
-from meshfold_mesh.sites.lane import Lane
-from meshfold_mesh.sites.messages import Begun, Mark, Parcel, encode
+from meshfold_mesh.sites.messages import Bundle, ChannelOffset, PartialBundle, encode
 from meshfold_mesh.sites.rules import Budget
 from meshfold_security import Header
 
-__all__ = ("LANES_MAX", "LinkJournal", "LinkTotals", "open_journal")
+__all__ = ("CHANNELS_MAX", "LinkJournal", "LinkTotals", "open_journal")
 
 #: Routes in each direction.
-LANES_MAX: Final = 256
-#: Parcels of one lane that one call of `prune` removes.
+CHANNELS_MAX: Final = 256
+#: Bundles of one channel that one call of `prune` removes.
 PRUNED_MAX: Final = 1024
 #: The journal's clock is saved with each change, and otherwise after this time.
 CLOCK_SAVED_MS: Final = 600 * 1000
-#: Bytes of frames that `joined` puts into one parcel.
+#: Bytes of frames that `joined` puts into one bundle.
 JOINED_BYTES_MAX: Final = 32 * 1024
 _SETUP: Final = """
-CREATE TABLE IF NOT EXISTS lanes (key INTEGER PRIMARY KEY, state BLOB);
-CREATE TABLE IF NOT EXISTS parcels (
-    lane INT, number INT, at_ms INT, mark BLOB, parcel BLOB, PRIMARY KEY (lane, number)
+CREATE TABLE IF NOT EXISTS channels (key INTEGER PRIMARY KEY, state BLOB);
+CREATE TABLE IF NOT EXISTS bundles (
+    channel INT, number INT, at_ms INT, mark BLOB, bundle BLOB, PRIMARY KEY (channel, number)
 );
-CREATE TABLE IF NOT EXISTS overtaking (lane INT, number INT, stored INT, PRIMARY KEY (lane, number));
-CREATE INDEX IF NOT EXISTS unstored ON overtaking (lane, stored);
-CREATE TABLE IF NOT EXISTS runs (lane INT, low INT, high INT, PRIMARY KEY (lane, high));
-CREATE TABLE IF NOT EXISTS pieces (lane INT, start INT, data BLOB, PRIMARY KEY (lane, start));
+CREATE TABLE IF NOT EXISTS overtaking (channel INT, number INT, stored INT, PRIMARY KEY (channel, number));
+CREATE INDEX IF NOT EXISTS unstored ON overtaking (channel, stored);
+CREATE TABLE IF NOT EXISTS runs (channel INT, low INT, high INT, PRIMARY KEY (channel, high));
+CREATE TABLE IF NOT EXISTS fragments (channel INT, start INT, data BLOB, PRIMARY KEY (channel, start));
 CREATE TABLE IF NOT EXISTS totals (key INTEGER PRIMARY KEY, state BLOB);
 """
 
@@ -54,7 +54,7 @@ class LinkTotals(msgspec.Struct):
     frame_bytes: int = 0
     repair_bytes: int = 0
     received_bytes: int = 0
-    #: how often the ends disagreed about a lane, and how often a route was put into a store
+    #: how often the ends disagreed about a channel, and how often a route was put into a store
     #: that had lost data
     resets: int = 0
     refills: int = 0
@@ -65,14 +65,15 @@ class LinkTotals(msgspec.Struct):
     spent_bytes: int = 0
     their_budget: Budget | None = None
     heard_ms: int = 0
-    #: whether the other end said last that one of its lanes lags
+    #: whether the other end said last that one of its channels lags
     sender_lagging: bool = False
     #: whether the other end does not answer
     offline: bool = False
     #: by subject: those of this end, and those that the other one has told
     problems: dict[str, str] = {}
     their_problems: dict[str, str] = {}
-    #: the patterns whose routes all had a lane once. A route of them that has none yet is newer than the link
+    #: the patterns whose routes all had a channel once.
+    #: A route of them that has none yet is newer than the link
     listed: tuple[str, ...] = ()
     #: the journal's clock and the wall clock, when it was last saved
     clock_ms: int = 0
@@ -83,9 +84,9 @@ class LinkTotals(msgspec.Struct):
         self.rejected[reason] = self.rejected.get(reason, 0) + 1
 
 
-def _is_well_formed(parcel: Parcel) -> bool:
+def _is_well_formed(bundle: Bundle) -> bool:
     try:
-        for frame in unpack(parcel.frames):
+        for frame in unpack(bundle.frames):
             Header.parse(frame)
     except FrameRejected:
         return False
@@ -104,10 +105,10 @@ class LinkJournal:
         db.executescript(_SETUP)
         # A reader sees one moment, while the link goes on.
         db.execute("BEGIN")
-        self._saved: dict[int, bytes] = dict(db.execute("SELECT key, state FROM lanes").fetchall())
-        lanes = [msgspec.msgpack.decode(state, type=Lane) for state in self._saved.values()]
-        self.outgoing = {lane.route: lane for lane in lanes if lane.outgoing}
-        self.incoming = {lane.route: lane for lane in lanes if not lane.outgoing}
+        self._saved: dict[int, bytes] = dict(db.execute("SELECT key, state FROM channels").fetchall())
+        channels = [msgspec.msgpack.decode(state, type=Channel) for state in self._saved.values()]
+        self.outgoing = {channel.route: channel for channel in channels if channel.outgoing}
+        self.incoming = {channel.route: channel for channel in channels if not channel.outgoing}
         (self._saved[0],) = db.execute("SELECT state FROM totals").fetchone() or (encode(LinkTotals()),)
         self.totals = msgspec.msgpack.decode(self._saved[0], type=LinkTotals)
         self._clock: Callable[[], int] | None = None
@@ -128,242 +129,254 @@ class LinkJournal:
         return self.totals.clock_ms + max(0, time.time_ns() // 1_000_000 - self.totals.saved_ms)
 
     @property
-    def lanes(self) -> list[Lane]:
-        """The lanes of both directions."""
+    def channels(self) -> list[Channel]:
+        """The channels of both directions."""
         return [*self.outgoing.values(), *self.incoming.values()]
 
-    def add_lane(self, route: str, lane_id: bytes, *, outgoing: bool, latest: bool) -> Lane:
-        """Return a new, empty lane."""
-        lane = Lane(len(self.lanes) + 1, route, outgoing, lane_id, latest)
-        (self.outgoing if outgoing else self.incoming)[route] = lane
-        return lane
+    def add_channel(self, route: str, channel_id: bytes, *, outgoing: bool, latest: bool) -> Channel:
+        """Return a new, empty channel."""
+        channel = Channel(len(self.channels) + 1, route, outgoing, channel_id, latest)
+        (self.outgoing if outgoing else self.incoming)[route] = channel
+        return channel
 
-    def append(self, lane: Lane, parcel: Parcel) -> None:
-        """Add a parcel behind the head."""
-        self._append(lane, parcel, self.totals.clock_ms if self._clock is None else self._clock())
+    def append(self, channel: Channel, bundle: Bundle) -> None:
+        """Add a bundle behind the head."""
+        self._append(channel, bundle, self.totals.clock_ms if self._clock is None else self._clock())
 
-    def _append(self, lane: Lane, parcel: Parcel, at_ms: int) -> None:
-        head = lane.head.after(parcel)
-        row = lane.key, head.parcels, at_ms, encode(head), encode(parcel)
-        self._db.execute("INSERT OR REPLACE INTO parcels VALUES (?, ?, ?, ?, ?)", row)
-        lane.head = head
+    def _append(self, channel: Channel, bundle: Bundle, at_ms: int) -> None:
+        head = channel.head.after(bundle)
+        row = channel.key, head.bundles, at_ms, encode(head), encode(bundle)
+        self._db.execute("INSERT OR REPLACE INTO bundles VALUES (?, ?, ?, ?, ?)", row)
+        channel.head = head
 
-    def _row(self, query: str, lane: Lane, number: int) -> tuple[bytes, int]:
-        row: tuple[bytes, int] | None = self._db.execute(query, (lane.key, number)).fetchone()
+    def _row(self, query: str, channel: Channel, number: int) -> tuple[bytes, int]:
+        row: tuple[bytes, int] | None = self._db.execute(query, (channel.key, number)).fetchone()
         if row is None:
-            raise sqlite3.DatabaseError(f"parcel {number} of {lane.route} is missing")
+            raise sqlite3.DatabaseError(f"bundle {number} of {channel.route} is missing")
         return row
 
-    def parcel(self, lane: Lane, number: int) -> Parcel:
-        """Return a parcel after the floor."""
-        row = self._row("SELECT parcel, at_ms FROM parcels WHERE lane = ? AND number = ?", lane, number)
-        return msgspec.msgpack.decode(row[0], type=Parcel)
+    def bundle(self, channel: Channel, number: int) -> Bundle:
+        """Return a bundle after the floor."""
+        row = self._row("SELECT bundle, at_ms FROM bundles WHERE channel = ? AND number = ?", channel, number)
+        return msgspec.msgpack.decode(row[0], type=Bundle)
 
-    def entry(self, lane: Lane, number: int) -> tuple[Mark, int]:
-        """Return the mark of a parcel after the floor, and when it was added."""
-        row = self._row("SELECT mark, at_ms FROM parcels WHERE lane = ? AND number = ?", lane, number)
-        return msgspec.msgpack.decode(row[0], type=Mark), row[1]
+    def entry(self, channel: Channel, number: int) -> tuple[ChannelOffset, int]:
+        """Return the mark of a bundle after the floor, and when it was added."""
+        row = self._row("SELECT mark, at_ms FROM bundles WHERE channel = ? AND number = ?", channel, number)
+        return msgspec.msgpack.decode(row[0], type=ChannelOffset), row[1]
 
-    def contradicts(self, lane: Lane, mark: Mark) -> bool:
+    def contradicts(self, channel: Channel, mark: ChannelOffset) -> bool:
         """Return whether this end has another mark at that place."""
-        if lane.floor.parcels < mark.parcels <= lane.head.parcels:
-            return mark != self.entry(lane, mark.parcels)[0]
-        return mark.parcels == lane.floor.parcels and mark != lane.floor
+        if channel.floor.bundles < mark.bundles <= channel.head.bundles:
+            return mark != self.entry(channel, mark.bundles)[0]
+        return mark.bundles == channel.floor.bundles and mark != channel.floor
 
-    def stored_mark(self, lane: Lane) -> Mark:
-        """Return the mark up to which an incoming lane is in this mesh's store."""
-        return self.entry(lane, lane.done)[0] if lane.done > lane.floor.parcels else lane.floor
+    def stored_offset(self, channel: Channel) -> ChannelOffset:
+        """Return the mark up to which an incoming channel is in this mesh's store."""
+        return self.entry(channel, channel.done)[0] if channel.done > channel.floor.bundles else channel.floor
 
-    def lag_ms(self, lane: Lane) -> int:
-        """Return how long the oldest parcel has waited:
+    def lag_ms(self, channel: Channel) -> int:
+        """Return how long the oldest bundle has waited:
         for a receipt, or on its way into this mesh's store.
         """
         now_ms = self.now_ms
-        oldest = (max(lane.theirs.parcels, lane.floor.parcels) if lane.outgoing else lane.done) + 1
-        since_ms = self.entry(lane, oldest)[1] if oldest <= lane.head.parcels else now_ms
-        if not lane.outgoing and lane.head.parcels < lane.theirs.parcels:
-            since_ms = min(since_ms, lane.statement.since_ms)
+        oldest = (
+            max(channel.theirs.bundles, channel.floor.bundles) if channel.outgoing else channel.done
+        ) + 1
+        since_ms = self.entry(channel, oldest)[1] if oldest <= channel.head.bundles else now_ms
+        if not channel.outgoing and channel.head.bundles < channel.theirs.bundles:
+            since_ms = min(since_ms, channel.statement.since_ms)
         return max(0, now_ms - since_ms)
 
-    def end_run(self, lane: Lane, length: int) -> None:
-        """Record that so many parcels up to the head are one run."""
+    def end_run(self, channel: Channel, length: int) -> None:
+        """Record that so many bundles up to the head are one run."""
         if length > 1:
-            last = lane.head.parcels
-            self._db.execute("INSERT INTO runs VALUES (?, ?, ?)", (lane.key, last - length + 1, last))
+            last = channel.head.bundles
+            self._db.execute("INSERT INTO runs VALUES (?, ?, ?)", (channel.key, last - length + 1, last))
 
-    def run_of(self, lane: Lane, number: int) -> tuple[int, int] | None:
-        """Return the first and the last number of an outgoing parcel's run; None while that is open."""
-        if number > lane.head.parcels - lane.open_run.parcels:
+    def run_of(self, channel: Channel, number: int) -> tuple[int, int] | None:
+        """Return the first and the last number of an outgoing bundle's run; None while that is open."""
+        if number > channel.head.bundles - channel.open_run.bundles:
             return None
-        query = "SELECT low, high FROM runs WHERE lane = ? AND high >= ? ORDER BY high LIMIT 1"
-        run: tuple[int, int] | None = self._db.execute(query, (lane.key, number)).fetchone()
+        query = "SELECT low, high FROM runs WHERE channel = ? AND high >= ? ORDER BY high LIMIT 1"
+        run: tuple[int, int] | None = self._db.execute(query, (channel.key, number)).fetchone()
         return run if run is not None and run[0] <= number else (number, number)
 
-    def overtake(self, lane: Lane, first: int, last: int) -> None:
-        """Let a run be stored in the mesh before earlier parcels, if all of it has arrived."""
-        arrived = last <= lane.head.parcels or lane.early.numbers.leading(first, last) > last - first
+    def overtake(self, channel: Channel, first: int, last: int) -> None:
+        """Let a run be stored in the mesh before earlier bundles, if all of it has arrived."""
+        arrived = last <= channel.head.bundles or channel.early.numbers.leading(first, last) > last - first
         if arrived and last - first < RUN_MAX:
-            rows = ((lane.key, number) for number in range(max(first, lane.done + 1), last + 1))
+            rows = ((channel.key, number) for number in range(max(first, channel.done + 1), last + 1))
             self._db.executemany("INSERT OR IGNORE INTO overtaking VALUES (?, ?, 0)", rows)
 
-    def add_piece(self, lane: Lane, number: int, data: bytes) -> None:
-        """Keep the next bytes of the parcel that is arriving."""
-        begun = lane.early.begun
-        self._db.execute("INSERT OR REPLACE INTO pieces VALUES (?, ?, ?)", (lane.key, begun.size_bytes, data))
-        lane.early.begun = Begun(number, begun.size_bytes + len(data), zlib.crc32(data, begun.crc))
+    def add_fragment(self, channel: Channel, number: int, data: bytes) -> None:
+        """Keep the next bytes of the bundle that is arriving."""
+        begun = channel.early.begun
+        self._db.execute(
+            "INSERT OR REPLACE INTO fragments VALUES (?, ?, ?)", (channel.key, begun.size_bytes, data)
+        )
+        channel.early.begun = PartialBundle(number, begun.size_bytes + len(data), zlib.crc32(data, begun.crc))
 
-    def take_pieces(self, lane: Lane) -> bytes:
-        """Remove and return the bytes that `add_piece` has kept."""
-        if not lane.early.begun.number:
+    def take_fragments(self, channel: Channel) -> bytes:
+        """Remove and return the bytes that `add_fragment` has kept."""
+        if not channel.early.begun.number:
             return b""
         rows = self._db.execute(
-            "SELECT data FROM pieces WHERE lane = ? ORDER BY start", (lane.key,)
+            "SELECT data FROM fragments WHERE channel = ? ORDER BY start", (channel.key,)
         ).fetchall()
-        self._db.execute("DELETE FROM pieces WHERE lane = ?", (lane.key,))
-        lane.early.begun = Begun()
+        self._db.execute("DELETE FROM fragments WHERE channel = ?", (channel.key,))
+        channel.early.begun = PartialBundle()
         return b"".join(data for (data,) in rows)
 
-    def hold(self, lane: Lane, number: int, parcel: Parcel) -> None:
-        """Add a parcel that has arrived, as an early one."""
-        self._db.execute("INSERT INTO parcels VALUES (?, ?, 0, NULL, ?)", (lane.key, number, encode(parcel)))
-        lane.early.add(number, parcel)
+    def hold(self, channel: Channel, number: int, bundle: Bundle) -> None:
+        """Add a bundle that has arrived, as an early one."""
+        self._db.execute(
+            "INSERT INTO bundles VALUES (?, ?, 0, NULL, ?)", (channel.key, number, encode(bundle))
+        )
+        channel.early.add(number, bundle)
 
-    def _release(self, lane: Lane, number: int) -> Parcel:
-        """Return the first early parcel, which is then not early any more."""
-        parcel = self.parcel(lane, number)
-        lane.early.remove_first(parcel)
-        return parcel
+    def _release(self, channel: Channel, number: int) -> Bundle:
+        """Return the first early bundle, which is then not early any more."""
+        bundle = self.bundle(channel, number)
+        channel.early.remove_first(bundle)
+        return bundle
 
-    def close_up(self, lane: Lane) -> None:
-        """Move the head over the early parcels that follow it."""
-        while lane.early.first == lane.head.parcels + 1:
-            self.append(lane, self._release(lane, lane.head.parcels + 1))
+    def close_up(self, channel: Channel) -> None:
+        """Move the head over the early bundles that follow it."""
+        while channel.early.first == channel.head.bundles + 1:
+            self.append(channel, self._release(channel, channel.head.bundles + 1))
 
-    def _has_overtaken(self, lane: Lane, number: int) -> bool:
-        query = "SELECT 1 FROM overtaking WHERE lane = ? AND number = ? AND stored"
-        return self._db.execute(query, (lane.key, number)).fetchone() is not None
+    def _has_overtaken(self, channel: Channel, number: int) -> bool:
+        query = "SELECT 1 FROM overtaking WHERE channel = ? AND number = ? AND stored"
+        return self._db.execute(query, (channel.key, number)).fetchone() is not None
 
-    def unstored(self, lane: Lane) -> int | None:
-        """Return the number of the next parcel to store in the mesh.
+    def unstored(self, channel: Channel) -> int | None:
+        """Return the number of the next bundle to store in the mesh.
 
         Those that overtake come first, as they arrived.
         """
-        while lane.done < lane.head.parcels and self._has_overtaken(lane, lane.done + 1):
-            lane.done += 1
-        query = "SELECT number FROM overtaking WHERE lane = ? AND stored = 0 ORDER BY rowid LIMIT 1"
-        if row := self._db.execute(query, (lane.key,)).fetchone():
+        while channel.done < channel.head.bundles and self._has_overtaken(channel, channel.done + 1):
+            channel.done += 1
+        query = "SELECT number FROM overtaking WHERE channel = ? AND stored = 0 ORDER BY rowid LIMIT 1"
+        if row := self._db.execute(query, (channel.key,)).fetchone():
             return int(row[0])
-        return lane.done + 1 if lane.done < lane.head.parcels else None
+        return channel.done + 1 if channel.done < channel.head.bundles else None
 
-    def joined(self, lane: Lane, first: int) -> tuple[range, Parcel]:
-        """Return a parcel from `unstored`, joined with those that can share its batch in the mirror,
+    def joined(self, channel: Channel, first: int) -> tuple[range, Bundle]:
+        """Return a bundle from `unstored`, joined with those that can share its batch in the mirror,
         and their numbers.
 
         A voucher is several times a small frame, so a backlog would otherwise take much more space
         there than here.
         """
-        parcels = [self.parcel(lane, first)]
-        size_bytes = len(parcels[0].frames)
-        is_next = first == lane.done + 1 and _is_well_formed(parcels[0])
-        for number in range(first + 1, lane.head.parcels + 1) if is_next else ():
-            parcel = self.parcel(lane, number)
-            size_bytes += len(parcel.frames)
-            fits = size_bytes <= JOINED_BYTES_MAX and parcel.voucher == parcels[0].voucher
-            if not fits or self._has_overtaken(lane, number) or not _is_well_formed(parcel):
+        bundles = [self.bundle(channel, first)]
+        size_bytes = len(bundles[0].frames)
+        is_next = first == channel.done + 1 and _is_well_formed(bundles[0])
+        for number in range(first + 1, channel.head.bundles + 1) if is_next else ():
+            bundle = self.bundle(channel, number)
+            size_bytes += len(bundle.frames)
+            fits = size_bytes <= JOINED_BYTES_MAX and bundle.voucher == bundles[0].voucher
+            if not fits or self._has_overtaken(channel, number) or not _is_well_formed(bundle):
                 break
-            parcels.append(parcel)
-        events = sum(parcel.events for parcel in parcels)
-        frames = b"".join(parcel.frames for parcel in parcels)
-        return range(first, first + len(parcels)), Parcel(events, parcels[0].voucher, frames)
+            bundles.append(bundle)
+        events = sum(bundle.events for bundle in bundles)
+        frames = b"".join(bundle.frames for bundle in bundles)
+        return range(first, first + len(bundles)), Bundle(events, bundles[0].voucher, frames)
 
-    def stored(self, lane: Lane, number: int) -> None:
-        """Record that a parcel is in the mesh's store."""
-        self._db.execute("UPDATE overtaking SET stored = 1 WHERE lane = ? AND number = ?", (lane.key, number))
-        if number == lane.done + 1 and number <= lane.head.parcels:
-            lane.done = number
-
-    def store_again(self, lane: Lane) -> None:
-        """Record that the mesh's store has none of the parcels. Only the early ones still overtake."""
+    def stored(self, channel: Channel, number: int) -> None:
+        """Record that a bundle is in the mesh's store."""
         self._db.execute(
-            "DELETE FROM overtaking WHERE lane = ? AND number <= ?", (lane.key, lane.head.parcels)
+            "UPDATE overtaking SET stored = 1 WHERE channel = ? AND number = ?", (channel.key, number)
         )
-        self._db.execute("UPDATE overtaking SET stored = 0 WHERE lane = ?", (lane.key,))
-        lane.done = lane.floor.parcels
-        lane.entries = []
+        if number == channel.done + 1 and number <= channel.head.bundles:
+            channel.done = number
 
-    def restart(self, lane: Lane, lane_id: bytes, floor: Mark) -> int:
+    def store_again(self, channel: Channel) -> None:
+        """Record that the mesh's store has none of the bundles. Only the early ones still overtake."""
+        self._db.execute(
+            "DELETE FROM overtaking WHERE channel = ? AND number <= ?", (channel.key, channel.head.bundles)
+        )
+        self._db.execute("UPDATE overtaking SET stored = 0 WHERE channel = ?", (channel.key,))
+        channel.done = channel.floor.bundles
+        channel.entries = []
+
+    def restart(self, channel: Channel, channel_id: bytes, floor: ChannelOffset) -> int:
         """Go on from a mark.
 
-        Only early parcels behind it stay, if the chain is the same.
+        Only early bundles behind it stay, if the chain is the same.
         Return the events that overtook before it.
         """
-        last = floor.parcels if lane_id == lane.id else 2**62
+        last = floor.bundles if channel_id == channel.id else 2**62
         events = 0
-        while (number := lane.early.first) is not None and number <= last:
-            parcel = self._release(lane, number)
-            events += parcel.events if lane_id == lane.id and self._has_overtaken(lane, number) else 0
-        self._remove(lane, last)
-        lane.id = lane_id
-        lane.floor = floor
-        lane.head = floor
-        lane.done = floor.parcels
+        while (number := channel.early.first) is not None and number <= last:
+            bundle = self._release(channel, number)
+            events += (
+                bundle.events if channel_id == channel.id and self._has_overtaken(channel, number) else 0
+            )
+        self._remove(channel, last)
+        channel.id = channel_id
+        channel.floor = floor
+        channel.head = floor
+        channel.done = floor.bundles
         return events
 
-    def _remove(self, lane: Lane, last: int) -> None:
-        self._db.execute("DELETE FROM parcels WHERE lane = ? AND number <= ?", (lane.key, last))
-        self._db.execute("DELETE FROM overtaking WHERE lane = ? AND number <= ?", (lane.key, last))
-        self._db.execute("DELETE FROM runs WHERE lane = ? AND high <= ?", (lane.key, last))
+    def _remove(self, channel: Channel, last: int) -> None:
+        self._db.execute("DELETE FROM bundles WHERE channel = ? AND number <= ?", (channel.key, last))
+        self._db.execute("DELETE FROM overtaking WHERE channel = ? AND number <= ?", (channel.key, last))
+        self._db.execute("DELETE FROM runs WHERE channel = ? AND high <= ?", (channel.key, last))
 
-    def rechain(self, lane: Lane) -> None:
-        """Compute the marks anew from the parcels.
+    def rechain(self, channel: Channel) -> None:
+        """Compute the marks anew from the bundles.
 
         Otherwise the ends could never agree about a damaged one.
         """
-        last = lane.head.parcels
-        lane.head = lane.floor
-        for number in range(lane.floor.parcels + 1, last + 1):
-            self._append(lane, self.parcel(lane, number), self.entry(lane, number)[1])
+        last = channel.head.bundles
+        channel.head = channel.floor
+        for number in range(channel.floor.bundles + 1, last + 1):
+            self._append(channel, self.bundle(channel, number), self.entry(channel, number)[1])
 
-    def prune(self, lane: Lane, before_ms: int, retention_bytes: int) -> None:
-        """Remove the oldest parcels beyond the limits.
+    def prune(self, channel: Channel, before_ms: int, retention_bytes: int) -> None:
+        """Remove the oldest bundles beyond the limits.
 
         Only its age removes an undelivered one, and only at the sender.
         """
-        last = lane.head.parcels if lane.outgoing else lane.done
-        for number in range(lane.floor.parcels + 1, min(last, lane.floor.parcels + PRUNED_MAX) + 1):
-            mark, at_ms = self.entry(lane, number)
-            delivered = not lane.outgoing or number <= lane.theirs.parcels
-            excess = delivered and lane.head.size_bytes - lane.floor.size_bytes > retention_bytes
-            if not excess and (lane.latest or at_ms >= before_ms):
+        last = channel.head.bundles if channel.outgoing else channel.done
+        for number in range(channel.floor.bundles + 1, min(last, channel.floor.bundles + PRUNED_MAX) + 1):
+            mark, at_ms = self.entry(channel, number)
+            delivered = not channel.outgoing or number <= channel.theirs.bundles
+            excess = delivered and channel.head.size_bytes - channel.floor.size_bytes > retention_bytes
+            if not excess and (channel.latest or at_ms >= before_ms):
                 return
-            self._remove(lane, number)
-            lane.floor = mark
+            self._remove(channel, number)
+            channel.floor = mark
 
     def waiting_bytes(self) -> int:
-        """Return the size of the parcels that have arrived, and are early or not in the mesh's store yet."""
+        """Return the size of the bundles that have arrived, and are early or not in the mesh's store yet."""
         return sum(
-            lane.head.size_bytes - self.stored_mark(lane).size_bytes + lane.early.size_bytes
-            for lane in self.incoming.values()
+            channel.head.size_bytes - self.stored_offset(channel).size_bytes + channel.early.size_bytes
+            for channel in self.incoming.values()
         )
 
     def make_room(self, limit_bytes: int, wanted_bytes: int) -> None:
-        """Free about `wanted_bytes`, as far as the incoming lanes exceed a limit.
+        """Free about `wanted_bytes`, as far as the incoming channels exceed a limit.
 
-        Only stored parcels go, from the largest lanes.
+        Only stored bundles go, from the largest channels.
         """
-        lanes = self.incoming.values()
-        excess_bytes = min(wanted_bytes, sum(lane.size_bytes for lane in lanes) - limit_bytes)
-        while excess_bytes > 0 and (stored := [lane for lane in lanes if lane.done > lane.floor.parcels]):
-            largest = max(stored, key=lambda lane: lane.size_bytes)
-            mark, _ = self.entry(largest, largest.floor.parcels + 1)
+        channels = self.incoming.values()
+        excess_bytes = min(wanted_bytes, sum(channel.size_bytes for channel in channels) - limit_bytes)
+        while excess_bytes > 0 and (
+            stored := [channel for channel in channels if channel.done > channel.floor.bundles]
+        ):
+            largest = max(stored, key=lambda channel: channel.size_bytes)
+            mark, _ = self.entry(largest, largest.floor.bundles + 1)
             excess_bytes -= mark.size_bytes - largest.floor.size_bytes
-            self._remove(largest, mark.parcels)
+            self._remove(largest, mark.bundles)
             largest.floor = mark
 
     def commit(self) -> None:
-        """Write all changes to the disk, those of lanes and totals too."""
-        for lane in self.lanes:
-            self._save("INSERT OR REPLACE INTO lanes VALUES (?, ?)", lane.key, encode(lane))
+        """Write all changes to the disk, those of channels and totals too."""
+        for channel in self.channels:
+            self._save("INSERT OR REPLACE INTO channels VALUES (?, ?)", channel.key, encode(channel))
         totals = self.totals
         has_changed = self._db.total_changes != self._committed_changes or encode(totals) != self._saved[0]
         if self._clock is not None and (has_changed or self._clock() > totals.clock_ms + CLOCK_SAVED_MS):

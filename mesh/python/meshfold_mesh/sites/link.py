@@ -24,14 +24,14 @@ from meshfold_mesh.protocol.links import LinkedSite, PlannedLink
 from meshfold_mesh.protocol.site_names import METADATA, address_of, is_mirror, mirror_of
 from meshfold_mesh.protocol.store import ListedRoute
 from meshfold_mesh.sites.exchange import SiteExchange
-from meshfold_mesh.sites.exporter import LaneExporter
+from meshfold_mesh.sites.exporter import ChannelExporter
 from meshfold_mesh.sites.folder import LinkSettings
-from meshfold_mesh.sites.importer import LaneImporter
-from meshfold_mesh.sites.journal import LANES_MAX, LinkJournal
-from meshfold_mesh.sites.notes import Note
-from meshfold_mesh.sites.parts import Parts
+from meshfold_mesh.sites.importer import ChannelImporter
+from meshfold_mesh.sites.journal import CHANNELS_MAX, LinkJournal
+from meshfold_mesh.sites.parts import LinkParts
 from meshfold_mesh.sites.relay_connection import RelayConnection
 from meshfold_mesh.sites.report import describe
+from meshfold_mesh.sites.rpc_messages import RpcMessage
 from meshfold_mesh.sites.rules import covered
 from meshfold_mesh.sites.running_end import RunningEnd
 from meshfold_security import Identity
@@ -46,7 +46,7 @@ JOURNAL_QUOTA_BYTES_MIN: Final = 16 * 1024 * 1024
 NO_GRANT: Final = "the receiving end has no grant to store it"
 
 _log = get_logger("meshfold.mesh")
-_parse: Final = lru_cache(16 * LANES_MAX)(Address.parse)
+_parse: Final = lru_cache(16 * CHANNELS_MAX)(Address.parse)
 
 
 class PlannedEnd(NamedTuple):
@@ -69,7 +69,12 @@ class SiteLink:
     """Runs until its scope closes. An error of the journal fails the scope."""
 
     def __init__(
-        self, parts: Parts, scope: Scope, relay: RelayConnection, planned: PlannedEnd, journal: LinkJournal
+        self,
+        parts: LinkParts,
+        scope: Scope,
+        relay: RelayConnection,
+        planned: PlannedEnd,
+        journal: LinkJournal,
     ) -> None:
         link, site = planned
         self._parts = parts
@@ -82,11 +87,11 @@ class SiteLink:
         self.journal = journal
         self._rules = self.settings.rules
         self._began_ms = parts.me.clock.mono_ms()
-        #: by lane
-        self.exporters: dict[str, LaneExporter] = {}
-        self.importers: dict[str, LaneImporter] = {}
+        #: by channel
+        self.exporters: dict[str, ChannelExporter] = {}
+        self.importers: dict[str, ChannelImporter] = {}
         self._withdrawn = [
-            lane for name, lane in journal.outgoing.items() if not self.sends(address_of(name))
+            channel for name, channel in journal.outgoing.items() if not self.sends(address_of(name))
         ]
         journal.totals.problems.clear()
         self.end = RunningEnd(
@@ -104,7 +109,7 @@ class SiteLink:
             self._rules,
             may_leave=self._may_leave,
             refusal=self.refusal,
-            on_note=self._take,
+            on_rpc=self._take,
             on_step=self._after_step,
             quota_bytes=_journal_quota_bytes(link.table),
         )
@@ -140,18 +145,18 @@ class SiteLink:
         parts = self._parts
         held = carried(parts.trust.book.grants_of(parts.me.identity.tag))
         may_send = all(selects(held, pattern) for pattern in self._rules.routes)
-        return not may_send or any(lane.refused == NO_GRANT for lane in self.journal.incoming.values())
+        return not may_send or any(channel.refused == NO_GRANT for channel in self.journal.incoming.values())
 
-    def _may_leave(self, lane: str) -> bool:
+    def _may_leave(self, channel: str) -> bool:
         parts = self._parts
-        route = address_of(lane)
+        route = address_of(channel)
         allowed = self.sends(route) and carries(parts.trust.book.grants_of(parts.me.identity.tag), route)
         # A node that hears no voter would not learn of a revocation.
         return allowed and parts.policy_sync.may_send(None)
 
-    def refusal(self, lane: str) -> str:
-        """Say why a lane may not enter; empty if it may."""
-        route = address_of(lane)
+    def refusal(self, channel: str) -> str:
+        """Say why a channel may not enter; empty if it may."""
+        route = address_of(channel)
         try:
             address = _parse(route)
             mirror = mirror_of(address, self.name).addr
@@ -192,9 +197,9 @@ class SiteLink:
 
         self.scope.every(subject, RETRY_S, run)
 
-    def _take(self, note: Note) -> None:
+    def _take(self, rpc: RpcMessage) -> None:
         try:
-            self.exchange.take(note)
+            self.exchange.take(rpc)
         except FrameRejected as error:
             self.journal.totals.reject(error.reason)
 
@@ -213,31 +218,35 @@ class SiteLink:
     def _export(self, route: Route[Any], suffix: str, *, latest: bool) -> None:
         journal = self.journal
         name = route.address + suffix
-        lane = journal.outgoing.get(name)
-        if lane is None and len(journal.outgoing) >= LANES_MAX:
-            self.set_problem("sending", f"a link carries at most {LANES_MAX} routes; name fewer in `sends`")
+        channel = journal.outgoing.get(name)
+        if channel is None and len(journal.outgoing) >= CHANNELS_MAX:
+            self.set_problem(
+                "sending", f"a link carries at most {CHANNELS_MAX} routes; name fewer in `sends`"
+            )
             return
-        lane = lane or journal.add_lane(name, os.urandom(8), outgoing=True, latest=latest)
-        exporter = self.exporters[name] = self._parts.exporter(journal, lane, route, self.settings)
+        channel = channel or journal.add_channel(name, os.urandom(8), outgoing=True, latest=latest)
+        exporter = self.exporters[name] = self._parts.exporter(journal, channel, route, self.settings)
         self._keep(f"sending {route.text}{suffix}", exporter.fill)
         if not suffix and not is_mirror(name):
             self.scope.spawn(f"acknowledging {route.text}", exporter.acknowledge())
 
     def _after_step(self) -> None:
         self._import()
-        waits = any(lane.backlog for lane in self._withdrawn)
+        waits = any(channel.backlog for channel in self._withdrawn)
         self.set_problem("backlog", "it has routes that `sends` names no more" if waits else "")
 
     def _import(self) -> None:
         journal = self.journal
-        for name, lane in journal.incoming.items():
+        for name, channel in journal.incoming.items():
             if name not in self.importers:
                 address = _parse(address_of(name))
                 mirror = mirror_of(address, self.name)
-                importer = LaneImporter(self._parts.durable.log, journal, lane, mirror, self._rules)
+                importer = ChannelImporter(self._parts.durable.log, journal, channel, mirror, self._rules)
                 self.importers[name] = importer
                 self._keep(f"storing {name.replace(address.text, address.short)}", importer.run)
-            elif lane.done < lane.head.parcels or (lane.early.numbers.ranges and journal.unstored(lane)):
+            elif channel.done < channel.head.bundles or (
+                channel.early.numbers.ranges and journal.unstored(channel)
+            ):
                 self.importers[name].wake.set()
 
     def home_of(self, tag: bytes) -> Address | None:
@@ -245,5 +254,5 @@ class SiteLink:
 
         None if it has sent no such route.
         """
-        lanes = (name for name, importer in self.importers.items() if importer.mirror.tag == tag)
-        return next((_parse(address_of(name)) for name in lanes), None)
+        channels = (name for name, importer in self.importers.items() if importer.mirror.tag == tag)
+        return next((_parse(address_of(name)) for name in channels), None)

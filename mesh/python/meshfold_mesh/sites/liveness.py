@@ -13,7 +13,7 @@ __all__ = ("CALL_INTERVALS_MAX", "SILENT_INTERVALS", "Liveness")
 CALL_INTERVALS: Final = 10
 CALL_INTERVALS_MAX: Final = 60
 #: Intervals of silence after traffic, after which the other end is away.
-#: A lane that lags by as much is behind.
+#: A channel that lags by as much is behind.
 SILENT_INTERVALS: Final = 30
 
 
@@ -44,22 +44,22 @@ class Liveness:
         if self._unanswered_ms is None:
             self._unanswered_ms = now_ms
 
-    def offline_ms(self, patience_ms: int) -> int | None:
+    def offline_ms(self, response_timeout_ms: int) -> int | None:
         """Return from when on the other end counts as away; None if no call is unanswered.
 
-        :param patience_ms: the time that an answer may take on this line
+        :param response_timeout_ms: the time that an answer may take on this line
         """
         if self._unanswered_ms is None:
             return None
         intervals = SILENT_INTERVALS - CALL_INTERVALS
-        return self._unanswered_ms + max(intervals * self._interval_ms, 2 * patience_ms)
+        return self._unanswered_ms + max(intervals * self._interval_ms, 2 * response_timeout_ms)
 
-    def is_present(self, now_ms: int, patience_ms: int) -> bool:
+    def is_present(self, now_ms: int, response_timeout_ms: int) -> bool:
         """Return whether the other end was heard, and has not failed to answer since."""
-        offline_ms = self.offline_ms(patience_ms)
+        offline_ms = self.offline_ms(response_timeout_ms)
         return self._heard_ms is not None and (offline_ms is None or now_ms < offline_ms)
 
-    def due_ms(self, wanted_ms: int | None, patience_ms: int) -> int:
+    def due_ms(self, wanted_ms: int | None, response_timeout_ms: int) -> int:
         """Return when the next call is due.
 
         :param wanted_ms: from when on this end needs an answer, if it does
@@ -73,4 +73,6 @@ class Liveness:
             return self.called_ms + min(max(silent_ms // 4, interval_ms), longest_ms)
         idle_ms = self._heard_ms - self._active_ms
         due_ms = self._heard_ms + min(max(idle_ms // 2, CALL_INTERVALS * interval_ms), longest_ms)
-        return due_ms if wanted_ms is None else min(due_ms, max(wanted_ms, self.called_ms + patience_ms))
+        return (
+            due_ms if wanted_ms is None else min(due_ms, max(wanted_ms, self.called_ms + response_timeout_ms))
+        )

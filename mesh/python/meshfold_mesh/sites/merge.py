@@ -25,7 +25,7 @@ from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.sites.merge_rules import Merged, Written, merge
+from meshfold_mesh.sites.merge_rules import MergeResult, SiteValue, merge
 from meshfold_native import forget_producer
 
 __all__ = ("Merge",)
@@ -63,7 +63,7 @@ class _SiteValues(LatestReader):
         self._wake = wake
         self._decoding_graph = Graph()
         self._decoder = self._decoding_graph.links.inlet(route)
-        self.written: dict[str | None, Written] = {}
+        self.written: dict[str | None, SiteValue] = {}
         self.changed: set[str | None] = set()
 
     @property
@@ -89,7 +89,7 @@ class _SiteValues(LatestReader):
             elif event.key not in self.written and len(self.written) >= KEYS_MAX:
                 reject("limit", self.route.text)
             else:
-                self.written[event.key] = Written(event, batch.hlc)
+                self.written[event.key] = SiteValue(event, batch.hlc)
                 self.changed.add(event.key)
         self._wake()
 
@@ -206,7 +206,7 @@ class Merge(Bridge):
             with contextlib.suppress(OSError):
                 await audit.flush()
 
-    async def _publish(self, key: str | None, merged: Merged) -> None:
+    async def _publish(self, key: str | None, merged: MergeResult) -> None:
         # The parents are not in this graph, so it does not know their taints.
         taints: list[str] = [taint for parent in merged.parents for taint in parent.taints]
         taints += [Taint.COHERENCE_CONFLICT] if merged.losers else []

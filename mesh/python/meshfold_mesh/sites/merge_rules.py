@@ -13,17 +13,17 @@ import msgspec
 
 from meshfold_core.model.event import Event
 
-__all__ = ("Merged", "Written", "merge")
+__all__ = ("MergeResult", "SiteValue", "merge")
 
 
-class Written(NamedTuple):
+class SiteValue(NamedTuple):
     """The latest event of a key at one site, and the hybrid clock of its frame."""
 
     event: Event[Any]
     hlc: int
 
 
-class Merged(NamedTuple):
+class MergeResult(NamedTuple):
     """A value, the events that it comes from, and those with another value that lost."""
 
     value: Any
@@ -31,19 +31,19 @@ class Merged(NamedTuple):
     losers: list[Event[Any]]
 
 
-def merge(rule: str | None, written: Sequence[Written]) -> Merged:
+def merge(rule: str | None, written: Sequence[SiteValue]) -> MergeResult:
     """Apply a rule of `Schema.merged`. Without one, the first site owns the key."""
     events = sorted((write.event for write in written), key=lambda event: event.id)
     if rule == "counter":
-        return Merged(sum(event.value for event in events), events, [])
+        return MergeResult(sum(event.value for event in events), events, [])
     if rule == "union":
         items = {msgspec.json.encode(item, order="sorted"): item for event in events for item in event.value}
         kind: Any = type(events[0].value)
-        return Merged(kind(items[text] for text in sorted(items)), events, [])
+        return MergeResult(kind(items[text] for text in sorted(items)), events, [])
     if rule == "max":
         winner = max(events, key=lambda event: (not math.isnan(event.value), event.value))
     elif rule == "last_writer":
         winner = max(written, key=lambda write: (write.hlc, write.event.id)).event
     else:
         winner = written[0].event
-    return Merged(winner.value, [winner], [event for event in events if event.payload != winner.payload])
+    return MergeResult(winner.value, [winner], [event for event in events if event.payload != winner.payload])

@@ -17,30 +17,30 @@ from meshfold_mesh.sites.rules import Budget
 from meshfold_security.frame import Flags, Header
 
 __all__ = (
+    "FRAGMENT_BYTES_MIN",
     "FRAMES_BYTES_MAX",
     "IN_FLIGHT_BYTES_MAX",
     "IN_FLIGHT_MAX",
-    "PIECE_BYTES_MIN",
     "PROBLEMS_MAX",
     "PROBLEM_CHARACTERS_MAX",
     "RANGES_MAX",
     "VOUCHERS_MAX",
     "VOUCHER_BYTES_MAX",
-    "Begun",
-    "Closing",
-    "Held",
-    "Holding",
-    "LaneReceipt",
-    "Mark",
+    "Bundle",
+    "BundleFragment",
+    "BundleTrailer",
+    "ChannelOffset",
+    "ChannelReceipt",
     "Message",
-    "NotePiece",
     "Number",
     "Offer",
-    "Parcel",
-    "ParcelPiece",
+    "PartialBundle",
     "Problems",
+    "RpcFragment",
     "Shortened",
     "Signed",
+    "StoredReport",
+    "StoredTotals",
     "decode_messages",
     "decode_statement",
     "decoder_of",
@@ -51,31 +51,31 @@ __all__ = (
 )
 
 
-#: Bytes and parcels of one lane that may be sent before a receipt.
+#: Bytes and bundles of one channel that may be sent before a receipt.
 IN_FLIGHT_BYTES_MAX: Final = 4 * 1024 * 1024
 IN_FLIGHT_MAX: Final = 256
-#: Ranges of parcels that a receiver holds ahead of missing ones. A reader can fill more gaps than that.
+#: Ranges of bundles that a receiver holds ahead of missing ones. A reader can fill more gaps than that.
 RANGES_MAX: Final = 200
-#: Vouchers of a lane that a sender refers to by their hash. A receiver remembers twice as many.
+#: Vouchers of a channel that a sender refers to by their hash. A receiver remembers twice as many.
 VOUCHERS_MAX: Final = 32
 VOUCHER_BYTES_MAX: Final = 4096 + DESCRIPTION_BYTES_MAX
 FRAMES_BYTES_MAX: Final = 1024 * 1024
-#: Each piece of a parcel but the last has at least so many bytes, however little room there is.
-PIECE_BYTES_MIN: Final = 512
+#: Each fragment of a bundle but the last has at least so many bytes, however little room there is.
+FRAGMENT_BYTES_MIN: Final = 512
 #: Problems that one end tells the other, and the length of each subject and text.
 PROBLEMS_MAX: Final = 10
 PROBLEM_CHARACTERS_MAX: Final = 300
-#: A parcel counts as at least so large, so that the other site cannot fill the disk with tiny ones.
-PARCEL_BYTES_MIN: Final = 512
+#: A bundle counts as at least so large, so that the other site cannot fill the disk with tiny ones.
+BUNDLE_BYTES_MIN: Final = 512
 
 T = TypeVar("T")
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
-_LaneId = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
+_ChannelId = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 _Text = Annotated[str, msgspec.Meta(max_length=512)]
 _Problem = Annotated[str, msgspec.Meta(max_length=PROBLEM_CHARACTERS_MAX)]
 
 
-class Parcel(msgspec.Struct, frozen=True, array_like=True):
+class Bundle(msgspec.Struct, frozen=True, array_like=True):
     """Original frames of one producer and key epoch."""
 
     events: Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
@@ -87,7 +87,7 @@ class Parcel(msgspec.Struct, frozen=True, array_like=True):
     @property
     def size_bytes(self) -> int:
         """The space that it takes."""
-        return max(len(self.voucher) + len(self.frames), PARCEL_BYTES_MIN)
+        return max(len(self.voucher) + len(self.frames), BUNDLE_BYTES_MIN)
 
 
 def short_voucher(voucher: bytes) -> bytes:
@@ -107,60 +107,60 @@ def events_of(header: Header, *, payloads: bool = True) -> int:
     return header.n_events if counts else 0
 
 
-class Mark(msgspec.Struct, frozen=True, array_like=True):
-    """A place in a lane: the sums and the hash chain of all parcels up to there."""
+class ChannelOffset(msgspec.Struct, frozen=True, array_like=True):
+    """A place in a channel: the sums and the hash chain of all bundles up to there."""
 
-    parcels: Number = 0
+    bundles: Number = 0
     events: Number = 0
     size_bytes: Number = 0
     digest: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)] = bytes(32)
 
-    def after(self, parcel: Parcel) -> Mark:
-        """Return the mark behind the next parcel."""
-        sizes = struct.pack(">II", parcel.events, len(parcel.voucher))
-        digest = hashlib.sha256(self.digest + sizes + parcel.voucher + parcel.frames).digest()
-        return Mark(
-            self.parcels + 1, self.events + parcel.events, self.size_bytes + parcel.size_bytes, digest
+    def after(self, bundle: Bundle) -> ChannelOffset:
+        """Return the mark behind the next bundle."""
+        sizes = struct.pack(">II", bundle.events, len(bundle.voucher))
+        digest = hashlib.sha256(self.digest + sizes + bundle.voucher + bundle.frames).digest()
+        return ChannelOffset(
+            self.bundles + 1, self.events + bundle.events, self.size_bytes + bundle.size_bytes, digest
         )
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """The sender's statement: it has the parcels after `floor`, up to `head`."""
+    """The sender's statement: it has the bundles after `floor`, up to `head`."""
 
-    lane: _LaneId
+    channel: _ChannelId
     #: rises with each offer of this route in one run
     serial: Number
     route: _Text
     #: whether the route has only its latest values, which do not expire
     latest: bool
-    floor: Mark
-    head: Mark
-    #: how long the oldest parcel without a receipt has waited
+    floor: ChannelOffset
+    head: ChannelOffset
+    #: how long the oldest bundle without a receipt has waited
     lag_ms: Number = 0
-    #: events that were published, and are not in the lane:
+    #: events that were published, and are not in the channel:
     #: those that never will be, and those that still wait in the store
     skipped: Number = 0
     unread: Number = 0
 
 
-class Begun(NamedTuple):
-    """The first bytes of a parcel whose last piece is missing. The number 0 stands for none."""
+class PartialBundle(NamedTuple):
+    """The first bytes of a bundle whose last fragment is missing. The number 0 stands for none."""
 
     number: Number = 0
     size_bytes: Number = 0
     crc: Number = 0
 
 
-class LaneReceipt(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class ChannelReceipt(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The receiver's statement, in answer to an offer:
     all up to `head` reached its disk, but for `missed` events.
     """
 
-    lane: _LaneId
+    channel: _ChannelId
     serial: Number
-    head: Mark
+    head: ChannelOffset
     missed: Number = 0
-    #: first and last numbers of later parcels that reached its disk, their events,
+    #: first and last numbers of later bundles that reached its disk, their events,
     #: and whether it wants no more of such
     early: Annotated[tuple[tuple[Number, Number], ...], msgspec.Meta(max_length=RANGES_MAX)] = ()
     early_events: Number = 0
@@ -168,8 +168,8 @@ class LaneReceipt(msgspec.Struct, frozen=True, array_like=True, tag=1):
     #: its priority for the route, and its budget
     rank: Number | None = None
     budget: Budget | None = None
-    #: where a parcel can be resumed
-    begun: Begun = Begun()
+    #: where a bundle can be resumed
+    begun: PartialBundle = PartialBundle()
     #: why it takes nothing at the moment; the other fields then say nothing
     refused: _Text = ""
 
@@ -180,8 +180,8 @@ class Signed(msgspec.Struct, frozen=True, array_like=True, tag=2):
     statement: Annotated[bytes, msgspec.Meta(max_length=8192)]
 
 
-class Closing(NamedTuple):
-    """What the last piece of a parcel says about it."""
+class BundleTrailer(NamedTuple):
+    """What the last fragment of a bundle says about it."""
 
     events: Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
     voucher_bytes: Annotated[int, msgspec.Meta(ge=0, le=VOUCHER_BYTES_MAX)]
@@ -189,13 +189,13 @@ class Closing(NamedTuple):
     overtakes: tuple[Number, Number] | None
 
 
-class ParcelPiece(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Some bytes of a parcel: of its frames, and then of its voucher. Parcels are numbered from 1."""
+class BundleFragment(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Some bytes of a bundle: of its frames, and then of its voucher. Bundles are numbered from 1."""
 
-    lane: _LaneId
+    channel: _ChannelId
     number: Number
     offset: Number
-    closing: Closing | None
+    closing: BundleTrailer | None
     data: bytes
 
 
@@ -207,20 +207,20 @@ class Shortened(NamedTuple):
     removed: Number
 
 
-class Held(msgspec.Struct, frozen=True, array_like=True):
-    """What readers at the receiving site can get of a lane."""
+class StoredTotals(msgspec.Struct, frozen=True, array_like=True):
+    """What readers at the receiving site can get of a channel."""
 
-    #: the parcels that were stored there, and their events, as in a `Mark`
-    parcels: Number = 0
+    #: the bundles that were stored there, and their events, as in a `ChannelOffset`
+    bundles: Number = 0
     events: Number = 0
     shortened: Shortened | None = None
 
 
-class Holding(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class StoredReport(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The receiver's word on what it has stored in its mesh."""
 
-    lane: _LaneId
-    held: Held
+    channel: _ChannelId
+    held: StoredTotals
 
 
 class Problems(msgspec.Struct, frozen=True, array_like=True, tag=7):
@@ -229,8 +229,8 @@ class Problems(msgspec.Struct, frozen=True, array_like=True, tag=7):
     problems: Annotated[dict[_Problem, _Problem], msgspec.Meta(max_length=PROBLEMS_MAX)]
 
 
-class NotePiece(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """The next bytes of a note. Only the last piece has its kind and its deadline."""
+class RpcFragment(msgspec.Struct, frozen=True, array_like=True, tag=8):
+    """The next bytes of a note. Only the last fragment has its kind and its deadline."""
 
     urgent: bool
     data: bytes
@@ -238,7 +238,7 @@ class NotePiece(msgspec.Struct, frozen=True, array_like=True, tag=8):
     deadline_ms: Number | None
 
 
-Message = Signed | ParcelPiece | Holding | Problems | NotePiece
+Message = Signed | BundleFragment | StoredReport | Problems | RpcFragment
 
 
 def decoder_of(decoder: msgspec.msgpack.Decoder[T]) -> Callable[[bytes], T]:
@@ -255,8 +255,8 @@ def decoder_of(decoder: msgspec.msgpack.Decoder[T]) -> Callable[[bytes], T]:
     return decode
 
 
-_STATEMENTS: Final[msgspec.msgpack.Decoder[Offer | LaneReceipt]] = msgspec.msgpack.Decoder(
-    Offer | LaneReceipt
+_STATEMENTS: Final[msgspec.msgpack.Decoder[Offer | ChannelReceipt]] = msgspec.msgpack.Decoder(
+    Offer | ChannelReceipt
 )
 encode: Final = msgspec.msgpack.encode
 decode_messages: Final = decoder_of(msgspec.msgpack.Decoder(list[Message]))

@@ -1,4 +1,4 @@
-"""`Meter`: counts the bytes that one end sends, and says what its budget still allows.
+"""`BudgetMeter`: counts the bytes that one end sends, and says what its budget still allows.
 
 Events may use the budget of each period. Control messages have an allowance that grows evenly, so
 that they go on when the budget is spent. It is a fifth of the budget, so a debt always shrinks, and
@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from meshfold_mesh.sites.journal import LinkTotals
 from meshfold_mesh.sites.rules import Budget
 
-__all__ = ("Meter", "Now")
+__all__ = ("BudgetMeter", "Now")
 
 #: The part of a budget that control messages earn in each period, and the part that they can save up.
 CONTROL_SHARE: Final = 0.15
@@ -29,7 +29,7 @@ class Now(NamedTuple):
     mono_ms: int
 
 
-class Meter:
+class BudgetMeter:
     """The bytes of one end.
 
     :param budget: its own; None takes that of the other end, if that has one

@@ -1,4 +1,4 @@
-"""A parcel as a batch of a mirror.
+"""A bundle as a batch of a mirror.
 
 The payloads of its frames are in the payload section, so a reader of metadata never has them.
 """
@@ -10,7 +10,7 @@ import hashlib
 from meshfold_mesh.log import Sections
 from meshfold_mesh.log.entry import unpack
 from meshfold_mesh.log.reading.mirrored import MirroredBatch
-from meshfold_mesh.sites.messages import Parcel, encode
+from meshfold_mesh.sites.messages import Bundle, encode
 from meshfold_security.frame import HEADER_BYTES, SIGNATURE_BYTES, Header
 
 __all__ = ("split_frame", "wrap")
@@ -28,12 +28,12 @@ def split_frame(frame: bytes) -> tuple[bytes, bytes]:
     return frame[:middle] + (payload and hashlib.sha256(payload).digest()) + frame[-SIGNATURE_BYTES:], payload
 
 
-def wrap(number: int, parcel: Parcel, *, payloads: bool, after_gap: bool = False) -> Sections:
-    """Return the batch of a parcel.
+def wrap(number: int, bundle: Bundle, *, payloads: bool, after_gap: bool = False) -> Sections:
+    """Return the batch of a bundle.
 
     :param payloads: whether its frames have them
     :raises FrameRejected: if it has no frames
     """
-    parts = [split_frame(frame) if payloads else (frame, b"") for frame in unpack(parcel.frames)]
-    meta = MirroredBatch(parcel.voucher, [frame for frame, _ in parts], after_gap)
+    parts = [split_frame(frame) if payloads else (frame, b"") for frame in unpack(bundle.frames)]
+    meta = MirroredBatch(bundle.voucher, [frame for frame, _ in parts], after_gap)
     return Sections(number, 1, encode(meta), encode([payload for _, payload in parts if payloads]))

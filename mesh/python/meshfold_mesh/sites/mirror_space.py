@@ -9,10 +9,10 @@ from bisect import bisect_right
 from typing import Final
 
 from meshfold_mesh.protocol.store import RouteState
+from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.journal import LinkJournal
-from meshfold_mesh.sites.lane import Lane
 from meshfold_mesh.sites.messages import Shortened
-from meshfold_mesh.sites.rules import Rules
+from meshfold_mesh.sites.rules import LinkRules
 
 __all__ = ("MirrorSpace",)
 
@@ -32,9 +32,9 @@ class MirrorSpace:
     The voters are asked only when it may be used up. Times are those of the journal's clock.
     """
 
-    def __init__(self, journal: LinkJournal, lane: Lane, rules: Rules) -> None:
+    def __init__(self, journal: LinkJournal, channel: Channel, rules: LinkRules) -> None:
         self._journal = journal
-        self._lane = lane
+        self._channel = channel
         self._rules = rules
         #: what can be stored before the voters have to be asked
         self._room_bytes = 0
@@ -45,7 +45,7 @@ class MirrorSpace:
         """Record a new entry of the mirror."""
         self._room_bytes -= size_bytes + ENTRY_BYTES
         # The values of `latest` have no time to stay.
-        if self._room_bytes < 0 and not self._lane.latest:
+        if self._room_bytes < 0 and not self._channel.latest:
             self._asks_left = ASKS_AFTER
 
     def ask_in_s(self) -> float | None:
@@ -66,17 +66,19 @@ class MirrorSpace:
         self._room_bytes = half_bytes - state.size_bytes
         kept_s = self._kept_s(state.events) if state.expired_events and self._room_bytes < 0 else math.inf
         is_short = kept_s < ENOUGH * self._rules.retention_s
-        self._lane.shortened = Shortened(int(kept_s), state.expired_events) if is_short else None
+        self._channel.shortened = Shortened(int(kept_s), state.expired_events) if is_short else None
 
     def _kept_s(self, events: int) -> float:
         """Return the age of the oldest of the last so many events,
         or else of the oldest one in the journal.
         """
         journal = self._journal
-        lane = self._lane
-        numbers = range(lane.floor.parcels + 1, lane.done + 1)
+        channel = self._channel
+        numbers = range(channel.floor.bundles + 1, channel.done + 1)
         if not numbers:
             return math.inf
-        removed = journal.stored_mark(lane).events - events
-        place = bisect_right(numbers, removed, key=lambda number: journal.entry(lane, number)[0].events)
-        return max(0, journal.now_ms - journal.entry(lane, numbers[min(place, len(numbers) - 1)])[1]) / 1000
+        removed = journal.stored_offset(channel).events - events
+        place = bisect_right(numbers, removed, key=lambda number: journal.entry(channel, number)[0].events)
+        return (
+            max(0, journal.now_ms - journal.entry(channel, numbers[min(place, len(numbers) - 1)])[1]) / 1000
+        )

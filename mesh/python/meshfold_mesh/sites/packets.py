@@ -44,7 +44,8 @@ class Packet(NamedTuple):
     """One message of the tunnel."""
 
     acknowledgement: Acknowledgement
-    #: whether a lane of the sender lags. Every packet says so, because the relay can choose which ones arrive
+    #: whether a channel of the sender lags. Every packet says so,
+    #: because the relay can choose which ones arrive
     lagging: bool
     content: Segment | Ping | None
 

@@ -15,15 +15,15 @@ from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import AnswerT, Call, RequestT, Responses
+from meshfold_mesh.protocol.call import Call, RequestT, Responses, ResponseT
 from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.rpc.voter_client import VoterClient
-from meshfold_mesh.sites.collector import Collector
-from meshfold_mesh.sites.exporter import LaneExporter
+from meshfold_mesh.sites.channel import Channel
+from meshfold_mesh.sites.collector import FrameCollector
+from meshfold_mesh.sites.exporter import ChannelExporter
 from meshfold_mesh.sites.folder import LinkSettings
 from meshfold_mesh.sites.journal import LinkJournal
-from meshfold_mesh.sites.lane import Lane
 from meshfold_mesh.sites.merge import Merge
 from meshfold_security import Identity
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.rpc.election import Election
     from meshfold_mesh.rpc.write_client import WriteClient
 
-__all__ = ("LinkNode", "Parts")
+__all__ = ("LinkNode", "LinkParts")
 
 
 class LinkAdmin(Protocol):
@@ -41,19 +41,19 @@ class LinkAdmin(Protocol):
 
     def query(
         self,
-        call: Call[RequestT, AnswerT],
+        call: Call[RequestT, ResponseT],
         request: RequestT,
         /,
         *,
         node: str | None = None,
         timeout: float | None = None,
-    ) -> Awaitable[AnswerT]:
+    ) -> Awaitable[ResponseT]:
         """Ask one node."""
         ...
 
     def query_all(
-        self, call: Call[RequestT, AnswerT], request: RequestT, /, *, timeout: float | None = None
-    ) -> Awaitable[Responses[AnswerT]]:
+        self, call: Call[RequestT, ResponseT], request: RequestT, /, *, timeout: float | None = None
+    ) -> Awaitable[Responses[ResponseT]]:
         """Ask all nodes."""
         ...
 
@@ -80,7 +80,7 @@ class LinkNode(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class LinkParts:
     """What this package uses of a node.
 
     A link gets all of it, and the classes that are built here only what they use.
@@ -115,24 +115,24 @@ class Parts:
         )
 
     def exporter(
-        self, journal: LinkJournal, lane: Lane, route: Route[Any], settings: LinkSettings
-    ) -> LaneExporter:
-        """Return what fills one lane of a link."""
+        self, journal: LinkJournal, channel: Channel, route: Route[Any], settings: LinkSettings
+    ) -> ChannelExporter:
+        """Return what fills one channel of a link."""
         log = self.durable.log
         collector = partial(
-            Collector,
+            FrameCollector,
             trust=self.trust,
             sealing=self.sealing,
             refusals=self.diagnostics.refusals,
             voters=self.voter_client,
             log=log,
         )
-        return LaneExporter(
+        return ChannelExporter(
             directory=self.trust.directory,
             log=log,
             collector=collector,
             journal=journal,
-            lane=lane,
+            channel=channel,
             route=route,
             settings=settings,
         )

@@ -14,8 +14,8 @@ import msgspec
 from meshfold_core.errors import FrameRejected
 from meshfold_mesh.sites.journal import LinkTotals
 from meshfold_mesh.sites.liveness import CALL_INTERVALS_MAX, Liveness
-from meshfold_mesh.sites.messages import Message, NotePiece, ParcelPiece, decode_messages, encode
-from meshfold_mesh.sites.meter import Meter, Now
+from meshfold_mesh.sites.messages import BundleFragment, Message, RpcFragment, decode_messages, encode
+from meshfold_mesh.sites.meter import BudgetMeter, Now
 from meshfold_mesh.sites.packets import Packet, Ping, Segment, decode_packet
 from meshfold_mesh.sites.peer_clock import PeerClock
 from meshfold_mesh.sites.stream import ACKNOWLEDGE_MS, InboundStream, OutboundStream
@@ -35,7 +35,7 @@ DEFLATED_BYTES_MAX: Final = 2048
 ROOM_BYTES_MIN: Final = 128
 
 
-class _Filling:
+class _SegmentBuffer:
     """The messages of the next segment."""
 
     def __init__(self) -> None:
@@ -47,7 +47,7 @@ class _Filling:
 class PeerConnection:
     """One end of the line. Each round is `start`, any number of `send`, and `finish`."""
 
-    def __init__(self, tunnel: Tunnel, totals: LinkTotals, meter: Meter, interval_ms: int) -> None:
+    def __init__(self, tunnel: Tunnel, totals: LinkTotals, meter: BudgetMeter, interval_ms: int) -> None:
         self._tunnel = tunnel
         self._totals = totals
         self._meter = meter
@@ -61,27 +61,27 @@ class PeerConnection:
         #: the `answer` of the ping that has to be sent; None if none has
         self._ping: bool | None = None
         #: whether the allowance had room when this round began
-        self._has_leader_lease = False
+        self._may_send_control = False
         #: said in each packet
         self.lagging = False
         #: how often the ends have met anew
-        self.meetings = 0
+        self.conversations = 0
         self._begin()
 
     def _begin(self) -> None:
         self._conversation = self._tunnel.conversation
         self._outbound = OutboundStream()
         self._inbound = InboundStream()
-        self._filling = _Filling()
+        self._buffer = _SegmentBuffer()
         self.peer_clock = PeerClock()
 
     @property
-    def _patience_ms(self) -> int:
+    def _response_timeout_ms(self) -> int:
         return ACKNOWLEDGE_MS + 2 * self._outbound.window.round_trip_ms
 
     def is_present(self, now: Now) -> bool:
         """Return whether the other end answers."""
-        return self._tunnel.connected and self._liveness.is_present(now.mono_ms, self._patience_ms)
+        return self._tunnel.connected and self._liveness.is_present(now.mono_ms, self._response_timeout_ms)
 
     def receive(self, message: bytes, now: Now) -> list[Message]:
         """Take any bytes from the path, and return the messages that are next in order.
@@ -116,7 +116,7 @@ class PeerConnection:
     def _follow_conversation(self) -> bool:
         is_new = self._conversation != self._tunnel.conversation
         if is_new:
-            self.meetings += 1
+            self.conversations += 1
             self._begin()
         return is_new
 
@@ -152,18 +152,20 @@ class PeerConnection:
         oldest_ms = self._outbound.oldest_ms()
         read_ms = self.peer_clock.read_ms
         wanted_ms = (
-            None if oldest_ms is None else oldest_ms + self._patience_ms,
+            None if oldest_ms is None else oldest_ms + self._response_timeout_ms,
             0 if read_ms is None else read_ms + max(READING_MS, CALL_INTERVALS_MAX * self._interval_ms),
             self._tunnel.rekey_ms or 0,
         )
-        due_ms = liveness.due_ms(min(at_ms for at_ms in wanted_ms if at_ms is not None), self._patience_ms)
+        due_ms = liveness.due_ms(
+            min(at_ms for at_ms in wanted_ms if at_ms is not None), self._response_timeout_ms
+        )
         if self._knocked:
             return min(due_ms, (liveness.called_ms or 0) + KNOCK_INTERVALS * self._interval_ms)
         return due_ms
 
     def due_ms(self, now: Now) -> int:
         """Return when the next round is due, unless something arrives before."""
-        offline_ms = self._liveness.offline_ms(self._patience_ms) if self.is_present(now) else None
+        offline_ms = self._liveness.offline_ms(self._response_timeout_ms) if self.is_present(now) else None
         acknowledge_ms = self._inbound.due_ms if self._online else None
         owes = self._online and (self._ping is not None or self._replies or self._outbound.lost())
         times_ms = (self._call_due_ms(), offline_ms, acknowledge_ms, now.mono_ms if owes else None)
@@ -178,14 +180,14 @@ class PeerConnection:
         tunnel.expire(now.mono_ms)
         is_back = online and not self._online
         self._online = online
-        self._has_leader_lease = online and self._meter.allows_control()
+        self._may_send_control = online and self._meter.allows_control()
         if not tunnel.connected:
             self._ping = None
-        if self._has_leader_lease:
+        if self._may_send_control:
             for reply in self._replies:
                 self._emit(reply, control=True)
         self._replies = {}
-        if (self._has_leader_lease or not online) and (is_back or now.mono_ms >= self._call_due_ms()):
+        if (self._may_send_control or not online) and (is_back or now.mono_ms >= self._call_due_ms()):
             self._liveness.called(now.mono_ms)
             if online:
                 self._call(now)
@@ -211,7 +213,7 @@ class PeerConnection:
     @property
     def unsent_bytes(self) -> int:
         """Bytes that `send` has taken, and that the meter has not counted yet."""
-        return self._filling.size_bytes
+        return self._buffer.size_bytes
 
     def room_bytes(self, now: Now, *, urgent: bool) -> int:
         """Return how large the next message should be; 0 if none may be sent now."""
@@ -223,33 +225,33 @@ class PeerConnection:
         )
 
     def _unfilled_bytes(self, now: Now) -> int:
-        return self._outbound.window.segment_bytes(now.mono_ms) - self._filling.size_bytes
+        return self._outbound.window.segment_bytes(now.mono_ms) - self._buffer.size_bytes
 
     def send(self, message: Message, now: Now) -> None:
         """Add a message to the stream. Call it only while there is room."""
-        filling = self._filling
+        buffer = self._buffer
         encoded = encode(message)
-        filling.messages.append(msgspec.Raw(encoded))
-        filling.size_bytes += len(encoded)
+        buffer.messages.append(msgspec.Raw(encoded))
+        buffer.size_bytes += len(encoded)
         # A note may have plaintext, which the length of a deflated segment would give away.
-        filling.deflate &= len(encoded) <= DEFLATED_BYTES_MAX and not isinstance(message, NotePiece)
-        if not isinstance(message, ParcelPiece | NotePiece):
+        buffer.deflate &= len(encoded) <= DEFLATED_BYTES_MAX and not isinstance(message, RpcFragment)
+        if not isinstance(message, BundleFragment | RpcFragment):
             self._meter.count_control(len(encoded))
         if self._unfilled_bytes(now) < ROOM_BYTES_MIN:
             self._flush(now)
 
     def _flush(self, now: Now) -> None:
-        filling = self._filling
-        self._filling = _Filling()
-        segment = self._outbound.new_segment(encode(filling.messages), deflate=filling.deflate)
+        buffer = self._buffer
+        self._buffer = _SegmentBuffer()
+        segment = self._outbound.new_segment(encode(buffer.messages), deflate=buffer.deflate)
         self._send_segment(segment, now, control=False)
         self._liveness.active(now.mono_ms)
 
     def finish(self, now: Now) -> list[bytes]:
         """End a round, and return what has to be sent."""
-        if self._filling.messages:
+        if self._buffer.messages:
             self._flush(now)
-        if self._has_leader_lease and self._tunnel.connected:
+        if self._may_send_control and self._tunnel.connected:
             due_ms = self._inbound.due_ms
             if self._ping is not None:
                 self._send_packet(Ping(self._ping, now.mono_ms), control=True)

@@ -34,16 +34,16 @@ from meshfold_mesh.protocol.lineage import (
 )
 from meshfold_mesh.protocol.site_names import is_mirror, mirror_of
 from meshfold_mesh.protocol.traces import NO_TRACE, TRACE, Span, Trace, TracedSpan, TraceQuery, merge_spans
-from meshfold_mesh.sites.exchange import Question
+from meshfold_mesh.sites.exchange import SiteCall
 from meshfold_mesh.sites.link import SiteLink
-from meshfold_mesh.sites.parts import LinkNode, Parts
+from meshfold_mesh.sites.parts import LinkNode, LinkParts
 from meshfold_security import Identity
 
 __all__ = ("SiteQueries",)
 
 #: The answers are JSON documents.
-_WHY: Final = Question("why", LineageQuery, bytes, urgent=False)
-_TRACE: Final = Question("trace", TraceQuery, bytes, urgent=False)
+_WHY: Final = SiteCall("why", LineageQuery, bytes, urgent=False)
+_TRACE: Final = SiteCall("trace", TraceQuery, bytes, urgent=False)
 #: Seconds that the other site has to answer. It is less for spans,
 #: because all nodes are asked for them with one timeout.
 SITE_S: Final = 9.0
@@ -72,7 +72,7 @@ class SiteQueries:
 
     def __init__(
         self,
-        parts: Parts,
+        parts: LinkParts,
         node: LinkNode,
         links: Mapping[str, SiteLink],
         arrived: Callable[[str], list[TracedSpan]],

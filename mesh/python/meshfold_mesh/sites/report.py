@@ -12,18 +12,25 @@ from meshfold_core.model.address import Address
 from meshfold_mesh.log.entry import unpack
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.field_types import clamp
-from meshfold_mesh.protocol.link_report import LaneRow, LinkReport, LinkState, SiteBudget
+from meshfold_mesh.protocol.link_report import ChannelRow, LinkReport, LinkState, SiteBudget
 from meshfold_mesh.protocol.site_names import METADATA, address_of, mirror_of
+from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.endpoint import BUDGET
 from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
 from meshfold_mesh.sites.journal import LinkJournal, LinkTotals, open_journal
-from meshfold_mesh.sites.lane import Lane
 from meshfold_mesh.sites.liveness import SILENT_INTERVALS
-from meshfold_mesh.sites.messages import LaneReceipt, Mark, Offer, Parcel, decode_statement, events_of
+from meshfold_mesh.sites.messages import (
+    Bundle,
+    ChannelOffset,
+    ChannelReceipt,
+    Offer,
+    decode_statement,
+    events_of,
+)
 from meshfold_security import Header
 from meshfold_security.tunnel import check_statement, link_id
 
-__all__ = ("LaneVerdict", "LinkVerdict", "describe", "status", "verify")
+__all__ = ("ChannelVerdict", "LinkVerdict", "describe", "status", "verify")
 
 #: Ranges of differing events that are listed for one route.
 RANGES_MAX: Final = 100
@@ -61,7 +68,7 @@ class EventRange(Record, frozen=True):
     last: int
 
 
-class LaneVerdict(Record, frozen=True, kw_only=True):
+class ChannelVerdict(Record, frozen=True, kw_only=True):
     """How the two ends compare for one route."""
 
     route: str
@@ -87,7 +94,7 @@ class LinkVerdict(Record, frozen=True):
 
     site: str
     equal: bool
-    routes: list[LaneVerdict]
+    routes: list[ChannelVerdict]
     #: why there may be events that the link does not know of
     doubts: list[str]
 
@@ -107,7 +114,7 @@ def status(folder: LinkFolder) -> LinkReport:
 def describe(site: str, settings: LinkSettings, journal: LinkJournal) -> LinkReport:
     """Return the same as `status`, from an open journal."""
     totals = journal.totals
-    routes = [_progress(site, journal, lane) for lane in journal.lanes]
+    routes = [_progress(site, journal, channel) for channel in journal.channels]
     budget = settings.rules.budget or totals.their_budget
     limit_s = SILENT_INTERVALS * settings.rules.interval_s
     state: LinkState
@@ -149,32 +156,32 @@ def describe(site: str, settings: LinkSettings, journal: LinkJournal) -> LinkRep
     )
 
 
-def _missed(lane: Lane) -> int:
-    given_up = max(0, lane.floor.events - lane.theirs.events) if lane.outgoing else 0
-    return lane.missed + given_up
+def _missed(channel: Channel) -> int:
+    discarded = max(0, channel.floor.events - channel.theirs.events) if channel.outgoing else 0
+    return channel.missed + discarded
 
 
-def _progress(site: str, journal: LinkJournal, lane: Lane) -> LaneRow:
-    if lane.outgoing:
-        goal = lane.head
-        reached = max(lane.theirs, lane.floor, key=lambda mark: mark.parcels)
+def _progress(site: str, journal: LinkJournal, channel: Channel) -> ChannelRow:
+    if channel.outgoing:
+        goal = channel.head
+        reached = max(channel.theirs, channel.floor, key=lambda mark: mark.bundles)
     else:
-        goal = lane.theirs
-        reached = lane.head
+        goal = channel.theirs
+        reached = channel.head
     # These figures depend on what the other site claims.
-    return LaneRow(
-        route=Address.parse(address_of(lane.route)).short,
-        metadata=lane.route.endswith(METADATA),
-        direction="out" if lane.outgoing else "in",
-        mirror=None if lane.outgoing else mirror_of(Address.parse(address_of(lane.route)), site).text,
-        delivered=clamp(max(0, reached.events + lane.early.events - _missed(lane))),
-        backlog=clamp(max(0, goal.events - reached.events - lane.early.events) + lane.unread),
+    return ChannelRow(
+        route=Address.parse(address_of(channel.route)).short,
+        metadata=channel.route.endswith(METADATA),
+        direction="out" if channel.outgoing else "in",
+        mirror=None if channel.outgoing else mirror_of(Address.parse(address_of(channel.route)), site).text,
+        delivered=clamp(max(0, reached.events + channel.early.events - _missed(channel))),
+        backlog=clamp(max(0, goal.events - reached.events - channel.early.events) + channel.unread),
         backlog_bytes=clamp(max(0, goal.size_bytes - reached.size_bytes)),
-        lag_s=clamp(max(0, journal.lag_ms(lane))) / 1000,
-        missed=clamp(_missed(lane)),
-        skipped=clamp(lane.skipped),
-        kept_s=None if lane.shortened is None else clamp(lane.shortened.kept_s),
-        refused=lane.refused,
+        lag_s=clamp(max(0, journal.lag_ms(channel))) / 1000,
+        missed=clamp(_missed(channel)),
+        skipped=clamp(channel.skipped),
+        kept_s=None if channel.shortened is None else clamp(channel.shortened.kept_s),
+        refused=channel.refused,
     )
 
 
@@ -185,7 +192,7 @@ def verify(folder: LinkFolder) -> LinkVerdict:
     """
     settings = folder.read()
     with open_journal(folder.journal) as journal:
-        routes = [_compare(settings, journal, lane) for lane in journal.lanes]
+        routes = [_compare(settings, journal, channel) for channel in journal.channels]
         doubts = _doubts(journal.totals, runs=folder.is_running())
     return LinkVerdict(
         folder.site, {row.result for row in routes} == {"equal"} and not doubts, routes, doubts
@@ -203,7 +210,7 @@ def _doubts(totals: LinkTotals, *, runs: bool) -> list[str]:
     ]
 
 
-def _signed(settings: LinkSettings, statement: bytes) -> Offer | LaneReceipt | None:
+def _signed(settings: LinkSettings, statement: bytes) -> Offer | ChannelReceipt | None:
     with contextlib.suppress(FrameRejected):
         if statement:
             link = link_id(settings.ours, settings.theirs)
@@ -211,40 +218,40 @@ def _signed(settings: LinkSettings, statement: bytes) -> Offer | LaneReceipt | N
     return None
 
 
-def _compare(settings: LinkSettings, journal: LinkJournal, lane: Lane) -> LaneVerdict:
-    signed = _signed(settings, lane.statement.signed)
-    theirs = signed.head if signed is not None and signed.lane == lane.id else Mark()
-    differs = theirs != lane.theirs or journal.contradicts(lane, theirs)
-    mark = lane.floor
+def _compare(settings: LinkSettings, journal: LinkJournal, channel: Channel) -> ChannelVerdict:
+    signed = _signed(settings, channel.statement.signed)
+    theirs = signed.head if signed is not None and signed.channel == channel.id else ChannelOffset()
+    differs = theirs != channel.theirs or journal.contradicts(channel, theirs)
+    mark = channel.floor
     events = list[EventRange]()
-    for number in range(lane.floor.parcels + 1, lane.head.parcels + 1):
-        parcel = journal.parcel(lane, number)
-        saved = journal.entry(lane, number)[0]
-        if mark.after(parcel) != saved:
+    for number in range(channel.floor.bundles + 1, channel.head.bundles + 1):
+        bundle = journal.bundle(channel, number)
+        saved = journal.entry(channel, number)[0]
+        if mark.after(bundle) != saved:
             differs = True
-            _list_events(events, parcel, "damaged")
-        elif number > theirs.parcels:
-            _list_events(events, parcel, "unconfirmed")
+            _list_events(events, bundle, "damaged")
+        elif number > theirs.bundles:
+            _list_events(events, bundle, "unconfirmed")
         mark = saved
-    missed = _missed(lane) + lane.skipped
+    missed = _missed(channel) + channel.skipped
     gaps = [
         ReportedGap(offer.floor.events - gap.after.events, gap.offer.hex())
-        for gap in lane.gaps
+        for gap in channel.gaps
         if isinstance(offer := _signed(settings, gap.offer), Offer)
     ]
-    stored = lane.held if lane.outgoing else journal.stored_mark(lane)
-    sent = mark if lane.outgoing else max(theirs, mark, key=lambda head: head.parcels)
-    removed = 0 if lane.shortened is None else lane.shortened.removed
-    has_all = theirs == mark and stored.parcels >= mark.parcels and not lane.unread
-    return LaneVerdict(
-        route=Address.parse(address_of(lane.route)).short,
-        metadata=lane.route.endswith(METADATA),
-        direction="out" if lane.outgoing else "in",
+    stored = channel.held if channel.outgoing else journal.stored_offset(channel)
+    sent = mark if channel.outgoing else max(theirs, mark, key=lambda head: head.bundles)
+    removed = 0 if channel.shortened is None else channel.shortened.removed
+    has_all = theirs == mark and stored.bundles >= mark.bundles and not channel.unread
+    return ChannelVerdict(
+        route=Address.parse(address_of(channel.route)).short,
+        metadata=channel.route.endswith(METADATA),
+        direction="out" if channel.outgoing else "in",
         result=_result(differs=differs, gaps=missed > 0, shortened=removed > 0, lagging=not has_all),
-        published=sent.events + lane.skipped + lane.unread,
-        readable=max(0, stored.events - lane.missed - removed),
+        published=sent.events + channel.skipped + channel.unread,
+        readable=max(0, stored.events - channel.missed - removed),
         ours=Digest(mark.events, mark.digest.hex()),
-        theirs=SignedDigest(theirs.events, theirs.digest.hex(), lane.statement.at_ms),
+        theirs=SignedDigest(theirs.events, theirs.digest.hex(), channel.statement.at_ms),
         missed=missed,
         gaps=gaps,
         events=events,
@@ -261,9 +268,9 @@ def _result(*, differs: bool, gaps: bool, shortened: bool, lagging: bool) -> Res
     return "lagging" if lagging else "equal"
 
 
-def _list_events(ranges: list[EventRange], parcel: Parcel, why: str) -> None:
+def _list_events(ranges: list[EventRange], bundle: Bundle, why: str) -> None:
     with contextlib.suppress(FrameRejected):
-        for header in filter(events_of, map(Header.parse, unpack(parcel.frames))):
+        for header in filter(events_of, map(Header.parse, unpack(bundle.frames))):
             source = (why, header.sender_tag.hex(), header.incarnation.hex())
             last = header.first_seq + header.n_events - 1
             if ranges and ranges[-1] == EventRange(*source, ranges[-1].first, header.first_seq - 1):

@@ -23,16 +23,16 @@ from meshfold_mesh.protocol.links import (
     SiteQuery,
 )
 from meshfold_mesh.protocol.site_names import address_of
-from meshfold_mesh.sites.exchange import Question
-from meshfold_mesh.sites.lane import Lane
+from meshfold_mesh.sites.channel import Channel
+from meshfold_mesh.sites.exchange import SiteCall
 from meshfold_mesh.sites.link import SiteLink
-from meshfold_mesh.sites.parts import Parts
+from meshfold_mesh.sites.parts import LinkParts
 from meshfold_security.revocations import Revocations
 
 __all__ = ("CrossingRevocations",)
 
-_REVOKED: Final = Question("revoked", SignedRevocations, Empty)
-#: Seconds between two looks whether the policy has changed, and at lanes that are not through yet.
+_REVOKED: Final = SiteCall("revoked", SignedRevocations, Empty)
+#: Seconds between two looks whether the policy has changed, and at channels that are not through yet.
 LOOK_S: Final = 5.0
 WAIT_S: Final = 0.5
 #: Seconds that the other site has to store the earlier events and to tell its voters. Then it is asked again.
@@ -42,22 +42,22 @@ TELL_S: Final = 300.0
 class CrossingRevocations:
     """Serves all links of a node."""
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: LinkParts) -> None:
         self._parts = parts
 
     def serve(self, link: SiteLink) -> None:
         """Send and take the revocations of a link while it runs."""
         link.exchange.serve(_REVOKED, partial(self._take, link))
         if link.settings.rules.routes:
-            link.scope.spawn("telling revocations", self._keep_telling(link))
+            link.scope.spawn("telling revocations", self._report_forever(link))
 
-    async def _keep_telling(self, link: SiteLink) -> None:
-        # After a new meeting the other site may have been restored from a backup.
+    async def _report_forever(self, link: SiteLink) -> None:
+        # After a new conversation the other site may have been restored from a backup.
         checked = (-1, -1)
         told: object = None
         while True:
             await asyncio.sleep(LOOK_S)
-            state = self._parts.trust.policy_epoch, link.end.meetings
+            state = self._parts.trust.policy_epoch, link.end.conversations
             if state == checked or not link.end.present:
                 continue
             try:
@@ -76,31 +76,31 @@ class CrossingRevocations:
         began_s = asyncio.get_running_loop().time()
         for route in sorted(routes):
             await _until(partial(_has_collected, link, route, began_s))
-            if (lane := link.journal.outgoing.get(route)) is not None:
-                await _until(partial(_has_sent, lane, lane.head.parcels))
+            if (channel := link.journal.outgoing.get(route)) is not None:
+                await _until(partial(_has_sent, channel, channel.head.bundles))
 
     async def _take(self, link: SiteLink, signed: SignedRevocations, left_s: float) -> Empty:
         routes = {producer.route for producer in Revocations.check(signed.statement).former}
         marks = [
-            (lane, lane.head.parcels)
-            for name, lane in link.journal.incoming.items()
+            (channel, channel.head.bundles)
+            for name, channel in link.journal.incoming.items()
             if address_of(name) in routes
         ]
-        await _until(lambda: all(lane.done >= min(last, lane.head.parcels) for lane, last in marks))
+        await _until(lambda: all(channel.done >= min(last, channel.head.bundles) for channel, last in marks))
         await self._parts.voter_client.ask(LINK_REVOKED, ReportRevocations(link.name, signed.statement))
         return NOTHING
 
 
-def _has_sent(lane: Lane, parcels: int) -> bool:
-    return max(lane.theirs.parcels, lane.floor.parcels) >= parcels
+def _has_sent(channel: Channel, bundles: int) -> bool:
+    return max(channel.theirs.bundles, channel.floor.bundles) >= bundles
 
 
 def _has_collected(link: SiteLink, route: str, since_s: float) -> bool:
-    """Whether the lane of a route has all that was stored at a time."""
+    """Whether the channel of a route has all that was stored at a time."""
     exporter = link.exporters.get(route)
     return exporter is not None and exporter.caught_up_s > since_s
 
 
 async def _until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110 - it is rare, and lanes have no events
+    while not condition():  # noqa: ASYNC110 - it is rare, and channels have no events
         await asyncio.sleep(WAIT_S)

@@ -1,4 +1,4 @@
-"""`Rules`: what one site lets leave and enter over a link, and how much."""
+"""`LinkRules`: what one site lets leave and enter over a link, and how much."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshfold_mesh.protocol.site_names import address_of
 from meshfold_mesh.protocol.store import SIZE_BYTES, SIZE_BYTES_MIN
 from meshfold_security.capability import check_pattern, pattern_covers
 
-__all__ = ("ORDINARY", "Budget", "Rules", "covered")
+__all__ = ("ORDINARY", "Budget", "LinkRules", "covered")
 
 #: The rank of routes without priority, if others have priority.
 ORDINARY: Final = 65_535
@@ -35,7 +35,7 @@ class Budget(msgspec.Struct, frozen=True):
     period_s: Annotated[int, msgspec.Meta(ge=1)]
 
 
-class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class LinkRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The rules of one end. Patterns are those of grants, such as `read.logical.press-4.>`.
 
     :raises ConfigError: if a pattern or a number is invalid
@@ -83,9 +83,14 @@ class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """`interval_s` in ms."""
         return int(self.interval_s * 1000)
 
-    def rank(self, lane: str) -> int | None:
-        """Return the place of a lane's route in `priority`, or `ORDINARY`. None if no route has priority."""
+    def rank(self, channel: str) -> int | None:
+        """Return the place of a channel's route in `priority`, or `ORDINARY`.
+
+        None if no route has priority.
+        """
         places = (
-            place for place, pattern in enumerate(self.priority) if pattern_covers(pattern, address_of(lane))
+            place
+            for place, pattern in enumerate(self.priority)
+            if pattern_covers(pattern, address_of(channel))
         )
         return next(places, ORDINARY) if self.priority else None

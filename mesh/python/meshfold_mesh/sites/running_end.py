@@ -14,9 +14,9 @@ from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.sites.endpoint import Endpoint, Now
 from meshfold_mesh.sites.journal import LinkJournal
-from meshfold_mesh.sites.notes import Note
 from meshfold_mesh.sites.relay_connection import RelayConnection
-from meshfold_mesh.sites.rules import Rules
+from meshfold_mesh.sites.rpc_messages import RpcMessage
+from meshfold_mesh.sites.rules import LinkRules
 from meshfold_mesh.sites.window import WINDOW_BYTES_MAX
 from meshfold_security.tunnel import Tunnel
 
@@ -33,7 +33,7 @@ class RunningEnd:
     """Runs one end until its scope closes. An error of the journal fails the scope.
 
     :param may_leave: `refusal` and `quota_bytes`, as in `Endpoint`
-    :param on_note: gets each note of the other end
+    :param on_rpc: gets each note of the other end
     :param on_step: is called after each commit of the journal
     """
 
@@ -44,11 +44,11 @@ class RunningEnd:
         relay: RelayConnection,
         tunnel: Tunnel,
         journal: LinkJournal,
-        rules: Rules,
+        rules: LinkRules,
         *,
         may_leave: Callable[[str], bool],
         refusal: Callable[[str], str],
-        on_note: Callable[[Note], object],
+        on_rpc: Callable[[RpcMessage], object],
         on_step: Callable[[], object],
         quota_bytes: int | None = None,
     ) -> None:
@@ -56,7 +56,7 @@ class RunningEnd:
         self._clock = clock
         self._relay = relay
         self._totals = journal.totals
-        self._on_note = on_note
+        self._on_rpc = on_rpc
         self._on_step = on_step
         self._endpoint = Endpoint(
             tunnel,
@@ -79,12 +79,15 @@ class RunningEnd:
         return self._endpoint.present(self._now())
 
     @property
-    def meetings(self) -> int:
-        """See `Endpoint.meetings`."""
-        return self._endpoint.meetings
+    def conversations(self) -> int:
+        """See `Endpoint.conversations`."""
+        return self._endpoint.conversations
 
     def wake(self) -> None:
-        """Take a step soon. Call it when a lane has grown, a parcel was stored, or a problem has changed."""
+        """Take a step soon.
+
+        Call it when a channel has grown, a bundle was stored, or a problem has changed.
+        """
         self._woken.set()
 
     def post(self, kind: str, body: bytes, *, within_ms: int | None = None, urgent: bool = True) -> bool:
@@ -118,8 +121,8 @@ class RunningEnd:
         now = self._now()
         while self._inbox:
             endpoint.receive(self._inbox.popleft(), now)
-            while endpoint.notes:
-                self._on_note(endpoint.notes.popleft())
+            while endpoint.rpcs:
+                self._on_rpc(endpoint.rpcs.popleft())
         self._inbox_bytes = 0
         for message in endpoint.poll(now, online=self._relay.online):
             self._relay.send(self._name, message)

@@ -23,7 +23,7 @@ from meshfold_mesh.sites.crossing_calls import CrossingCalls
 from meshfold_mesh.sites.crossing_spans import CrossingSpans
 from meshfold_mesh.sites.fleet import LinkFleet
 from meshfold_mesh.sites.link import RETRY_S, SiteLink
-from meshfold_mesh.sites.parts import LinkNode, Parts
+from meshfold_mesh.sites.parts import LinkNode, LinkParts
 from meshfold_mesh.sites.queries import SiteQueries
 from meshfold_mesh.sites.relay_access import RelayAccess
 from meshfold_mesh.sites.revocations import CrossingRevocations
@@ -38,7 +38,7 @@ PLAN_S: Final = 1.0
 NO_PLAN: Final = LinkPlan("", has_standby=True)
 
 
-async def run_links(parts: Parts, node: LinkNode, access: RelayAccess | None) -> None:
+async def run_links(parts: LinkParts, node: LinkNode, access: RelayAccess | None) -> None:
     """Run the links until cancelled. See `NodeAdmin.run_links`."""
     if not parts.me.name.startswith(LINK_PREFIX):
         fix = f"use a node whose name begins with {LINK_PREFIX}"
@@ -58,7 +58,7 @@ async def run_links(parts: Parts, node: LinkNode, access: RelayAccess | None) ->
 class LinkServer:
     """Runs until its scope closes."""
 
-    def __init__(self, parts: Parts, node: LinkNode, scope: Scope, access: RelayAccess) -> None:
+    def __init__(self, parts: LinkParts, node: LinkNode, scope: Scope, access: RelayAccess) -> None:
         self._parts = parts
         self._scope = scope
         self._election = node.election(LINKS_ELECTION)

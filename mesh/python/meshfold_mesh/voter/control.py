@@ -22,7 +22,7 @@ from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import NOTHING, AnswerT, Call, Empty, RequestT
+from meshfold_mesh.protocol.call import NOTHING, Call, Empty, RequestT, ResponseT
 from meshfold_mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.subjects import GROUP, Subjects
@@ -313,11 +313,11 @@ class LeaderHandlers:
         self._control = control
 
     def serve(
-        self, call: Call[RequestT, AnswerT], handler: Callable[[Identity, RequestT], Awaitable[AnswerT]]
+        self, call: Call[RequestT, ResponseT], handler: Callable[[Identity, RequestT], Awaitable[ResponseT]]
     ) -> None:
         """Answer a call with `handler(sender, request)` from now on."""
 
-        async def lead_and_answer(sender: Identity, request: RequestT) -> AnswerT:
+        async def lead_and_answer(sender: Identity, request: RequestT) -> ResponseT:
             await self._control.policy_store.lead()
             self._control.dormancy.require_awake(sender)
             return await handler(sender, request)

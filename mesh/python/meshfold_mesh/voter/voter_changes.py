@@ -28,7 +28,7 @@ from meshfold_mesh.member.grace import check_grace
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.member.voter_list_sync import VoterListSync
-from meshfold_mesh.protocol.call import NOTHING, AnswerT, Call, Empty
+from meshfold_mesh.protocol.call import NOTHING, Call, Empty, ResponseT
 from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.protocol.voters import (
@@ -200,11 +200,11 @@ class VoterChanges:
         return decided
 
     async def _query_each(
-        self, voters: Iterable[Identity], call: Call[LeaderIndex, AnswerT]
-    ) -> list[tuple[Identity, AnswerT]]:
+        self, voters: Iterable[Identity], call: Call[LeaderIndex, ResponseT]
+    ) -> list[tuple[Identity, ResponseT]]:
         """Ask voters at once. Return those that answered, with their answers."""
         request = LeaderIndex(self._control.log.state.applied, self._known.state().encode())
-        answers: list[tuple[Identity, AnswerT]] = []
+        answers: list[tuple[Identity, ResponseT]] = []
 
         async def ask(voter: Identity) -> None:
             with contextlib.suppress(MeshfoldError):

@@ -19,9 +19,9 @@ from meshfold_ops.lookup.links import LinkListing, list_links
 if TYPE_CHECKING:
     from meshfold_mesh.member.context import Context
     from meshfold_mesh.node import Node
-    from meshfold_mesh.protocol.link_report import LaneRow, LinkReport
+    from meshfold_mesh.protocol.link_report import ChannelRow, LinkReport
     from meshfold_mesh.sites import LinkFolder
-    from meshfold_mesh.sites.report import LaneVerdict, LinkVerdict
+    from meshfold_mesh.sites.report import ChannelVerdict, LinkVerdict
 
 __all__ = ("app",)
 
@@ -163,7 +163,7 @@ def run(
     run_in_foreground(None, call.options() | options, math.inf, announces=False)
 
 
-def _lane(row: LaneRow | LaneVerdict) -> str:
+def _channel(row: ChannelRow | ChannelVerdict) -> str:
     return f"{row.route} (metadata)" if row.metadata else row.route
 
 
@@ -206,7 +206,7 @@ def _report_lines(link: LinkReport) -> list[str]:
         ),
     ]
     lines += [
-        f"  {row.direction:<3} {_lane(row)}: {row.delivered:,} delivered, {row.backlog:,} backlog,"
+        f"  {row.direction:<3} {_channel(row)}: {row.delivered:,} delivered, {row.backlog:,} backlog,"
         f" {row.missed + row.skipped:,} missed, lag {row.lag_s:.1f} s"
         + (f"; the space keeps events for only {row.kept_s:,} s" if row.kept_s is not None else "")
         + (f"; {row.refused}" if row.refused else "")
@@ -257,7 +257,7 @@ def _verify_lines(document: dict[str, list[LinkVerdict]]) -> list[str]:
             theirs = row.theirs
             when = f"as of {utc(theirs.received_ms)}" if theirs.received_ms else "no statement yet"
             lines += [
-                f"{link.site} {row.direction} {_lane(row)}: {row.result}",
+                f"{link.site} {row.direction} {_channel(row)}: {row.result}",
                 f"  {row.published:,} published, {row.readable:,} readable",
                 f"  here  {ours.digest[:16]} {ours.events:,} events, {row.missed:,} missed",
                 f"  there {theirs.digest[:16]} {theirs.events:,} events, {when}",

@@ -15,7 +15,7 @@ import typer
 
 from meshfold_core.errors import ConfigError, NoQuorum, TransportClosed, TransportTimeout
 from meshfold_mesh.base.files import as_config_error, read_named, read_named_text
-from meshfold_mesh.protocol.call import NOTHING, AnswerT
+from meshfold_mesh.protocol.call import NOTHING, ResponseT
 from meshfold_mesh.protocol.members import (
     INVITE_LIST,
     INVITE_PUT,
@@ -230,7 +230,7 @@ def _url_of(text: str) -> str:
     return ",".join(urls)
 
 
-def _ask_several(chosen: Context, ask: Callable[[Node], Awaitable[AnswerT]]) -> AnswerT | None:
+def _ask_several(chosen: Context, ask: Callable[[Node], Awaitable[ResponseT]]) -> ResponseT | None:
     """Send a query about tokens to the voters. None if only this folder counts:
     it has all voters' tokens, or nobody answers.
     """

@@ -263,8 +263,8 @@ class Survey:
         now = time.monotonic()
         leaving: set[str] = set()
         for link in [link for link in links if link.outgoing.routes][:DETAILED_SITES_MAX]:
-            lanes = (await member.ask(LINK_SHOW, SiteQuery(link.site))).routes
-            leaving.update(lane.route for lane in lanes if lane.direction == "out")
+            channels = (await member.ask(LINK_SHOW, SiteQuery(link.site))).routes
+            leaving.update(channel.route for channel in channels if channel.direction == "out")
         return LinksPart([site_of(link, known.get(link.site), now) for link in links], sorted(leaving), at)
 
     def _summarize(self) -> None:

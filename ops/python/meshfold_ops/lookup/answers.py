@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from meshfold_core.errors import ConfigError, MeshfoldError, TransportTimeout
-from meshfold_mesh.protocol.call import AnswerT, Responses
+from meshfold_mesh.protocol.call import Responses, ResponseT
 
 __all__ = ("not_found", "require_answer")
 
 
-def require_answer(everyone: Responses[AnswerT]) -> Responses[AnswerT]:
+def require_answer(everyone: Responses[ResponseT]) -> Responses[ResponseT]:
     """Return the answers.
 
     :raises TransportTimeout: if no node answered

@@ -22,7 +22,7 @@ from meshfold_mesh.base.files import as_config_error, write_private
 from meshfold_mesh.member.enrolment.authority_folder import AuthorityFolder
 from meshfold_mesh.protocol.members import InviteRow, PutInvite
 from meshfold_mesh.protocol.subjects import Subjects, cluster_text
-from meshfold_mesh.rules.reserved_names import refuse_reserved_name
+from meshfold_mesh.rules.reserved_names import reject_reserved_name
 from meshfold_mesh.transport.broker import Permissions
 from meshfold_security import Capability, IssuerCertificate
 from meshfold_security.join import SECRET_BYTES, JoinToken
@@ -90,7 +90,7 @@ class Invites:
         :raises ConfigError: if there are too many invites or uses, the name is reserved,
             or the folder cannot be written
         """
-        refuse_reserved_name(name)
+        reject_reserved_name(name)
         if not 1 <= uses <= USES_MAX:
             raise ConfigError(f"a token for {uses} nodes", fix=f"1 to {USES_MAX}", item="--uses")
         if sum(1 for _ in self._folder.glob("*")) >= INVITES_MAX:

@@ -33,7 +33,7 @@ from meshfold_mesh.member.enrolment.permissions import permissions
 from meshfold_mesh.member.enrolment.restart_state import RestartState
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION, MIRRORS, SPANS
 from meshfold_mesh.protocol.subjects import Subjects
-from meshfold_mesh.rules.reserved_names import RESERVED_NAMES, refuse_reserved_name
+from meshfold_mesh.rules.reserved_names import RESERVED_NAMES, reject_reserved_name
 from meshfold_mesh.rules.verbs import ADMIN, CALLS, READING, capabilities_of, route_pattern
 from meshfold_mesh.transport import Login
 from meshfold_security import Capability, Grant, Identity, NodeKeys, Trust
@@ -212,7 +212,7 @@ def check_voters(names: Sequence[str]) -> None:
     :raises ConfigError: if there are too many, an even number of them, one twice, or one with a reserved name
     """
     for name in names:
-        refuse_reserved_name(name)
+        reject_reserved_name(name)
     if len(names) % 2 == 0 or len(names) > VOTERS_MAX or len(set(names)) != len(names):
         raise ConfigError(
             f"{len(names)} voters: {', '.join(names)}",
@@ -262,7 +262,7 @@ def enrol_locally(context: Context, name: str, now_ms: int) -> Enrolment:
 
     :raises ConfigError: if the authority's files cannot be read, or the name is reserved
     """
-    refuse_reserved_name(name)
+    reject_reserved_name(name)
     # Several commands may be the first to run as `operator`.
     with taking_turns(context.state_dir / "nodes"):
         return _enrol(context, name, now_ms)

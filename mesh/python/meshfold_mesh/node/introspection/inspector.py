@@ -20,7 +20,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.introspection.lineage_resolver import LineageResolver
 from meshfold_mesh.presence.discovery import Discovery
-from meshfold_mesh.protocol.call import AnswerT, Call, RequestT, Responses
+from meshfold_mesh.protocol.call import Call, RequestT, Responses, ResponseT
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING, FlowAudit, audit_of
 from meshfold_mesh.protocol.lineage import WHY, Cause, LineageQuery
 from meshfold_mesh.protocol.paging import ListingDeadline
@@ -53,8 +53,8 @@ class Peer:
         self._identity = identity
 
     async def ask(
-        self, call: Call[RequestT, AnswerT], request: RequestT, timeout_s: float | None = None
-    ) -> AnswerT:
+        self, call: Call[RequestT, ResponseT], request: RequestT, timeout_s: float | None = None
+    ) -> ResponseT:
         """Send a request, and return the answer. Raises as `NodeAdmin.query`."""
         return await self._requester.ask(self._identity, call, request, timeout_s)
 
@@ -205,10 +205,10 @@ class Inspector:
     async def ask(
         self,
         name: str | None,
-        call: Call[RequestT, AnswerT],
+        call: Call[RequestT, ResponseT],
         request: RequestT,
         timeout_s: float | None = None,
-    ) -> AnswerT:
+    ) -> ResponseT:
         """Ask a node by its name, or with None this one. Raises as `NodeAdmin.query`."""
         if name is None or (name == self._me.name and not self._me.quiet):
             return await self._responder.answer_self(call, request)
@@ -220,8 +220,8 @@ class Inspector:
         return await self._requester.ask(identity, call, request, timeout_s)
 
     async def ask_all(
-        self, call: Call[RequestT, AnswerT], request: RequestT, timeout_s: float | None = None
-    ) -> Responses[AnswerT]:
+        self, call: Call[RequestT, ResponseT], request: RequestT, timeout_s: float | None = None
+    ) -> Responses[ResponseT]:
         """See `NodeAdmin.query_all`."""
         return await (await self.peers()).each(lambda peer: peer.ask(call, request, timeout_s))
 

@@ -15,7 +15,7 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.presence.discovery import Discovery
 from meshfold_mesh.protocol.node_queries import DURABLE_OFFSET, OffsetQuery, ReadOffset
 from meshfold_mesh.protocol.report import TaskRow
-from meshfold_mesh.rpc.election import MeshElectorate
+from meshfold_mesh.rpc.election import MeshElectionClient
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.rpc.voter_client import VoterClient
@@ -58,7 +58,7 @@ class ConsumerRuntime:
         self._responder = responder
         self._voters = voters
         #: runs the campaigns of this node, for its consumers and for `Node.election`
-        self.electorate = MeshElectorate(voters)
+        self.electorate = MeshElectionClient(voters)
         self._discovery = discovery
         self._store = store
         self._consumers: ConsumerRegistry | None = None

@@ -71,7 +71,7 @@ class Handler(Consumer, Generic[Argument, Result]):
         that have `failed`.
 
         On a route with `retention`, `handled`, `failed` and the counters of `Consumer` survive restarts.
-        `dropped` counts the events that this process did not deliver, by reason. On a live route, `given_up`
+        `dropped` counts the events that this process did not deliver, by reason. On a live route, `discarded`
         counts the events that would have become dead letters on a durable one. For `serve`, the counters are
         the calls that were `handled`, `cancelled` or `declined`, have `failed`, or are `waiting` for their
         response.

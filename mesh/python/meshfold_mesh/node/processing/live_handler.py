@@ -93,6 +93,6 @@ class LiveHandler(Bridge):
             "failed": self._tally["failed"],
             "waiting": queue.pending + (0 if self._calls is None else self._calls.waiting),
             "dead_letters": 0,
-            "given_up": self._events.given_up_events,
+            "discarded": self._events.discarded_events,
             "dropped": dict(queue.dropped),
         }

@@ -20,7 +20,7 @@ from meshfold_core.errors import FrameRejected, MeshfoldError, TransportClosed
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.transport import Message
 from meshfold_mesh.member.connection import BrokerConnection
-from meshfold_mesh.member.introduced import Introduced
+from meshfold_mesh.member.introduced import IdentityEnvelope
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
@@ -198,7 +198,7 @@ class RaftTransport:
         """
         if data.startswith(REQUEST):
             tag = data[SENDER_TAG]
-        elif (header := Header.parse(Introduced.parse(data).sealed)).kind is FrameKind.CONSENSUS:
+        elif (header := Header.parse(IdentityEnvelope.parse(data).sealed)).kind is FrameKind.CONSENSUS:
             tag = header.sender_tag
         else:
             raise FrameRejected("kind", header.kind.name)

@@ -17,14 +17,14 @@ const SITES = [
   ]),
   ["Why", (site) => site.reason || "–", "wide"],
 ];
-const LANES = [
-  ["Direction", (lane) => (lane.direction === "out" ? "leaves" : "arrives")],
-  ["Route", (lane) => html`${lane.refused ? html`<span class="name">${lane.route}</span>` : routeLink(lane.mirror ?? lane.route)} ${lane.metadata && badge("metadata")}`],
-  ["Delivered", (lane) => count(lane.delivered), "number"],
-  ["Waiting", (lane) => count(lane.backlog), "number"],
-  ["Missed", (lane) => count(lane.missed + lane.skipped), "number"],
-  ["Lag", (lane) => duration(1000 * lane.lag_s), "number"],
-  ["Refused", (lane) => (lane.refused ? html`<span class="bad">${lane.refused}</span>` : "–"), "wide"],
+const CHANNELS = [
+  ["Direction", (channel) => (channel.direction === "out" ? "leaves" : "arrives")],
+  ["Route", (channel) => html`${channel.refused ? html`<span class="name">${channel.route}</span>` : routeLink(channel.mirror ?? channel.route)} ${channel.metadata && badge("metadata")}`],
+  ["Delivered", (channel) => count(channel.delivered), "number"],
+  ["Waiting", (channel) => count(channel.backlog), "number"],
+  ["Missed", (channel) => count(channel.missed + channel.skipped), "number"],
+  ["Lag", (channel) => duration(1000 * channel.lag_s), "number"],
+  ["Refused", (channel) => (channel.refused ? html`<span class="bad">${channel.refused}</span>` : "–"), "wide"],
 ];
 
 function Link({ runner, site }) {
@@ -36,7 +36,7 @@ function Link({ runner, site }) {
       ${Object.entries(link.problems).map(([subject, text]) => problem(`${subject}: ${text}`))}
       ${Object.entries(link.their_problems).map(([subject, text]) => problem(`At ${site}, ${subject}: ${text}`))}
       ${link.sender_lagging && problem(`${site} reports a backlog that does not arrive in time`)}
-      <${Table} columns=${LANES} rows=${link.routes} empty="No route that you may see has crossed yet." />
+      <${Table} columns=${CHANNELS} rows=${link.routes} empty="No route that you may see has crossed yet." />
       <p class="legend">
         <span>${size(link.sent_bytes)} sent</span><span>${size(link.received_bytes)} received</span>
         ${link.budget_bytes && html`<span>${size(link.spent_bytes)} of the budget's ${size(link.budget_bytes)} spent</span>`}

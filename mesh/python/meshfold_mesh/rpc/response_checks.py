@@ -16,7 +16,7 @@ from meshfold_core.errors import FrameRejected, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.registry import Action
-from meshfold_mesh.protocol.call import AnswerT
+from meshfold_mesh.protocol.call import ResponseT
 from meshfold_mesh.protocol.event_search import FoundEvent, FoundEvents
 from meshfold_mesh.protocol.lineage import Cause, check_depth
 from meshfold_mesh.protocol.node_queries import AuditTail, LatestEvent
@@ -26,7 +26,7 @@ from meshfold_mesh.protocol.route_rows import RouteRow, Rows
 from meshfold_mesh.protocol.traces import Trace
 from meshfold_security import GrantStore, Identity
 
-__all__ = ("check_answer",)
+__all__ = ("check_response",)
 
 #: Parsed routes that are kept: a live view gets the same ones in every answer.
 ADDRESSES_MAX: Final = ROUTES_MAX
@@ -39,13 +39,13 @@ _ANY: Final = (*_OWNING, *_READING, Action.WRITE_REQUEST, Action.DEBUG_READ)
 _NEEDED: Final = {"share": _OWNING, "out": _OWNING, "read": _READING, "in": _READING, "local": _ANY}
 
 
-def check_answer(answer: AnswerT, sender: Identity, book: GrantStore) -> AnswerT:
+def check_response(answer: ResponseT, sender: Identity, book: GrantStore) -> ResponseT:
     """Return an answer without the rows of routes for which its sender has no grant.
 
     :raises FrameRejected: with reason `format` if it is nested too deeply, `member` if it names another node
         as its sender, or `grant` if it is about a route for which its sender has no grant
     """
-    return cast("AnswerT", _Checks(sender, book).checked(answer))
+    return cast("ResponseT", _Checks(sender, book).checked(answer))
 
 
 class _Checks:

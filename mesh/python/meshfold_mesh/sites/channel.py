@@ -1,4 +1,4 @@
-"""`Lane`: how far one route has come in one direction of a link. The journal saves it."""
+"""`Channel`: how far one route has come in one direction of a link. The journal saves it."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ import msgspec
 
 from meshfold_mesh.log.offset import SequenceRanges
 from meshfold_mesh.sites.chunk_runs import OpenRun
-from meshfold_mesh.sites.messages import Begun, Held, Mark, Parcel, Shortened
+from meshfold_mesh.sites.messages import Bundle, ChannelOffset, PartialBundle, Shortened, StoredTotals
 
-__all__ = ("EarlyParcels", "Gap", "Lane", "Statement")
+__all__ = ("Channel", "EarlyBundles", "Gap", "Statement")
 
 
 class Gap(NamedTuple):
-    """Parcels that the sender gave up: those after a mark, up to the floor of its signed offer."""
+    """Bundles that the sender gave up: those after a mark, up to the floor of its signed offer."""
 
-    after: Mark
+    after: ChannelOffset
     offer: bytes
 
 
@@ -25,15 +25,15 @@ class Statement(msgspec.Struct, frozen=True):
 
     #: as that end signed it
     signed: bytes = b""
-    head: Mark = Mark()
+    head: ChannelOffset = ChannelOffset()
     #: when it came, by the wall clock
     at_ms: int = 0
-    #: since when the oldest parcel of an offer has waited, by the journal's clock
+    #: since when the oldest bundle of an offer has waited, by the journal's clock
     since_ms: int = 0
 
 
-class EarlyParcels(msgspec.Struct):
-    """Parcels that reached the receiver ahead of missing ones.
+class EarlyBundles(msgspec.Struct):
+    """Bundles that reached the receiver ahead of missing ones.
 
     They have no mark yet. The sender knows only their `events`.
     """
@@ -41,32 +41,32 @@ class EarlyParcels(msgspec.Struct):
     numbers: SequenceRanges = msgspec.field(default_factory=SequenceRanges)
     events: int = 0
     size_bytes: int = 0
-    #: the parcel that is still arriving; it is not counted above
-    begun: Begun = msgspec.field(default_factory=Begun)
+    #: the bundle that is still arriving; it is not counted above
+    begun: PartialBundle = msgspec.field(default_factory=PartialBundle)
 
     @property
     def first(self) -> int | None:
         """The lowest number; None if there is none."""
         return self.numbers.ranges[0][0] if self.numbers.ranges else None
 
-    def add(self, number: int, parcel: Parcel) -> None:
-        """Count a parcel that is not among them yet."""
+    def add(self, number: int, bundle: Bundle) -> None:
+        """Count a bundle that is not among them yet."""
         self.numbers.add(number, number)
-        self.events += parcel.events
-        self.size_bytes += parcel.size_bytes
+        self.events += bundle.events
+        self.size_bytes += bundle.size_bytes
 
-    def remove_first(self, parcel: Parcel) -> None:
-        """Forget the parcel with the lowest number."""
+    def remove_first(self, bundle: Bundle) -> None:
+        """Forget the bundle with the lowest number."""
         number, last = self.numbers.ranges[0]
         self.numbers.ranges[:1] = [(number + 1, last)] if number < last else []
-        self.events -= parcel.events
-        self.size_bytes -= parcel.size_bytes
+        self.events -= bundle.events
+        self.size_bytes -= bundle.size_bytes
 
 
-class Lane(msgspec.Struct):
+class Channel(msgspec.Struct):
     """One route in one direction.
 
-    The journal has its parcels after `floor`, up to `head`, and the early ones.
+    The journal has its bundles after `floor`, up to `head`, and the early ones.
     """
 
     key: int
@@ -75,39 +75,40 @@ class Lane(msgspec.Struct):
     #: names one hash chain; the sender chooses another if the ends disagree
     id: bytes
     latest: bool
-    floor: Mark = Mark()
-    head: Mark = Mark()
+    floor: ChannelOffset = ChannelOffset()
+    head: ChannelOffset = ChannelOffset()
     statement: Statement = Statement()
     #: the numbers that were ever sent
     sent: SequenceRanges = msgspec.field(default_factory=SequenceRanges)
-    early: EarlyParcels = msgspec.field(default_factory=EarlyParcels)
+    early: EarlyBundles = msgspec.field(default_factory=EarlyBundles)
     open_run: OpenRun = msgspec.field(default_factory=OpenRun)
     #: events in gaps, and the last gaps
     missed: int = 0
     gaps: list[Gap] = []
-    #: parcels that are in this mesh's store (incoming), or were acknowledged to their producers (outgoing)
+    #: bundles that are in this mesh's store (incoming), or were acknowledged to their producers (outgoing)
     done: int = 0
     #: the generation of that store (incoming), or the offset in it (outgoing)
-    place: bytes = b""
+    cursor: bytes = b""
     #: number and digest of the mirror's entries whose loss the voters might not notice yet
     entries: list[tuple[int, bytes]] = []
-    #: events that the sender's store had lost, or that could not be verified, before they came into the lane
+    #: events that the sender's store had lost, or that could not be verified,
+    #: before they came into the channel
     skipped: int = 0
-    #: events in the sender's store that wait for room in the lane
+    #: events in the sender's store that wait for room in the channel
     unread: int = 0
     #: what the receiving mesh has stored. The receiver keeps only `shortened` here
-    held: Held = Held()
+    held: StoredTotals = StoredTotals()
     #: why the receiver takes nothing
     refused: str = ""
 
     @property
-    def theirs(self) -> Mark:
+    def theirs(self) -> ChannelOffset:
         """The head of the other end, by its last statement."""
         return self.statement.head
 
     @property
     def shortened(self) -> Shortened | None:
-        """See `Held`."""
+        """See `StoredTotals`."""
         return self.held.shortened
 
     @shortened.setter
@@ -116,10 +117,10 @@ class Lane(msgspec.Struct):
 
     @property
     def size_bytes(self) -> int:
-        """The size of its parcels in the journal."""
+        """The size of its bundles in the journal."""
         return self.head.size_bytes - self.floor.size_bytes + self.early.size_bytes
 
     @property
     def backlog(self) -> int:
-        """The parcels of an outgoing lane that wait for a receipt."""
-        return max(0, self.head.parcels - max(self.theirs.parcels, self.floor.parcels))
+        """The bundles of an outgoing channel that wait for a receipt."""
+        return max(0, self.head.bundles - max(self.theirs.bundles, self.floor.bundles))

@@ -9,17 +9,17 @@ from collections import deque
 from typing import Final, NamedTuple
 
 from meshfold_core.errors import FrameRejected
-from meshfold_mesh.sites.messages import NotePiece
+from meshfold_mesh.sites.messages import RpcFragment
 
-__all__ = ("NOTE_BYTES_MAX", "Note", "NoteAssembly", "NoteQueue")
+__all__ = ("RPC_BYTES_MAX", "RpcMessage", "RpcQueue", "RpcReassembler")
 
-NOTE_BYTES_MAX: Final = 4 * 1024 * 1024
+RPC_BYTES_MAX: Final = 4 * 1024 * 1024
 #: Notes, and their bytes, that wait in one queue.
 QUEUED_MAX: Final = 1024
-QUEUED_BYTES_MAX: Final = 2 * NOTE_BYTES_MAX
+QUEUED_BYTES_MAX: Final = 2 * RPC_BYTES_MAX
 
 
-class Note(NamedTuple):
+class RpcMessage(NamedTuple):
     """A message for the part of the other end that knows its kind."""
 
     kind: str
@@ -28,35 +28,35 @@ class Note(NamedTuple):
     deadline_ms: int | None
 
 
-class NoteQueue:
+class RpcQueue:
     """The notes of one urgency that wait for the line."""
 
     def __init__(self, *, urgent: bool) -> None:
         self._urgent = urgent
         #: each with the time of this end's clock after which it is not begun
-        self._notes: deque[tuple[Note, int | None]] = deque()
+        self._rpcs: deque[tuple[RpcMessage, int | None]] = deque()
         self._size_bytes = 0
         #: bytes of the first one that were sent
         self._offset = 0
 
     def __len__(self) -> int:
-        return len(self._notes)
+        return len(self._rpcs)
 
-    def add(self, note: Note, until_ms: int | None) -> bool:
+    def add(self, rpc: RpcMessage, until_ms: int | None) -> bool:
         """Queue a note. Return False if it is too large, or the queue is full."""
-        size_bytes = len(note.body)
-        room_bytes = min(NOTE_BYTES_MAX, QUEUED_BYTES_MAX - self._size_bytes)
-        fits = size_bytes <= room_bytes and len(self._notes) < QUEUED_MAX
+        size_bytes = len(rpc.body)
+        room_bytes = min(RPC_BYTES_MAX, QUEUED_BYTES_MAX - self._size_bytes)
+        fits = size_bytes <= room_bytes and len(self._rpcs) < QUEUED_MAX
         if fits:
-            self._notes.append((note, until_ms))
+            self._rpcs.append((rpc, until_ms))
             self._size_bytes += size_bytes
         return fits
 
     def drop_late(self, now_ms: int) -> int:
         """Drop the notes at the front whose deadline has passed, and return their number."""
         dropped = 0
-        while self._notes and not self._offset:
-            until_ms = self._notes[0][1]
+        while self._rpcs and not self._offset:
+            until_ms = self._rpcs[0][1]
             if until_ms is None or now_ms < until_ms:
                 break
             self._remove_first()
@@ -64,41 +64,41 @@ class NoteQueue:
         return dropped
 
     def _remove_first(self) -> None:
-        self._size_bytes -= len(self._notes.popleft()[0].body)
+        self._size_bytes -= len(self._rpcs.popleft()[0].body)
         self._offset = 0
 
-    def next(self, room_bytes: int) -> NotePiece | None:
-        """Remove and return the next piece, if there is one."""
-        if not self._notes:
+    def next(self, room_bytes: int) -> RpcFragment | None:
+        """Remove and return the next fragment, if there is one."""
+        if not self._rpcs:
             return None
-        note = self._notes[0][0]
-        data = note.body[self._offset : self._offset + room_bytes]
+        rpc = self._rpcs[0][0]
+        data = rpc.body[self._offset : self._offset + room_bytes]
         self._offset += len(data)
-        if self._offset < len(note.body):
-            return NotePiece(self._urgent, data, None, None)
+        if self._offset < len(rpc.body):
+            return RpcFragment(self._urgent, data, None, None)
         self._remove_first()
-        return NotePiece(self._urgent, data, note.kind, note.deadline_ms)
+        return RpcFragment(self._urgent, data, rpc.kind, rpc.deadline_ms)
 
 
-class NoteAssembly:
-    """The pieces that have arrived of one note of each urgency."""
+class RpcReassembler:
+    """The fragments that have arrived of one note of each urgency."""
 
     def __init__(self) -> None:
         self._bodies = {True: bytearray(), False: bytearray()}
 
-    def take(self, piece: NotePiece, now_ms: int) -> Note | None:
-        """Return the note that a piece completes.
+    def take(self, fragment: RpcFragment, now_ms: int) -> RpcMessage | None:
+        """Return the note that a fragment completes.
 
         :raises FrameRejected: with reason `limit` if it is too large, and `time` if it is too late
         """
-        body = self._bodies[piece.urgent]
-        if len(body) <= NOTE_BYTES_MAX:
-            body += piece.data
-        if piece.kind is None:
+        body = self._bodies[fragment.urgent]
+        if len(body) <= RPC_BYTES_MAX:
+            body += fragment.data
+        if fragment.kind is None:
             return None
-        self._bodies[piece.urgent] = bytearray()
-        if len(body) > NOTE_BYTES_MAX:
+        self._bodies[fragment.urgent] = bytearray()
+        if len(body) > RPC_BYTES_MAX:
             raise FrameRejected("limit", "a note that is too large")
-        if piece.deadline_ms is not None and now_ms >= piece.deadline_ms:
+        if fragment.deadline_ms is not None and now_ms >= fragment.deadline_ms:
             raise FrameRejected("time", "a note after its deadline")
-        return Note(piece.kind, bytes(body), piece.deadline_ms)
+        return RpcMessage(fragment.kind, bytes(body), fragment.deadline_ms)

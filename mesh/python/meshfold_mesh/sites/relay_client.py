@@ -1,4 +1,4 @@
-"""`Door`: a connection to a relay, for all sites that have joined one link,
+"""`RelayClient`: a connection to a relay, for all sites that have joined one link,
 or for one site that this one has joined.
 """
 
@@ -15,12 +15,12 @@ from meshfold_mesh.protocol.link_table import LinkTable
 from meshfold_mesh.protocol.links import LINK_ADMIT, AdmitSite, LinkedSite, LinkPlan, PlannedLink
 from meshfold_mesh.sites.link import RETRY_S
 from meshfold_mesh.sites.listener import serve
-from meshfold_mesh.sites.parts import Parts
+from meshfold_mesh.sites.parts import LinkParts
 from meshfold_mesh.sites.relay_access import RelayAccess
 from meshfold_mesh.sites.relay_connection import RelayConnection, caller, subject_prefix
 from meshfold_security.tunnel import Application, Card, LinkKey, read_application
 
-__all__ = ("Door", "DoorPlan", "trusted_relays", "with_servers")
+__all__ = ("RelayClient", "RelayPlan", "trusted_relays", "with_servers")
 
 #: Sites that wait for the voters' decision at once. Others say hello again.
 ADMITTING_MAX: Final = 16
@@ -30,7 +30,7 @@ LOGGED_MAX: Final = 256
 _log = get_logger("meshfold.mesh")
 
 
-class DoorPlan(NamedTuple):
+class RelayPlan(NamedTuple):
     """All that a door depends on."""
 
     link: str
@@ -46,7 +46,7 @@ class DoorPlan(NamedTuple):
     served: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, link: PlannedLink, site: LinkedSite | None, trusted: Collection[str]) -> DoorPlan:
+    def of(cls, link: PlannedLink, site: LinkedSite | None, trusted: Collection[str]) -> RelayPlan:
         """Return the door of a site. None stands for one that is still to join.
 
         :param trusted: from `trusted_relays`
@@ -57,15 +57,17 @@ class DoorPlan(NamedTuple):
         return cls(table.name, link.key_id, url, table.listen, link.card, theirs, url in trusted)
 
 
-def with_servers(doors: Collection[DoorPlan]) -> dict[DoorPlan, DoorPlan]:
+def with_servers(clients: Collection[RelayPlan]) -> dict[RelayPlan, RelayPlan]:
     """Return the final plan of each door.
 
     Of the doors of a link that listens, one runs the server for all.
     """
-    final = {door: door for door in doors}
-    for link in sorted({door.link for door in doors if door.listen}):
+    final = {client: client for client in clients}
+    for link in sorted({client.link for client in clients if client.listen}):
         subjects = {
-            f"{subject_prefix(door.theirs or door.ours)}.>": door for door in doors if door.link == link
+            f"{subject_prefix(client.theirs or client.ours)}.>": client
+            for client in clients
+            if client.link == link
         }
         first = subjects[min(subjects)]
         final[first] = first._replace(served=tuple(sorted(subjects)))
@@ -87,7 +89,7 @@ def trusted_relays(plan: LinkPlan) -> set[str]:
     return used if len(used) == 1 else named
 
 
-class Door:
+class RelayClient:
     """Stays connected until its scope closes, and passes the applications of unknown sites to the voters.
 
     :param on_problem: is called when `problems` has changed
@@ -96,9 +98,9 @@ class Door:
 
     def __init__(
         self,
-        parts: Parts,
+        parts: LinkParts,
         scope: Scope,
-        plan: DoorPlan,
+        plan: RelayPlan,
         seed: bytes,
         access: RelayAccess,
         *,
@@ -121,7 +123,7 @@ class Door:
             plan.theirs or plan.ours,
             joiner=plan.theirs and plan.ours,
             on_problem=partial(self._set_problem, "relay"),
-            stranger=self._meet,
+            stranger=self._on_unknown_site,
         )
         if plan.served:
             scope.every("listening", RETRY_S, self._listen)
@@ -159,7 +161,7 @@ class Door:
         """Remove and return the hello with which a site was just admitted. It need not be repeated then."""
         return self._hellos.pop(caller(card), None)
 
-    def _meet(self, name: str, hello: bytes) -> None:
+    def _on_unknown_site(self, name: str, hello: bytes) -> None:
         if self._plan.theirs is not None or name in self._admitting or len(self._admitting) >= ADMITTING_MAX:
             return
         try:
