@@ -30,19 +30,20 @@ nav:
       - tutorial/first-steps.md
   - How-to guides:
       - Send and receive:
+          - guide/durable.md
           - guide/consuming.md
           - guide/handlers.md
-          - guide/durable.md
           - guide/calls.md
           - guide/queues.md
           - guide/fleets.md
           - guide/history.md
           - guide/large-payloads.md
           - guide/share-and-read.md
-      - Compute:
+      - Process streams:
           - guide/pipelines.md
           - guide/windows.md
           - guide/failover.md
+          - guide/elections.md
       - Build an application:
           - guide/sensors.md
           - guide/alarms.md
@@ -51,7 +52,7 @@ nav:
           - guide/apps.md
           - guide/testing.md
           - guide/deploy.md
-      - Look inside:
+      - Observe and debug:
           - guide/console.md
           - guide/trace-a-problem.md
           - guide/notebooks.md
@@ -103,6 +104,11 @@ nav:
       - reference/commands.md
       - reference/settings.md
       - reference/chart-values.md
+      - reference/durable-routes.md
+      - reference/consumers.md
+      - reference/compatibility.md
+      - reference/connectors.md
+      - reference/actors.md
       - reference/expressions.md
       - reference/templates.md
       - reference/library.md

@@ -22,7 +22,8 @@ Templates are actors that are ready to use. [The guide](../guide/templates.md) e
 ports, and what all have in common.
 An `Expression` is [an expression or its text](expressions.md). `Seconds` and `Count` are above
 0, and sizes are in bytes.
-A [gateway](../guide/gateways.md#changes) applies an edit of any parameter that the state does not depend on.
+A [gateway](../guide/gateways.md#change-a-running-gateway) applies an edit of any parameter
+that the state does not depend on.
 
 ```python
 from meshfold.core.actors import template, templates

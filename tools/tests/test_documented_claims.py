@@ -32,7 +32,12 @@ def known_tests() -> set[str]:
 
 @pytest.mark.parametrize(
     "page",
-    ["concepts/reliability.md", "concepts/security.md", "contributing/security-claims.md", "guide/deploy.md"],
+    [
+        "concepts/reliability.md",
+        "concepts/security.md",
+        "contributing/security-claims.md",
+        "reference/compatibility.md",
+    ],
 )
 def test_a_page_names_tests_that_exist(page: str) -> None:
     named = set(re.findall(r"`(test_\w+)`", (ROOT / "docs" / page).read_text()))

@@ -1,4 +1,7 @@
-"""What a new version of a pipeline does with the saved state. Each test is a row of docs/guide/deploy.md."""
+"""What a new version of a pipeline does with the saved state.
+
+Each test is a row of docs/reference/compatibility.md.
+"""
 
 from __future__ import annotations
 

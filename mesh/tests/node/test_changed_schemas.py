@@ -1,4 +1,4 @@
-"""Old and new programs in one mesh, with each change of a schema that docs/guide/deploy.md lists."""
+"""Old and new programs in one mesh, with each schema change in docs/reference/compatibility.md."""
 
 from __future__ import annotations
 
