@@ -1,3 +1,3 @@
-"""What every package of `mesh` may use: replies, clocks, files and durations."""
+"""Utilities that every package of `mesh` can use: replies, clocks, files and durations."""
 
 __all__ = ()

@@ -1,4 +1,4 @@
-"""The offset of this machine's clock to another one: how it is measured, when it matters, and its text."""
+"""Measures and formats the offset between this machine's clock and another clock."""
 
 from __future__ import annotations
 
@@ -8,16 +8,17 @@ from meshfold_security import CLOCK_MS_MAX
 
 __all__ = ("FAIL_MS", "WARN_MS", "ahead_ms", "offset_text")
 
-#: Offsets that cause a warning and an error: a tenth and half of the offset at which frames are refused.
+#: The offsets that cause a warning and an error: a tenth and a half of the offset at which frames are
+#: rejected.
 WARN_MS: Final = CLOCK_MS_MAX // 10
 FAIL_MS: Final = CLOCK_MS_MAX // 2
 
 
 def ahead_ms(begun_ms: int, theirs_ms: int, ended_ms: int) -> int:
-    """Return how far our clock is ahead of another one; negative if it is behind.
+    """Return how far the local clock is ahead of another one. The result is negative if it is behind.
 
-    The other clock was read at an unknown time between `begun_ms` and `ended_ms`.
-    The result is the smallest possible offset.
+    The other clock was read at an unknown time between `begun_ms` and `ended_ms`. The result is the smallest
+    possible offset.
     """
     return max(begun_ms - theirs_ms, 0) + min(ended_ms - theirs_ms, 0)
 

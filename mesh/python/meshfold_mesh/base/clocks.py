@@ -1,9 +1,10 @@
-"""The hybrid logical clock that stamps frames.
+"""The hybrid logical clock (HLC) that timestamps frames.
 
-HLC: 48 bits of wall milliseconds, 16 bits of counter (Kulkarni et al., "Logical Physical Clocks", 2014,
-section 4). Each stamp is greater than the last, and follows the stamps of peers, but never leads this
-machine's clock by more than `LEAD_MS_MAX`. So no peer can push it beyond what others accept, and it goes back
-when the machine's clock is set back. Nothing of it is kept on disk.
+A timestamp has 48 bits of wall-clock milliseconds and a 16-bit counter (Kulkarni et al., "Logical Physical
+Clocks", 2014, section 4). Each timestamp is greater than the previous one and follows the timestamps of
+peers, but never leads this machine's clock by more than `LEAD_MS_MAX`. As a result, no peer can push the
+clock beyond what other nodes accept, and it moves back when the machine's clock is set back. The clock is not
+persisted.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ LEAD_MS_MAX: Final = 1_000
 
 
 class HybridClock:
-    """Stamps what leaves this node, and reads the physical clock underneath."""
+    """Timestamps outgoing messages, and gives access to the underlying physical clock."""
 
     def __init__(self, physical: Clock) -> None:
         #: The machine's clock.
@@ -49,6 +50,6 @@ class HybridClock:
         return self._last
 
     def witness(self, stamp: int) -> None:
-        """Follow a peer's timestamp, unless it is too far ahead."""
+        """Advance to a peer's timestamp, unless it is too far ahead."""
         if stamp <= (self.now_ms() + LEAD_MS_MAX) << 16:
             self._last = max(self._last, stamp)

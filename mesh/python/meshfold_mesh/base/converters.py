@@ -1,5 +1,6 @@
-"""`Converters`: how one route reads the schemas of other nodes,
-which name a schema by its id and may add its description.
+"""Converts values from the schemas of other nodes to the schema of a local route.
+
+Other nodes identify a schema by its id, and can add its description.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ from meshfold_core.schema.descriptor import NAME_CHARACTERS_MAX, parse_descripti
 
 __all__ = ("DESCRIPTION_BYTES_MAX", "Converters", "outline_of", "sent_description")
 
-#: A larger description is not sent to other nodes.
-#: They read such a schema only if they have it, or accept it.
+#: A larger description is not sent to other nodes. They can read such a schema only if they declare the same
+#: schema or explicitly accept it.
 DESCRIPTION_BYTES_MAX: Final = 16 * 1024
-#: Other schemas that are remembered for one route.
+#: Maximum number of other schemas that are cached per route.
 SCHEMAS_MAX: Final = 64
 
 
@@ -35,7 +36,7 @@ def outline_of(descriptor: dict[str, Any]) -> bytes:
 
 
 class Converters:
-    """Each description is checked against its id and compared once. Afterwards the id is enough."""
+    """A cache of converters. Each description is verified and compared once, and then looked up by id."""
 
     def __init__(self, route: Route[Any]) -> None:
         self._route = route

@@ -1,4 +1,4 @@
-"""Durations as users write and read them."""
+"""Parses and formats human-readable durations."""
 
 from __future__ import annotations
 

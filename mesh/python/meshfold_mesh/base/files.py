@@ -1,4 +1,4 @@
-"""Reading files that users name, and writing files that must survive a crash."""
+"""Reads files that users specify, and writes files that must survive a crash."""
 
 from __future__ import annotations
 
@@ -43,18 +43,18 @@ def leads_outside(path: Path, folder: Path) -> bool:
 def read_named(path: Path, bytes_max: int, item: str, *, fix: str = "") -> bytes:
     """Return the content of a file.
 
-    Its size is not checked first: a device or a pipe has none, and `<(command)` is a pipe.
+    The size is not checked in advance, because devices and pipes, such as `<(command)`, have none.
 
-    :param bytes_max: a larger file is refused, and not read to its end
+    :param bytes_max: a larger file is rejected without being read to its end
     :param item: the option, setting or variable that names the file
-    :param fix: what to do if there is no such file
-    :raises ConfigError: if it cannot be read or is larger
+    :param fix: the advice to show if the file cannot be read
+    :raises ConfigError: if the file cannot be read or is too large
     """
     try:
         with path.open("rb") as file:
             raw = file.read(bytes_max + 1)
     except (OSError, ValueError) as error:
-        # ValueError: a NUL in the name.
+        # ValueError means that the name contains a NUL character.
         why = getattr(error, "strerror", None) or error
         raise ConfigError(f"cannot read {path}: {why}", fix=fix, item=item) from None
     if len(raw) > bytes_max:
@@ -81,12 +81,12 @@ def write_private(path: Path, data: bytes) -> None:
 
 
 class FileWriter:
-    """Changes files in a thread of its own, so that a slow disk blocks nobody.
+    """Modifies files in a dedicated thread, so that a slow disk blocks no caller.
 
-    If several changes of one path are waiting, only the newest is done.
-    A failed change is repeated every `RETRY_S` until `close`.
+    If several changes to one path are queued, only the newest is applied. A failed change is retried every
+    `RETRY_S` until `close`.
 
-    :param on_done: called in the thread after each attempt, with the error or None
+    :param on_done: called in that thread after each attempt, with the error or None
     """
 
     def __init__(self, on_done: Callable[[Path, OSError | None], None]) -> None:
@@ -97,14 +97,14 @@ class FileWriter:
         self._thread = ThreadPoolExecutor(1, "meshfold-files")
 
     def put(self, path: Path, data: bytes) -> None:
-        """Write a file soon, with `write_private`.
+        """Schedule a write with `write_private`.
 
         :raises RuntimeError: after `close`
         """
         self.run(path, partial(write_private, path, data))
 
     def run(self, path: Path, change: Callable[[], object]) -> None:
-        """Change a file or folder soon. After an `OSError` the change is repeated from its beginning.
+        """Schedule a change to a file or folder. After an `OSError`, the whole change is retried.
 
         :raises RuntimeError: after `close`
         """
@@ -115,7 +115,7 @@ class FileWriter:
             self._thread.submit(self._run_next, path)
 
     async def settled(self) -> None:
-        """Return when every earlier change was done, or failed.
+        """Wait until every earlier change has completed or failed.
 
         :raises RuntimeError: after `close`
         """
@@ -142,6 +142,6 @@ class FileWriter:
                 self._thread.submit(self._run_next, path)
 
     def close(self) -> None:
-        """Return when every change was done, or its last attempt failed. Idempotent."""
+        """Wait until every change has completed or failed its last attempt. Idempotent."""
         self._closing.set()
         self._thread.shutdown()

@@ -1,4 +1,4 @@
-"""State folders: which path can be one, who must own it, and the lock that admits one process."""
+"""Validates the path and ownership of state folders, and locks them for one process."""
 
 from __future__ import annotations
 
@@ -23,21 +23,20 @@ __all__ = ("FolderLock", "check_links", "is_trusted", "state_folder", "taking_tu
 OURS: Final = frozenset(
     {"lock", "context.json", "authority", "member.json", "join.body", "identity", "root.key", VERSION_FILE}
 )
-#: Entries of an empty file system.
+#: Entries that exist in an empty file system.
 IGNORED: Final = frozenset({"lost+found"})
 #: The folder in which a service keeps its links to context files. Nothing is written through them.
 CONTEXTS: Final = "contexts"
 
 
 def state_folder(path: Path) -> Path:
-    """Return the absolute path of a state folder:
-    one that does not exist yet, is empty, or has state already.
+    """Return the absolute path of a state folder, which must be new, be empty, or already contain state.
 
-    The folder and its entries must belong to this user or root. Write permission for everybody is removed.
+    The folder and its entries must belong to this user or to root. World write permission is removed.
 
-    :raises ConfigError: if it has other files, cannot be read, belongs to another user, has a symbolic link
-        that leads out of it, or the path has characters that the shell should have replaced
-    :raises NewerFormat: if a newer version has written it
+    :raises ConfigError: if the folder contains other files, cannot be read, belongs to another user, or
+        contains a symbolic link that points outside it, or if the path has an unexpanded `~` or `$`
+    :raises NewerFormat: if a newer version has written the folder
     """
     text = str(path)
     if text.startswith("~") or "$" in text or "\0" in text:
@@ -71,11 +70,11 @@ def state_folder(path: Path) -> Path:
 
 
 def check_links(folder: Path) -> None:
-    """Return if no symbolic link leads out of a state folder.
+    """Check that no symbolic link points outside a state folder.
 
-    Meshfold chooses the names in it, and would write through such a link.
+    Meshfold chooses the file names in the folder, and would write through such a link.
 
-    :raises ConfigError: if one does, or a folder of this user in it cannot be listed
+    :raises ConfigError: if there is such a link, or a subfolder that this user owns cannot be listed
     """
     waiting = [folder]
     while waiting:
@@ -92,8 +91,10 @@ def check_links(folder: Path) -> None:
 
 
 def _entries(folder: Path) -> list[os.DirEntry[str]]:
-    """Return the entries of a folder; none if it is gone, or another user keeps it closed,
-    as root does with `lost+found`.
+    """Return the entries of a folder.
+
+    The result is empty if the folder is gone, or if another user denies access, as root does for
+    `lost+found`.
     """
     try:
         return list(os.scandir(folder))
@@ -109,9 +110,9 @@ def _entries(folder: Path) -> list[os.DirEntry[str]]:
 
 
 def user_folder(variable: str, below_home: str, environ: Mapping[str, str] | None = None) -> Path | None:
-    """Return a folder of the user: from the XDG variable, else below the home directory.
+    """Return a per-user folder from the XDG variable, or else below the home directory.
 
-    None for a user without one.
+    Return None if the user has no home directory.
     """
     chosen = (os.environ if environ is None else environ).get(variable)
     if chosen:
@@ -128,11 +129,9 @@ def is_trusted(status: os.stat_result) -> bool:
 
 
 def _check_owners(folder: Path, entries: list[os.DirEntry[str]]) -> None:
-    """Return if the folder and its entries belong to this user or root.
+    """Check that the folder and its entries belong to this user or root, and remove world write permission.
 
-    Remove write permission for everybody.
-
-    :raises ConfigError: if another user did
+    :raises ConfigError: if another user owns one of them
     """
     here = folder.stat()
     for path, status in (
@@ -150,7 +149,7 @@ def _check_owners(folder: Path, entries: list[os.DirEntry[str]]) -> None:
 
 
 def _owns_all(folder: Path, uid: int) -> bool:
-    """Whether the file system gives all new files to that user, as some network mounts do."""
+    """Return whether the file system assigns all new files to that user, as some network mounts do."""
     with tempfile.TemporaryFile(dir=folder) as probe:
         return os.fstat(probe.fileno()).st_uid == uid
 
@@ -173,11 +172,11 @@ class FolderLock:
         name: str = "lock",
         fix: str = "stop that one, or choose another folder with --dir",
     ) -> None:
-        """Create the lock, not yet acquired.
+        """Create the lock without acquiring it.
 
-        :param what: what another holder is, for the error
-        :param name: name of the locked file
-        :param fix: what to do if another process holds it, for the error
+        :param what: describes another holder in the error message
+        :param name: the name of the lock file
+        :param fix: the advice to show if another process holds the lock
         """
         self._folder = folder
         self._what = what
@@ -239,7 +238,8 @@ class FolderLock:
 
 @contextlib.contextmanager
 def taking_turns(folder: Path) -> Generator[None]:
-    """Wait until no other process or thread is in such a block for this folder.
+    """Hold an exclusive lock on a folder for the duration of the block, waiting for other processes and
+    threads.
 
     The folder is created if it is missing.
 

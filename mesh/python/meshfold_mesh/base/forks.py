@@ -1,8 +1,7 @@
-"""What happens to nodes in a forked child: it has a copy of every object,
-and none of the threads that run them.
+"""Protects nodes in a forked child process, which has a copy of every object but none of the threads.
 
-Objects that hold a socket or a lock release it in the child.
-Otherwise it would stay open after the parent has ended.
+Objects that hold a socket or a lock release it in the child. Otherwise it would stay open after the parent
+has exited.
 """
 
 from __future__ import annotations
@@ -21,12 +20,15 @@ class AfterFork(Protocol):
     """An object that has to release something after a fork."""
 
     def after_fork_in_child(self) -> None:
-        """Release it. Called in the child, where no other thread runs. The parent must not notice."""
+        """Release the resource without affecting the parent.
+
+        This runs in the child, which has no other thread.
+        """
         ...
 
 
 def check_process(pid: int, work: Coroutine[Any, Any, Any] | None = None) -> None:
-    """Return in the process with this id. In another one close `work`, because nothing would run it.
+    """Check that the current process has this id. If not, close `work`, because nothing would run it.
 
     :raises WiringError: in a child that was forked from that process
     """

@@ -1,4 +1,4 @@
-"""`Key`: what the option `by` of a consumer with partitions may be."""
+"""`Key`: the type of the option `by` of a partitioned consumer."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ from meshfold_core.operators.expressions import Expr
 
 __all__ = ("Key",)
 
-#: How the key of an event is found: by an expression, by a function of the value, or None for `event.key`.
+#: The partition key of an event: an expression, a function of the value, or None for `event.key`.
 Key: TypeAlias = Expr | Callable[[Any], str | int] | None

@@ -1,4 +1,4 @@
-"""`poll_until`: waits for a condition that nothing announces, such as one that other threads change."""
+"""Polls for a condition that has no notification, such as one that other threads change."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Final
 
 __all__ = ("poll_until",)
 
-#: Seconds between two checks. The pause doubles from the first to the second.
+#: Seconds between checks. The interval doubles from the minimum up to the maximum.
 POLL_MIN_S: Final = 0.001
 POLL_MAX_S: Final = 0.1
 
 
 async def poll_until(condition: Callable[[], object]) -> None:
-    """Return when a condition is true."""
+    """Wait until a condition is true."""
     pause_s = POLL_MIN_S
     while not condition():
         await asyncio.sleep(pause_s)

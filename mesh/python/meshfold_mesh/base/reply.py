@@ -1,4 +1,4 @@
-"""`Reply`: a result to await in the node's event loop, or to wait for with `result()` elsewhere."""
+"""`Reply`: a result that can be awaited in the node's event loop, or waited for from another thread."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 def is_inside(loop: asyncio.AbstractEventLoop) -> bool:
-    """Return whether this thread runs an event loop."""
+    """Return whether this thread is running the given event loop."""
     try:
         return asyncio.get_running_loop() is loop
     except RuntimeError:
@@ -24,8 +24,9 @@ def is_inside(loop: asyncio.AbstractEventLoop) -> bool:
 
 
 class Reply(Generic[T]):
-    """The result of a call that is already running:
-    `await reply`, or `reply.result(timeout)` outside the node's event loop.
+    """The pending result of a call that has already started.
+
+    Use `await reply`, or `reply.result(timeout)` outside the node's event loop.
     """
 
     def __init__(
@@ -48,10 +49,10 @@ class Reply(Generic[T]):
         return asyncio.wrap_future(self._future).__await__()
 
     def result(self, timeout: Duration | None = None) -> T:
-        """Wait for the result without asyncio.
+        """Block until the result is available, and return it.
 
-        :param timeout: how long to wait; None waits without limit
-        :raises TransportTimeout: if there is no result in time; the call goes on
+        :param timeout: how long to wait; None waits indefinitely
+        :raises TransportTimeout: if there is no result in time; the call itself continues
         :raises WiringError: if it is called in the node's event loop, which it would block
         """
         timeout = None if timeout is None else to_seconds(timeout, "timeout")

@@ -1,4 +1,4 @@
-"""Sizes as users write them."""
+"""Parses human-readable sizes."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ _UNITS: Final = {"B": 1, "kB": 10**3, "MB": 10**6, "GB": 10**9, "KiB": 2**10, "M
 
 
 def parse_size(text: str) -> int:
-    """Return the bytes of a size such as `2GB`.
+    """Parse a size such as `2GB`, and return it in bytes.
 
-    :raises ConfigError: if it is none
+    :raises ConfigError: if the string is not a valid size
     """
     match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?(\w+)", text)
     if match is None or match[2] not in _UNITS:

@@ -1,6 +1,6 @@
-"""`Supervised`: what a bridge and a consumer have in common.
+"""`Supervised`: the lifecycle that bridges and consumers have in common.
 
-It starts, becomes ready, may fail alone, and is closed.
+Such a component starts, becomes ready, can fail without affecting the node, and is closed.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ State = Literal["starting", "ready", "failed", "closed"]
 
 
 class Supervised:
-    """Supervises a scope, so that a failure in it ends only this part.
+    """Supervises a scope, so that a failure in it stops only this component.
 
-    The failure is a problem until it is closed.
+    The failure is reported as a problem until the component is closed.
 
-    :param parent: the scope that closes it, unless its user does
+    :param parent: the scope that closes the component, unless its user closes it first
     :param what: its name in messages, such as `the bridge of ROUTE`
     """
 
@@ -32,7 +32,7 @@ class Supervised:
         self._loop = parent.loop
         self._state: State = "starting"
         self._failure: BaseException | None = None
-        #: whether its tasks were ended by a failure, so that it cannot recover
+        #: Whether a failure has cancelled its tasks, in which case it cannot recover.
         self._broken = False
         self._decided = asyncio.Event()
         self._scope.defer(self._become_closed)
@@ -65,7 +65,7 @@ class Supervised:
             self._decided.set()
 
     def _stop_waiting(self) -> None:
-        """Let `ready` return while it is still starting."""
+        """Let `ready` return although the component is still starting."""
         self._decided.set()
 
     def _become_closed(self) -> None:
@@ -80,7 +80,7 @@ class Supervised:
             self._decided.set()
 
     def _recover(self) -> None:
-        """Become ready, also after an error whose cause has ended."""
+        """Become ready, and clear an error whose cause has been resolved."""
         if not self._broken and self._state != "closed":
             self._failure = None
             self._state = "ready"
@@ -95,6 +95,6 @@ class Supervised:
             self._halt()
 
     def _halt(self) -> None:
-        """Stop working after a failure. The cleanups run at the close."""
+        """Cancel the tasks after a failure. The cleanups run when the component is closed."""
         for task in self._scope.tasks():
             task.cancel()

@@ -1,7 +1,7 @@
 """Imports a module that the user has named, such as an app.
 
-The working directory is searched only for a module that is not installed.
-Otherwise a folder that somebody sent could replace it, or supply what it imports.
+The working directory is searched only if the module is not installed. Otherwise an untrusted folder could
+shadow the module or its imports.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ def import_user_module(name: str, item: str) -> ModuleType:
     """Import a module that is installed, in `PYTHONPATH`, or else in the working directory.
 
     :param item: the option or setting that names it
-    :raises ConfigError: if it is only in the working directory, and everybody may write there
-    :raises ImportError: if there is none. Errors of its code are raised, too
+    :raises ConfigError: if it is only in the working directory, and that directory is world-writable
+    :raises ImportError: if the module does not exist. Exceptions from its code also propagate
     """
     package = name.partition(".")[0]
     if package and importlib.util.find_spec(package) is None:

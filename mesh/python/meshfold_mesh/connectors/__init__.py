@@ -1,3 +1,6 @@
-"""The runtime of connectors. It runs a `Source` or a `Sink`, which know only their own protocol."""
+"""The connector runtime, which runs sources and sinks.
+
+A `Source` or `Sink` implements only its own protocol. This package adds reconnects, offsets and failover.
+"""
 
 __all__ = ()

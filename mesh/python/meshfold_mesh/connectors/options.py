@@ -1,4 +1,4 @@
-"""Checks the arguments of `Node.source` and `Node.sink`."""
+"""Validates the arguments of `Node.source` and `Node.sink`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def election_of(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class SourceOptions:
-    """The checked arguments of `Node.source`."""
+    """The validated arguments of `Node.source`."""
 
     name: str
     route: Route[Any]
@@ -59,7 +59,7 @@ class SourceOptions:
         ids_max: int = 100_000,
         setpoints: WriteBinding[Any, Any] | None = None,
     ) -> SourceOptions:
-        """Raises the `WiringError` of `Node.source`."""
+        """Validate the arguments. It raises `WiringError` as documented for `Node.source`."""
         _check(name, source, Source, into)
         if into.placeholders:
             raise WiringError(f"{into.text} has placeholders", fix="fill them with .of(...)", item="into")
@@ -85,9 +85,9 @@ class SourceOptions:
         return cls(name, into, failover, linger_s, silent_s, ahead_ns, ids_max, setpoints, tag_keys)
 
     def require_own_tags(self, others: Iterable[SourceOptions]) -> None:
-        """Raise `WiringError` if another source has one of its tags on its route.
+        """Raise `WiringError` if another source publishes one of the same tags on the same route.
 
-        No reader could tell their values apart.
+        Readers would not be able to distinguish their values.
         """
         for other in others:
             if other.route.address == self.route.address and (shared := other.tag_keys & self.tag_keys):
@@ -100,11 +100,11 @@ class SourceOptions:
 
 @dataclass(frozen=True, slots=True)
 class SinkOptions:
-    """The checked arguments of `Node.sink`."""
+    """The validated arguments of `Node.sink`."""
 
     consumer: ConsumerOptions
     route: Route[Any]
-    #: how its writes are called. A run replaces the function
+    #: How writes are batched and retried. The runner replaces the function.
     calls: HandlerSpec
     timeout_s: float
 
@@ -123,7 +123,7 @@ class SinkOptions:
         linger: Duration | None = None,
         timeout: Duration = "30s",
     ) -> SinkOptions:
-        """Raises the `WiringError` of `Node.sink`."""
+        """Validate the arguments. It raises `WiringError` as documented for `Node.sink`."""
         _check(name, sink, Sink, of)
         batch = getattr(sink, "batch", 1000) if batch is None else batch
         linger = getattr(sink, "linger", "100ms") if linger is None else linger

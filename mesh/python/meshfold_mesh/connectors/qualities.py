@@ -1,6 +1,6 @@
-"""`Qualities`: which tags of a source are good. It has no clock, and publishes nothing.
+"""Tracks the quality of a source's tags. This module has no clock and publishes nothing.
 
-Invariant: each change of a tag's quality is returned once, and nothing else is.
+Invariant: each change in a tag's quality is returned exactly once, and nothing else is returned.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from typing import Final, Literal, NamedTuple
 
 __all__ = ("Qualities", "QualityChange")
 
-#: Tags whose quality is remembered. A further one that is not good is reported each time.
+#: Maximum number of tracked tags. An untracked tag that is not good is reported on every reading.
 TAGS_MAX: Final = 65_536
 
 _Level = Literal["good", "uncertain", "bad"]
 
 
 class QualityChange(NamedTuple):
-    """The new quality of a tag, or with the key None that of the whole source."""
+    """The new quality of a tag, or of the whole source if the key is None."""
 
     key: str | None
     quality: _Level
@@ -26,17 +26,17 @@ class QualityChange(NamedTuple):
 
 
 class Qualities:
-    """The tags of one source.
+    """The quality of each tag of one source.
 
-    :param follows_good: whether good tags are remembered, so that a gap or a silence can make them bad
+    :param follows_good: whether good tags are tracked, so that a gap or a silence can mark them as bad
     :param good: the tags that were good when the last run ended
     """
 
     def __init__(self, *, follows_good: bool, good: Iterable[str | None] = ()) -> None:
         self._follows_good = follows_good
-        #: when each good tag was last heard, in seconds
+        #: When each good tag last had a reading, in seconds.
         self._heard_s: dict[str | None, float] = dict.fromkeys(good, 0.0)
-        #: the quality and the reason of the others
+        #: The quality and the reason for all other tags.
         self.not_good: dict[str | None, tuple[_Level, str]] = {}
 
     @property
@@ -64,11 +64,11 @@ class Qualities:
         return None if before is not None and before[0] == change.quality else change
 
     def lose_all(self, reason: str, time_ns: int) -> list[QualityChange]:
-        """Make the source and all its tags bad."""
+        """Mark the source and all of its tags as bad."""
         return self._lose(dict.fromkeys([None, *self._heard_s]), reason, time_ns)
 
     def lose_silent(self, before_s: float, reason: str, time_ns: int) -> list[QualityChange]:
-        """Make the tags bad that were last heard before a time."""
+        """Mark the tags as bad whose last reading was before `before_s`."""
         return self._lose([key for key, at_s in self._heard_s.items() if at_s < before_s], reason, time_ns)
 
     def _lose(self, keys: Iterable[str | None], reason: str, time_ns: int) -> list[QualityChange]:
@@ -76,5 +76,5 @@ class Qualities:
         return [change for change in changes if change is not None]
 
     def restart_silence(self, now_s: float) -> None:
-        """Count the silence of each good tag from now on."""
+        """Restart the silence timer of each good tag."""
         self._heard_s = dict.fromkeys(self._heard_s, now_s)

@@ -1,6 +1,6 @@
-"""`RecentIds`: the ids of a source's last readings.
+"""The ids of a source's most recent readings, for deduplication.
 
-Each transaction saves only those that it has added, as one chunk.
+Each transaction saves only the ids that it added, as one chunk.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ DIGEST_BYTES: Final = 12
 
 
 class RecentIds:
-    """Remembers at least the last `ids_max` ids.
+    """Keeps at least the last `ids_max` ids.
 
-    :param prefix: of the keys of its values
-    :param saved: the values with that prefix
+    :param prefix: the prefix of its keys in the local store
+    :param saved: the stored values with that prefix
     """
 
     def __init__(self, prefix: str, ids_max: int, saved: Iterable[bytes]) -> None:
@@ -44,7 +44,7 @@ class RecentIds:
         return True
 
     def take_values(self) -> dict[str, bytes]:
-        """Return the values that save the new ids, and remove the oldest."""
+        """Return the store updates that save the new ids and remove the oldest."""
         if not self._added:
             return {}
         chunk = (self._chunks[-1][0] + 1 if self._chunks else 0), self._added

@@ -1,9 +1,9 @@
-"""`ConnectorRun`: connects a source again and again, with failover under a lease.
+"""The connection loop of a source: it reconnects after failures and, with failover, holds a lease.
 
-Invariants
-- Each `open` of the connector is followed by one `close`.
-- Whatever the connector raises is a problem, without its secrets, until it works again.
-  It never ends the node.
+Invariants:
+- Each `open` of the connector is followed by exactly one `close`.
+- Any exception from the connector is reported as a problem, with secrets redacted, until the connector
+  recovers. It never stops the node.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from meshfold_mesh.rpc.election import Election
 
 __all__ = ("BACKOFF", "CLOSE_S", "OPEN_S", "ConnectorRun", "client_name", "is_cancelled")
 
-#: The pauses between two attempts to connect.
+#: The backoff between connection attempts.
 BACKOFF: Final = Backoff(0.2, 10.0)
 #: Seconds that `open` and `close` may take.
 OPEN_S: Final = 30.0
@@ -38,7 +38,7 @@ LEASE_S: Final = 5.0
 class ConnectorRun(Bridge):
     """Runs one connector until it is closed.
 
-    It is ready while it is connected, or while another node runs it.
+    It is ready while the connector is connected, or while another node runs the connector.
 
     :param election: None without failover
     """
@@ -62,12 +62,12 @@ class ConnectorRun(Bridge):
         self._pauses = BACKOFF.pauses()
 
     def start(self) -> None:
-        """Begin to connect. Any thread may call it."""
+        """Start connecting. Thread-safe."""
         self._scope.spawn_threadsafe("connecting", self._work if self._election is None else self._campaign)
 
     @abstractmethod
     async def _work(self) -> None:
-        """Call `_connection` again and again, until cancelled."""
+        """Call `_connection` in a loop until cancelled."""
 
     async def _campaign(self) -> None:
         assert self._election is not None
@@ -125,7 +125,7 @@ class ConnectorRun(Bridge):
         self._recover()
 
     def _worked(self) -> None:
-        """Record that the peer has given or taken something."""
+        """Record a successful exchange of data with the peer."""
         self._worked_ms = SystemClock.wall_ns() // 1_000_000
         self._pauses = BACKOFF.pauses()
         self._scope.clear("connection")
@@ -139,7 +139,7 @@ class ConnectorRun(Bridge):
         return Counter(self._tally)
 
     def row(self) -> ConnectorRow:
-        """Return its part of the node's report."""
+        """Return this connector's row in the node's report."""
         return ConnectorRow(
             name=self.name,
             kind="source",

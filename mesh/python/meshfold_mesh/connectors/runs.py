@@ -1,4 +1,4 @@
-"""`ConnectorRuns`: starts the sources and sinks of one node."""
+"""Starts and tracks the sources and sinks of one node."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ CONNECTORS_MAX: Final = 1024
 
 
 class ConnectorRuns:
-    """The connectors of a node. They end with the scope.
+    """The connectors of a node. They stop when the scope closes.
 
     :param share: `Node.share`
-    :param write_servers: those of the request routes that the node shares, by address
+    :param write_servers: the servers of the request routes that the node shares, by address
     :param election: `Node.election`
     """
 
@@ -66,7 +66,7 @@ class ConnectorRuns:
         ]
 
     def source(self, source: Source, options: SourceOptions) -> Bridge:
-        """Start a source. Raises as `Node.source`."""
+        """Start a source. It raises the errors of `Node.source`."""
         if self._me.context.temporary_state:
             raise WiringError(
                 f"the source {options.name} would lose its offset and acknowledged readings with the"
@@ -108,9 +108,9 @@ class ConnectorRuns:
         return self._write_servers[requests.address]
 
     def sink(self, sink: Sink, options: SinkOptions, start: Callable[[SinkDefinition], Consumer]) -> Consumer:
-        """Start a sink. Raises as `Node.sink`.
+        """Start a sink. It raises the errors of `Node.sink`.
 
-        :param start: runs it as a consumer
+        :param start: runs the sink as a consumer
         """
         self._require_free(options.consumer.name)
         task = SinkDefinition(sink, options)

@@ -1,7 +1,7 @@
-"""`Setpoints`: passes write requests on to the device of a source.
+"""Forwards write requests to the device of a source.
 
-Invariant: a request is written within `DUE_S` of its arrival, while its asker waits, on the connection that
-was open then, or never.
+Invariant: a request is written only within `DUE_S` of its arrival, while its requester is still waiting, and
+on the connection that was open when it arrived. Otherwise it is never written.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from meshfold_mesh.rpc.write_server import WriteServer
 
 __all__ = ("ServeRequests", "Setpoints")
 
-#: Shares a request route until the scope closes, and returns what takes its requests.
+#: Shares a request route until the scope closes, and returns the server that accepts its requests.
 ServeRequests = Callable[[Scope, Route[Any]], WriteServer]
 
-#: Seconds after its arrival at which a request is given up. It is earlier if its asker stops waiting.
+#: Seconds after its arrival at which a request expires. It expires earlier if the requester stops waiting.
 DUE_S: Final = 3.0
-#: A request that has less time left is not begun.
+#: A request with less remaining time is not started.
 BEGIN_S: Final = 1.0
 WAITING_MAX: Final = 256
 
@@ -37,10 +37,10 @@ _log = get_logger("meshfold.mesh")
 
 
 class Setpoints:
-    """Takes the requests of a binding until the scope closes. The key of a request names the tag.
+    """Accepts the requests of a binding until the scope closes. The key of a request names the tag.
 
-    :param tally: gets `setpoints_written`, `setpoints_refused`,
-        and `setpoints_unknown` for those without an answer
+    :param tally: counts `setpoints_written`, `setpoints_refused`, and `setpoints_unknown` for requests
+        without a response
     :raises GrantDenied: if the node may not share the request route
     """
 
@@ -56,7 +56,7 @@ class Setpoints:
         self._scope = scope
         self._device = device
         self._tally = tally
-        #: the requests with their deadlines. None while the device is away
+        #: The requests with their deadlines. None while the device is disconnected.
         self._waiting: asyncio.Queue[tuple[Event[Any], float]] | None = None
         self._shadow = graph.writes.bind(binding)
         scope.defer(self._shadow.close)

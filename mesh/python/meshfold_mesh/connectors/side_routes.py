@@ -1,4 +1,4 @@
-"""The routes beside that of a source: for the quality of its tags, and for records that cannot be used."""
+"""The two companion routes of a source: one for the quality of its tags, and one for rejected records."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from meshfold_core.schema import Schema
 __all__ = ("Quality", "RefusedRecord", "quality_route", "refused_route")
 
 T = TypeVar("T")
-#: What the broker keeps of each route beside that of a source.
+#: The size limit of each companion route at the broker.
 SIDE_BYTES: Final = 16 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
 class Quality:
-    """The quality of a tag from the time of its event on.
+    """The quality of a tag, valid from the time of this event onwards.
 
     The key of the event is the tag, or None for the whole source.
     """
@@ -29,11 +29,11 @@ class Quality:
 
 @dataclass(frozen=True, slots=True)
 class RefusedRecord:
-    """A dead letter of a source: something that has arrived, and is no value of its route."""
+    """A dead letter of a source: a received record that is not a valid value for its route."""
 
     source: str
     reason: str
-    #: what has arrived, up to 256 KiB, and its whole size
+    #: The received data, truncated to 256 KiB, and its original size.
     payload: bytes
     size: int
 

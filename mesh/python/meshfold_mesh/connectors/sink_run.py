@@ -1,16 +1,17 @@
-"""`SinkRunner`: a handler whose function writes to a peer.
+"""Runs a sink as a handler whose function writes to an external system, the peer.
 
-The peer may store the offset with the events, and then says where to begin.
+The peer can store the offset together with the events. It then determines where the sink resumes.
 
-Invariants
-- An offset that the peer gets has passed only events that are written, are in the same call, or are dead
-  letters in a checkpoint.
-- It also names the dead letters that the call redrives.
-  The next call waits until a checkpoint has their removal.
-- The offset of the peer wins, unless the checkpoint knows it and is newer.
-  That includes an earlier one, as after the restore of a backup.
-- A failed write is an attempt only if the peer can be connected right after it, and does not have the events.
-- Each `open` of the sink is followed by one `close`. No message has its secrets.
+Invariants:
+- An offset that is sent to the peer covers only events that were written, are part of the same call, or are
+  dead letters in a checkpoint.
+- The offset also lists the dead letters that the call redrives. The next call waits until their removal is in
+  a checkpoint.
+- The peer's offset takes precedence, unless the checkpoint has already recorded it and is newer. This also
+  applies to an earlier offset, for example after a backup was restored.
+- A failed write counts as an attempt only if the peer is reachable immediately afterwards and does not have
+  the events.
+- Each `open` of the sink is followed by exactly one `close`. No message contains the sink's secrets.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ __all__ = ("SinkDefinition",)
 
 T = TypeVar("T")
 
-#: After a backward seek or a reset, no offset of the peer counts.
+#: After a backward seek or a reset, every offset of the peer is ignored.
 _END_OF_TIME_NS: Final = 2**63 - 1
 
 
@@ -56,7 +57,7 @@ class _PeerOffset(msgspec.Struct, array_like=True):
     """What a peer stores with the events of a call."""
 
     offset: ReaderOffset
-    #: the ids of those that were dead letters. The offset had passed them before
+    #: The ids of redriven dead letters among the events. The offset had already passed them.
     redriven: list[str]
 
     @classmethod
@@ -80,7 +81,7 @@ class SinkDefinition(HandlerDefinition):
         super().__init__(options.consumer, options.route, options.calls)
         self.sink = sink
         self.timeout_s = options.timeout_s
-        #: of this process
+        #: The counters of this process.
         self.tally = Counter[str]()
         self.phase: Literal["connecting", "connected", "standby"] = (
             "standby" if options.consumer.failover else "connecting"
@@ -90,8 +91,8 @@ class SinkDefinition(HandlerDefinition):
     def _create_runner(
         self, context: RunContext, scope: Scope, checkpoints: Checkpoints, *, has_survived: bool
     ) -> HandlerRunner:
-        # A sink spends most of its time waiting for its peer,
-        # so a crash says nothing about the event that it has.
+        # A sink spends most of its time waiting for its peer, so a crash is no evidence against the current
+        # event.
         return SinkRunner(context, scope, self, checkpoints)
 
     def local_counters(self) -> dict[str, Any]:
@@ -99,7 +100,7 @@ class SinkDefinition(HandlerDefinition):
         return {**super().local_counters(), **self.tally}
 
     def row(self) -> ConnectorRow:
-        """Return its part of the node's report."""
+        """Return this sink's row in the node's report."""
         return ConnectorRow(
             self.name.consumer, "sink", self.route.text, self.phase, dict(self.tally), self.worked_ms
         )
@@ -122,9 +123,9 @@ class _SinkConnection:
         return Setup(self._task.name.consumer, self._client, self._task.route)
 
     async def connect(self) -> tuple[bytes | None, bool]:
-        """Try until the peer is connected.
+        """Retry until the peer is connected.
 
-        Return the offset that it has stored, and whether the first attempt has succeeded.
+        Return the offset that the peer has stored, and whether the first attempt succeeded.
         """
         is_first = True
         while True:
@@ -151,7 +152,7 @@ class _SinkConnection:
         """Write events.
 
         :raises Rejected: as `Sink.write`
-        :raises OSError: for any other failure. Then `connect` again
+        :raises OSError: for any other failure; the caller must then `connect` again
         """
         task = self._task
         try:
@@ -226,7 +227,7 @@ class SinkRunner(HandlerRunner):
                 self._remove_letters(self.dead.find(() if peer is None else peer.redriven))
             head.peer_digest = _digest(stored)
         head.overrules_until_ns = 0
-        # Before the peer gets another offset.
+        # Commit before the peer receives another offset.
         await self._state.commit()
         if self.definition.options.since in (None, "first"):
             self._has_started.set()
@@ -249,7 +250,7 @@ class SinkRunner(HandlerRunner):
                 stored, was_up = await self._connection.connect()
                 if stored is not None and _digest(stored) != state.head.peer_digest:
                     if stored == offset:
-                        # Only the answer was lost.
+                        # The write succeeded, and only the response was lost.
                         break
                     await self._continue_from_peer()
                 if was_up:
@@ -259,13 +260,13 @@ class SinkRunner(HandlerRunner):
         self._task.tally["batches"] += 1
 
     async def _continue_from_peer(self) -> NoReturn:
-        """End the run, which cancels this call. The next run asks the peer."""
+        """End the run, which cancels this call. The next run reads the offset from the peer."""
         self._end_run()
         await asyncio.Future()
         raise AssertionError
 
     def _offset_after_call(self, redriven: list[str]) -> bytes:
-        """Return the offset as it is when the events of the running call are finished."""
+        """Return the offset that applies once the events of the running call are finished."""
         taken = [
             (waiting.ticket.pending, waiting.event.seq)
             for waiting in self._calls.taken

@@ -1,4 +1,4 @@
-"""`SourceRun`: reads a source, saves what it has read, and only then acknowledges."""
+"""Reads from a source, saves the readings, and only then acknowledges them."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from meshfold_mesh.rpc.election import Election
 
 __all__ = ("SourceRun",)
 
-#: After a read of so many readings the next one follows at once, because the source has a backlog.
+#: A read that returns this many readings indicates a backlog, so the next read starts immediately.
 BACKLOG_READINGS: Final = 500
-#: Seconds between two looks at silent tags.
+#: Seconds between checks for silent tags.
 LOOK_S: Final = 1.0
-#: Seconds after which the connection to a device counts as working, although it has given nothing.
-#: Its first poll may still fail.
+#: Seconds after which the connection to a device is considered healthy even without readings. Before that,
+#: its first poll may still fail.
 QUIET_S: Final = 30.0
-#: Tags that a problem names.
+#: Maximum number of tags that a problem lists.
 NAMED_MAX: Final = 3
 
 
@@ -57,7 +57,7 @@ class SourceRun(ConnectorRun):
         self._store = SourceStore(me.graph, committer, shares, options, self._tally)
         self._problems = me.graph.problems.part(self._what)
         self._scope.defer(self._problems.close)
-        #: False while readings wait for the disk. Tags are not silent meanwhile
+        #: False while readings are being written to disk. Tags do not count as silent during that time.
         self._listens = False
 
     async def _work(self) -> None:

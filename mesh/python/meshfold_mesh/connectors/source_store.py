@@ -1,7 +1,7 @@
-"""`SourceStore`: publishes the readings of one source, and saves its offset with them.
+"""Publishes the readings of one source, and saves its offset atomically with them.
 
-Invariant: one transaction has the events of some readings on all three routes, their offset, and the ids
-that were seen. None of those events is sent before it.
+Invariant: one transaction contains the events of a group of readings on all three routes, their offset, and
+their ids. None of those events is sent before the transaction commits.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ class _SavedSource(msgspec.Struct, array_like=True):
 class SourceStore:
     """The saved state of a source.
 
-    :param shares: of its route and the two beside it
-    :param tally: gets the readings that were `published`, `repeated`, `refused` or `not_good`
+    :param shares: the publishers of its route and of the two companion routes
+    :param tally: counts the readings that were `published`, `repeated`, `refused` or `not_good`
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class SourceStore:
     ) -> None:
         self._graph = graph
         self._committer = committer
-        # All sources hold them in the same order.
+        # All sources lock the publishers in the same order, to avoid deadlocks.
         self._shares = sorted(shares, key=lambda share: share.route.address)
         self._attributions = {share.route.address: share.attribution for share in shares}
         self._options = options
@@ -74,16 +74,19 @@ class SourceStore:
 
     @property
     def offset(self) -> bytes | None:
-        """That of the last readings."""
+        """The offset of the last readings."""
         return self._saved.offset
 
     @property
     def read_ns(self) -> int:
-        """When readings were last saved, in whichever run; 0 if never."""
+        """When readings were last saved in any run, or 0 if never."""
         return self._saved.read_ns
 
     async def open(self, *, follows_good: bool) -> None:
-        """Load what was saved, also by a run in this process that has just ended. Raises as `LocalStore`."""
+        """Load the saved state, including writes by a run in this process that has just ended.
+
+        It raises the errors of `LocalStore`.
+        """
         store = self._committer.store
         async with self._holding():
             pass
@@ -98,9 +101,9 @@ class SourceStore:
         self.qualities = Qualities(follows_good=follows_good, good=tags)
 
     async def save(self, readings: Readings) -> None:
-        """Publish readings, and return when they are on the disk. It waits for as long as that takes.
+        """Publish readings, and wait without a timeout until they are on disk.
 
-        :raises WiringError: if the program has closed the bridge of one of its routes
+        :raises WiringError: if the program has closed the bridge of one of the source's routes
         """
         await poll_until(
             lambda: all(share.state == "closed" or share.writer.can_seal for share in self._shares)
@@ -108,14 +111,14 @@ class SourceStore:
         await (await self._submit(readings, ())).wait()
 
     async def save_changes(self, changes: Sequence[QualityChange]) -> None:
-        """Publish changes of quality. The next transaction has them."""
+        """Publish quality changes. They are saved with the next transaction."""
         if changes and self._closed_share() is None:
             await self._submit(None, changes)
 
     async def _submit(self, readings: Readings | None, changes: Sequence[QualityChange]) -> asyncio.Event:
-        """Published events cannot be taken back.
+        """Run a transaction that is shielded from cancellation, because published events cannot be withdrawn.
 
-        So only the end of the node interrupts this, and then none of them is written.
+        Only the shutdown of the node interrupts it, and then none of its events is written.
         """
         transaction = self._transaction(readings, [*changes])
         return await asyncio.shield(
@@ -177,7 +180,7 @@ class SourceStore:
         return changes
 
     async def _take(self, reading: Reading, now_ns: int, now_s: float) -> QualityChange | None:
-        """Publish a reading, or refuse it. Return how it changes the quality of its tag."""
+        """Publish or reject a reading. Return the resulting change in its tag's quality, if any."""
         if reading.quality == "refused":
             await self._refuse(reading, reading.reason)
             return None
@@ -194,7 +197,8 @@ class SourceStore:
             await self._refuse(reading, str(error))
             return None
         self._tally["published"] += 1
-        # A value that has not changed during a gap has an old time, and does not end the gap earlier.
+        # A value that did not change during a gap has an old timestamp, which must not move the end of the
+        # gap back.
         return self.qualities.heard(key, now_s, time_ns if time_ns and time_ns > self.read_ns else now_ns)
 
     def _time_of(self, reading: Reading, now_ns: int) -> int | None:

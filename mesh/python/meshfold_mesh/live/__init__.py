@@ -1,4 +1,7 @@
-"""Bridges: the visible nodes of a graph through which routes leave for the mesh and arrive from it."""
+"""Bridges for live routes.
+
+A bridge is the visible part of a graph through which a route is sent to the mesh or received from it.
+"""
 
 from meshfold_mesh.live.base import Bridge, Publisher
 from meshfold_mesh.live.incoming import IncomingBridge

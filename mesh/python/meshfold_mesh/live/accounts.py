@@ -1,8 +1,9 @@
-"""`LiveAccounts`: what a live reader has got of one route,
-compared with what its producers say that they sent.
+"""Flow accounting for the reader of a live route.
 
-Invariant: for each incarnation `offered = delivered + dropped + pending`.
-Any difference is shown as `unexplained`.
+`LiveAccounts` compares the events that the reader received with the tallies that the producers report.
+
+Invariant: for each incarnation, `offered = delivered + dropped + pending`. Any difference is reported as
+`unexplained`.
 """
 
 from __future__ import annotations
@@ -25,26 +26,25 @@ from meshfold_native import forget_producer
 
 __all__ = ("Keyless", "LiveAccounts")
 
-#: Incarnations of one producer whose last tally is kept.
+#: Maximum number of incarnations per producer whose last tally is kept.
 INCARNATIONS_MAX: Final = 64
-#: With more incarnations than this, those that have a successor are forgotten.
-#: An inlet refuses more than 256.
+#: Above this number, incarnations that have a successor are evicted, because an inlet rejects more than 256.
 TRACKED_MAX: Final = 192
 
 
 class Keyless(NamedTuple):
-    """What is known about frames that came without their key."""
+    """The state of the frames that arrived before their key."""
 
-    #: those whose last tally covers frames that still wait
+    #: Producers whose last tally covers frames that are still waiting.
     producers: Container[Producer]
-    #: events whose key never arrived
+    #: Number of events whose key never arrived.
     discarded: int
 
 
 class LiveAccounts:
-    """The accounts of one incoming bridge.
+    """The flow accounting of one incoming bridge.
 
-    The inlet counts the events; this adds what only the mesh knows.
+    The inlet counts the events. This class adds the information that only the mesh has.
     """
 
     def __init__(self, graph: Graph, clock: HybridClock, route: Route[Any], inlet: Inlet) -> None:
@@ -56,23 +56,23 @@ class LiveAccounts:
         self.frames = 0
         self._tallies: dict[Producer, Tally] = {}
         self._unknown_tails: dict[Producer, int] = {}
-        #: the first events of producers that began while this bridge was reading,
-        #: as far as they never arrived
+        #: Number of initial events that never arrived, for producers that started while this bridge was
+        #: reading.
         self._lost_heads: dict[Producer, int] = {}
-        #: events that were counted as lost, and then came with the retained values
+        #: Events that were counted as lost and later arrived with the retained values.
         self._refetched: Counter[Producer] = Counter()
-        #: events that arrived with a schema that the route does not read; the inlet counts them as lost
+        #: Events that arrived with an incompatible schema. The inlet counts them as lost.
         self._unreadable: Counter[Producer] = Counter()
-        #: the events of incarnations that were forgotten
+        #: Totals of the evicted incarnations.
         self._former_delivered = 0
         self._former_dropped: Counter[str] = Counter()
 
     def newest_tally(self, producer: Producer) -> Tally | None:
-        """The last tally of an incarnation, if it is kept."""
+        """Return the last tally of an incarnation, or None if none is kept."""
         return self._tallies.get(producer)
 
     def lost_head(self, producer: Producer, events: int) -> None:
-        """Count the first events of an incarnation that never arrived. Only the first call counts."""
+        """Count the initial events of an incarnation that never arrived. Later calls have no effect."""
         self._lost_heads.setdefault(producer, events)
 
     def refetched(self, producer: Producer, events: int) -> None:
@@ -80,7 +80,7 @@ class LiveAccounts:
         self._refetched[producer] += events
 
     def unreadable(self, producer: Producer, first_seq: int, last_seq: int) -> None:
-        """Count events that have arrived with a schema that the route does not read."""
+        """Count events that arrived with an incompatible schema."""
         self._inlet.expect(*producer, first_seq - 1)
         self._unreadable[producer] += max(0, last_seq - max(first_seq - 1, self._inlet.last_seq(*producer)))
         self._inlet.expect(*producer, last_seq)
@@ -97,7 +97,7 @@ class LiveAccounts:
             self._unknown_tails.setdefault(producer, TAP_EVENTS_MAX)
 
     def totals(self) -> tuple[int, dict[str, int]]:
-        """Over all producers: the events that were delivered, and those that were dropped by reason."""
+        """Return the number of delivered events and the dropped events by reason, for all producers."""
         delivered = self._former_delivered
         dropped = Counter(link_loss=sum(self._lost_heads.values())) + self._former_dropped
         for known in self._inlet.producers():
@@ -106,7 +106,7 @@ class LiveAccounts:
         return delivered, dict(dropped)
 
     def rows(self, reader: str, keyless: Keyless) -> list[FlowRow]:
-        """A row for each incarnation of a producer."""
+        """Return one row for each incarnation of a producer."""
         return [
             self._row(
                 reader, Producer(known.producer, known.incarnation), known.counters, known.last, keyless
@@ -115,13 +115,13 @@ class LiveAccounts:
         ]
 
     def empty_row(self, reader: str, keyless: Keyless) -> FlowRow:
-        """A row without a producer."""
+        """Return a row without a producer."""
         return self._row(reader, Producer(b"", b""), sum_counters([]), 0, keyless)
 
     def make_room(self) -> None:
-        """Forget the oldest incarnations, so that a producer may restart any number of times.
+        """Evict the oldest incarnations, so that a producer can restart any number of times.
 
-        Their events stay in `totals`.
+        Their events remain part of `totals`.
         """
         tracked = self._inlet.producers()
         newest = {known.producer: known.incarnation for known in tracked}
@@ -137,14 +137,14 @@ class LiveAccounts:
             forget_producer(self._graph, self._route, *producer)
 
     def keep(self, producer: Producer, tally: Tally) -> None:
-        """Keep the newest tally of each of the last incarnations of a producer."""
+        """Store the newest tally of an incarnation, and evict the producer's oldest incarnations."""
         if producer not in self._tallies:
             known = [earlier for earlier in self._tallies if earlier.tag == producer.tag]
             for earlier in known[: max(0, len(known) + 1 - INCARNATIONS_MAX)]:
                 del self._tallies[earlier]
                 self._unknown_tails.pop(earlier, None)
         self._tallies[producer] = tally
-        # If it was only silent, its tally tells how much it sent.
+        # The producer was only silent and did not crash, so its tally shows how much it sent.
         self._unknown_tails.pop(producer, None)
 
     def _row(
@@ -163,8 +163,8 @@ class LiveAccounts:
             proven = tally.first_seq + tally.offered - attach
             # The tally may be older than the last frames, whose events were published, too.
             published = max(tally.published, last_seq)
-            # The newer of the two views counts. Events that were pending at the producer may have arrived
-            # since. If more than those are missing, the rest is unexplained.
+            # Use the newer of the two views, because events that were pending at the producer may have
+            # arrived since. Missing events beyond those are unexplained.
             offered = max(proven, have)
             waiting = max(0, tally.sent_seq - last_seq) if producer in keyless.producers else 0
             pending = min(tally.pending + waiting, offered - have)
@@ -199,8 +199,9 @@ class LiveAccounts:
 
 
 def _with_reasons(lost: dict[str, int], dropped: dict[str, int], *, unseen: int) -> dict[str, int]:
-    """Move lost events to the reasons that the producer counted:
-    first those of gaps, then those that no frame has shown yet.
+    """Attribute lost events to the drop reasons that the producer reported.
+
+    Gaps are attributed first, and then events that are newer than the last received frame.
     """
     reasons = dict(lost)
     for reason, count in dropped.items():

@@ -1,7 +1,4 @@
-"""Which shared routes need attention at the next heartbeat.
-
-So a route on which nothing happens costs nothing.
-"""
+"""Tracks which shared routes need attention at the next heartbeat, so that idle routes cost nothing."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ __all__ = ("Activity",)
 
 @dataclass(frozen=True, slots=True)
 class Activity:
-    """Addresses that the outgoing bridges of a node enter themselves, from any thread."""
+    """Sets of route addresses. The outgoing bridges of a node add themselves, from any thread."""
 
     #: routes whose counters may have changed since the last heartbeat
     changed: set[str] = field(default_factory=set[str])

@@ -1,6 +1,6 @@
-"""`Audience`: who reads the routes of this node live.
+"""Tracks which nodes read the live routes of this node.
 
-Outgoing bridges ask it, and `presence` keeps it up to date.
+Outgoing bridges query `Audience`, and the `presence` package keeps it up to date.
 """
 
 from __future__ import annotations
@@ -15,27 +15,25 @@ __all__ = ("Announcer", "Audience")
 
 
 class Announcer(Protocol):
-    """Makes the owners and the readers of routes known to each other."""
+    """Introduces the owners and the readers of routes to each other."""
 
     def seek(self) -> None:
-        """Ask the voters soon, because this node uses or owns one more route."""
+        """Schedule a discovery request to the voters, because this node uses or owns another route."""
         ...
 
     async def announced(self, address: str) -> None:
-        """Return when the voters were told that this node shares a route or has a use, or did not answer."""
+        """Wait until the voters were notified that this node shares or uses a route, or did not respond."""
         ...
 
 
 class Audience:
-    """The readers that heartbeats show, those that the voters have named,
-    and those that send no heartbeats.
-    """
+    """The known readers: from heartbeats, from the voters' introductions, and from metadata requests."""
 
     def __init__(self, directory: Directory, clock: HybridClock) -> None:
         self._directory = directory
         self._clock = clock
-        #: contacts that the voters introduced and that may not have sent a heartbeat yet, with the routes
-        #: that concern both of us. The form is empty for a route that the contact owns.
+        #: Contacts that the voters introduced and that may not have sent a heartbeat yet, with the routes
+        #: that they have in common with this node. The form is empty for a route that the contact owns.
         self.introduced: dict[bytes, set[RouteUse]] = {}
         self._metadata_asked_ns: dict[str, int] = {}
 
@@ -44,17 +42,17 @@ class Audience:
         self._metadata_asked_ns[address] = self._clock.mono_ns()
 
     def is_read(self, address: str) -> bool:
-        """Whether a member says in its heartbeats that it reads the events or the metadata of a route."""
+        """Return whether a member's heartbeats report that it reads the events or metadata of a route."""
         return bool(self._directory.users("d", address) or self._directory.users("m", address))
 
     def has_reader(self, address: str) -> bool:
-        """Whether a node reads the events of a route live, as it has said itself or the voters have."""
+        """Return whether a route has a live reader, according to heartbeats or to the voters."""
         wanted = RouteUse("d", address)
         introduced = any(wanted in uses for uses in self.introduced.values())
         return introduced or bool(self._directory.users("d", address))
 
     def wants_metadata(self, address: str) -> bool:
-        """Whether a living node reads the metadata of a route without its payloads."""
+        """Return whether an online node reads the metadata of a route without its payloads."""
         if self._directory.users("m", address):
             return True
         asked_ns = self._metadata_asked_ns.get(address)

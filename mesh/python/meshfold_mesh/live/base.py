@@ -1,4 +1,4 @@
-"""`Bridge`: the base of both directions, with state and readiness."""
+"""The public classes `Bridge` and `Publisher`, which are the base classes of all bridges."""
 
 from __future__ import annotations
 
@@ -23,13 +23,15 @@ LEVELS = get_args(Level)
 
 
 class Bridge(Supervised, ABC):
-    """A route between this graph and the mesh. `Node.read` returns one, and `Node.share` a `Publisher`.
+    """A handle for a route that flows between the local graph and the mesh.
 
-    On a live route an event arrives once or never, and events of one incarnation of a producer arrive in
-    order. The reader counts every lost event as `dropped(link_loss)`. A durable route stores its events.
+    `Node.read` returns a `Bridge`, and `Node.share` returns its subclass `Publisher`.
+
+    On a live route, delivery is at most once, and the events from one run of a producer arrive in order. The
+    reader counts every lost event as `dropped(link_loss)`. A durable route stores its events.
     """
 
-    #: why it gets nothing, if its node has found that out
+    #: Why the bridge receives no events, if the node has determined the cause.
     hint = ""
 
     def __init__(self, route: Route[Any], parent: Scope, what: str = "") -> None:
@@ -40,19 +42,19 @@ class Bridge(Supervised, ABC):
     @property
     @abstractmethod
     def counters(self) -> dict[str, Any]:
-        """Events that were delivered and lost, by reason."""
+        """The number of delivered events, and the number of dropped events by reason."""
 
     def ready(self, timeout: Duration = 5.0) -> Reply[Self]:
-        """Wait until the bridge can move events: `await bridge.ready()`,
-        or `.result()` outside the node's event loop.
+        """Wait until the bridge is ready to transfer events.
 
-        A shared route does not wait for a mesh that is away.
-        It takes events, and they wait in memory or in its outbox.
+        Use `await bridge.ready()`, or `bridge.ready().result()` outside the node's event loop. For a shared
+        route, the call does not wait while the mesh is unreachable: the route accepts events and buffers them
+        in memory or in its outbox.
 
-        :param timeout: how long to wait
-        :raises TransportTimeout: if it is not ready in time
-        :raises WiringError: if it was closed
-        :raises Exception: the error that made the bridge fail, such as `GrantDenied`
+        :param timeout: how long to wait, in seconds or as a duration such as `"5s"`
+        :raises TransportTimeout: if the bridge is not ready in time
+        :raises WiringError: if the bridge was closed
+        :raises Exception: the error that caused the bridge to fail, such as `GrantDenied`
         """
         timeout = to_seconds(timeout, "timeout")
         return self._reply(self._wait_ready(timeout))
@@ -65,7 +67,7 @@ class Bridge(Supervised, ABC):
         return self.hint or "is its other side running? `meshfold node ls` shows who is here"
 
     def close(self) -> Reply[None]:
-        """Close the bridge. Events that were taken from the graph are sent first. Idempotent."""
+        """Close the bridge. Events that it has already received from the graph are sent first. Idempotent."""
         return self._reply(self._scope.close())
 
 
@@ -73,21 +75,22 @@ class Publisher(Bridge):
     """The bridge that forwards a route of the local graph to the mesh. `Node.share` returns one."""
 
     def reached(self, level: Level, timeout: Duration | None = 30.0) -> Reply[None]:
-        """Wait until all events that were published on this durable route before the call have come so far.
+        """Wait until all events published on this durable route before the call have reached a level.
 
-        An error does not withdraw events: those that were not dropped are stored as soon as that is possible.
+        An error does not withdraw the events. Those that were not dropped are stored as soon as possible.
 
-        :param level: `local` on this node's disk, `broker` at the broker too, `processed` behind the saved
-            offset of a consumer, `replicated` at another site
-        :param timeout: how long to wait; None waits without limit
-        :raises TransportTimeout: if they have not in time; the message says what they wait for
+        :param level: `local` (written to this node's disk), `broker` (also stored by the broker), `processed`
+            (covered by the saved offset of a consumer) or `replicated` (stored at another site)
+        :param timeout: how long to wait; None waits indefinitely
+        :raises TransportTimeout: if the events do not reach the level in time; the message says what they are
+            waiting for
         :raises StoreUnavailable: if this node's disk or the broker's store is full
-        :raises QueueFull: once, if events were dropped before the outbox
-        :raises GrantDenied: if this node does not own the route any more
-        :raises Fenced: if the route has a writer with a newer token
-        :raises ConfigError: if the server has no JetStream
-        :raises WiringError: if the level is unknown,
-            or this is not the open bridge of a route that is shared durably
+        :raises QueueFull: once, if events were dropped before they reached the outbox
+        :raises GrantDenied: if this node no longer owns the route
+        :raises Fenced: if the route has a writer with a newer fencing token
+        :raises ConfigError: if JetStream is not enabled on the server
+        :raises WiringError: if the level is unknown, the publisher is closed, or the route is not shared as a
+            durable route
         """
         timeout = None if timeout is None else to_seconds(timeout, "timeout")
         if level not in LEVELS:

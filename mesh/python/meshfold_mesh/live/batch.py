@@ -1,6 +1,6 @@
-"""`Batch`: consecutive events of one producer that were verified and opened.
+"""`Batch`: consecutive events of one producer that have been verified and decrypted.
 
-Live, stored and site readers all get these.
+Readers of live routes, durable routes and other sites all use this type.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ __all__ = ("Batch",)
 
 
 class Batch(msgspec.Struct, frozen=True):
-    """Events in the two sections of docs/reference/batch-format.md.
+    """Events encoded in the two sections that docs/reference/batch-format.md describes.
 
-    `payload` is None for a reader of metadata.
+    `payload` is None for a reader that only reads metadata.
     """
 
-    #: the number of its entry in the stream; 0 for a live batch
+    #: The sequence number of the batch's entry in the stream, or 0 for a live batch.
     seq: int
     route: Route[Any]
-    #: the node that sealed it
+    #: The node that encrypted and signed the batch.
     sender: bytes
     producer: bytes
     incarnation: bytes
@@ -33,42 +33,42 @@ class Batch(msgspec.Struct, frozen=True):
     schema_id: bytes
     meta: bytes
     payload: bytes | None
-    #: the fencing token that the sender named
+    #: The fencing token that the sender presented.
     token: int = 0
-    #: events at its beginning that an earlier batch had, too
+    #: Number of leading events that are duplicates from an earlier batch.
     seen: int = 0
-    #: events that are missing before it, and the entry with the last events before them
+    #: Number of events missing before this batch, and the entry that holds the last events before the gap.
     missed: int = 0
     previous_seq: int = 0
-    #: why they are missing
+    #: Why those events are missing.
     loss_reason: str = "link_loss"
-    #: whether later events of its incarnation came first
+    #: Whether later events of the same incarnation arrived first.
     late: bool = False
-    #: whether it is late because it was missing, and not because an earlier run has left it unfinished
+    #: Whether the batch is late because it was missing, rather than left unfinished by an earlier run.
     is_recovered: bool = False
-    #: the hybrid clock of its writer when it was sealed
+    #: The writer's hybrid logical clock when it signed the batch.
     hlc: int = 0
-    #: of the schema with `schema_id`; empty in a live batch, and if nobody has described it
+    #: The description of the schema `schema_id`. It is empty in a live batch, or if none is available.
     description: bytes = b""
-    #: when its entry was stored, by the broker's clock; 0 for a live batch
+    #: When the entry was stored, by the broker's clock, or 0 for a live batch.
     stored_ns: int = 0
 
     @property
     def last_seq(self) -> int:
-        """The number of its last event."""
+        """The sequence number of the last event."""
         return self.first_seq + self.count - 1
 
     @property
     def source(self) -> bytes:
-        """Its key in `ReaderOffset.sources`."""
+        """The key of this batch in `ReaderOffset.sources`."""
         return self.route.addr.tag + self.producer + self.incarnation
 
     def part(self, start: int, stop: int) -> Batch:
-        """Return the events from index `start` up to `stop`, which is not included.
+        """Return the events from index `start` up to, but not including, `stop`.
 
-        Nothing is `seen` or `missed` in the part.
+        `seen` and `missed` are 0 in the result.
 
-        :raises DecodeError: if the sections are not a batch with so many events
+        :raises DecodeError: if the sections are malformed or contain too few events
         """
         meta = self.meta
         payload = self.payload

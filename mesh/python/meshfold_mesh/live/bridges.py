@@ -1,4 +1,4 @@
-"""The bridges of a node, and which routes it shares and uses."""
+"""The registry of a node's bridges, and of the routes that the node shares and uses."""
 
 from __future__ import annotations
 
@@ -48,10 +48,10 @@ B = TypeVar("B")
 class _Table(dict[str, B]):
     """Bridges by address.
 
-    Any thread may add one while the event loop iterates, so that iterates over a copy.
+    Any thread can add a bridge while the event loop iterates, so iteration uses a copy.
     """
 
-    #: rises when a bridge is added or replaced
+    #: Incremented when a bridge is added or replaced.
     revision = 0
 
     def __setitem__(self, address: str, bridge: B) -> None:
@@ -72,14 +72,14 @@ class _Heard(NamedTuple):
     """The last heartbeat of a producer."""
 
     tallies: list[Tally]
-    #: those of routes that are read here, and are not quiet
+    #: The tallies of the routes that this node reads and that are not idle.
     active: list[Tally]
-    #: of the table of bridges
+    #: The revision of the bridge table.
     revision: int
     beats: int
 
     def due(self, tallies: list[Tally], difference: HeartbeatDelta | None) -> list[Tally]:
-        """Those tallies of the next heartbeat that may have changed, or whose routes are not quiet."""
+        """Return the tallies of the next heartbeat that may have changed or whose routes are not idle."""
         if tallies is self.tallies:
             return self.active
         if difference is None or difference.gone or difference.before.routes is not self.tallies:
@@ -101,9 +101,9 @@ class Bridges:
     def __init__(self) -> None:
         self.outgoing: dict[str, OutgoingBridge] = _Table()
         self.incoming = _Table[IncomingBridge]()
-        #: those of routes with placeholders. The bridges of their matches are in `incoming`
+        #: The bridges of routes with placeholders. The bridges of the matching routes are in `incoming`.
         self.matching = _Table[MatchingBridge]()
-        #: by the tag of the producer
+        #: The last heartbeat of each producer, by tag.
         self._heard: dict[bytes, _Heard] = {}
         #: the last frames of the outgoing bridges
         self.sent = SentFrames()
@@ -111,25 +111,25 @@ class Bridges:
         #: the newest tally of each outgoing bridge, by address and as a list
         self._tallies: dict[str, Tally] = {}
         self._tally_list: list[Tally] = []
-        #: what `reads` returned last, and whether that may be wrong by now
+        #: The cached result of `reads`, and whether it is stale.
         self._uses: list[str] = []
         self._uses_changed = False
-        #: read from the store, so they need no heartbeats of the producers
+        #: Readers of the store, which do not need the producers' heartbeats.
         self.stored: dict[str, RouteReader] = {}
         #: the readers of the store that feed the graph, and whose routes have placeholders
         self.stored_patterns = _Table[RouteReader]()
         self._end_listeners: list[Callable[[bytes, bytes, bool], None]] = []
-        #: accept the write requests of the shared request routes
+        #: The servers that accept write requests on the shared request routes.
         self.write_servers: dict[str, WriteServer] = {}
-        #: routes that this node asked other nodes to write, the last one at the end
+        #: Routes to which this node has sent write requests, most recent last.
         self._written: dict[str, Address] = {}
-        #: the uses when the node began to stop
+        #: The route uses at the time when the node began to stop.
         self._final_uses: list[str] | None = None
 
     def check_room_to_share(self, route: Route[Any]) -> None:
-        """Return if the route may get an outgoing bridge.
+        """Check that the limit on shared routes allows another outgoing bridge.
 
-        Closed ones count, because heartbeats have their last counters.
+        Closed bridges count, because heartbeats still carry their final counters.
 
         :raises WiringError: if this node has shared `ROUTES_MAX` other routes
         """
@@ -137,7 +137,7 @@ class Bridges:
             raise _too_many(route, "share")
 
     def check_room_to_read(self, route: Route[Any]) -> None:
-        """Return if the route may get an incoming bridge.
+        """Check that the limit on read routes allows another incoming bridge.
 
         :raises WiringError: if this node reads `ROUTES_MAX` routes live
         """
@@ -150,32 +150,31 @@ class Bridges:
         self.activity.changed.add(bridge.route.address)
 
     def add_incoming(self, bridge: IncomingBridge) -> None:
-        """Add a bridge, or replace the one of its route that has ended."""
+        """Add a bridge, or replace the closed or failed bridge of its route."""
         self.incoming[bridge.route.address] = bridge
         self.uses_changed()
 
     def matching_changed(self) -> None:
-        """Record that a bridge of a route with placeholders has begun or ended.
+        """Record that the bridge of a route with placeholders has started or stopped.
 
-        It is offered all routes that are known.
+        All known routes are then offered to it again.
         """
         self.incoming.revision += 1
         self.uses_changed()
 
     def reading_the_store(self, route: Route[Any]) -> RouteReader | None:
-        """The open reader of the store that brings all events of a route into the graph."""
+        """Return the open store reader that delivers all events of a route to the graph, if any."""
         readers = (self.stored.get(route.address), *self.stored_patterns.values())
         open_readers = (reader for reader in readers if reader is not None and reader.state != "closed")
         return next((reader for reader in open_readers if reader.route.addr.covers(route.addr)), None)
 
     def require_apart(self, route: Route[Any], *, from_store: bool) -> None:
-        """Return if a new reader of a route would bring no event into the graph that one with
-        another address does.
+        """Check that a new reader would not deliver the same events as a reader with another address.
 
-        Live readers leave each other their routes.
-        A reader of the store cannot, because it has its own position.
+        Live readers avoid duplicates by skipping each other's routes. A store reader cannot, because it has
+        its own offset.
 
-        :raises WiringError: if it would
+        :raises WiringError: if the readers overlap
         """
         others: list[RouteReader | MatchingBridge] = [*self.stored_patterns.values()]
         if from_store and route.placeholders:
@@ -192,23 +191,23 @@ class Bridges:
                 )
 
     def uses_changed(self) -> None:
-        """Record that this node uses other routes than before."""
+        """Record that the set of routes that this node uses has changed."""
         self._uses_changed = True
 
     def shared(self, address: str) -> Route[Any] | None:
-        """The route with an address, if this node shares it."""
+        """Return the route with this address if this node shares it, and otherwise None."""
         bridge = self.outgoing.get(address)
         return None if bridge is None or bridge.state == "closed" else bridge.route
 
     def is_read(self, address: str) -> bool:
-        """Whether an open bridge brings a route into the node's graph, live or from the store."""
+        """Return whether an open bridge delivers a route to the node's graph, live or from the store."""
         readers = [self.incoming.get(address), self.matching.get(address), self.stored.get(address)]
         wanted = Address.parse(address)
         readers += [reader for reader in self.stored_patterns.values() if reader.route.addr.covers(wanted)]
         return any(reader is not None and reader.state != "closed" for reader in readers)
 
     def readers(self) -> list[RouteReader]:
-        """The newest bridge that reads each route."""
+        """Return the newest bridge that reads each route."""
         return list({**self.incoming, **self.stored}.values())
 
     def add_written(self, address: Address) -> bool:
@@ -222,13 +221,13 @@ class Bridges:
         return known is None
 
     def uses(self) -> list[RouteUse]:
-        """The routes of other nodes that this node reads or writes."""
+        """Return the routes of other nodes that this node reads or writes."""
         return [RouteUse.parse(text) for text in self.reads()]
 
     def reads(self) -> list[str]:
-        """The uses as `FORM ADDRESS`.
+        """Return the route uses as `FORM ADDRESS` strings.
 
-        It is the same list for as long as they stay the same; do not change it.
+        The same list is returned until the uses change, so the caller must not modify it.
         """
         if self._final_uses is not None:
             return self._final_uses
@@ -244,14 +243,14 @@ class Bridges:
         ]
 
     def tallies(self) -> list[Tally]:
-        """The counters of all shared routes.
+        """Return the counters of all shared routes.
 
-        It is the same list for as long as they stay the same; do not change it.
+        The same list is returned until the counters change, so the caller must not modify it.
         """
         changed = self.activity.changed
         differs = False
         for address in sorted(changed):
-            # First, so that what another thread publishes from now on is counted next time.
+            # Discard first, so that events that another thread publishes from now on are counted next time.
             changed.discard(address)
             bridge = self.outgoing.get(address)
             if bridge is None:
@@ -268,7 +267,7 @@ class Bridges:
         return self._tally_list
 
     def heartbeat_sent(self) -> None:
-        """Record that we sent a heartbeat, which readers have to answer with their credit."""
+        """Record that this node sent a heartbeat, to which readers must respond with their credit."""
         for address in sorted(self.activity.credited):
             if (bridge := self.outgoing.get(address)) is not None:
                 bridge.heartbeat_sent()
@@ -278,7 +277,7 @@ class Bridges:
     ) -> None:
         """Pass the tallies of a heartbeat to their bridges.
 
-        Quiet ones that have not changed get one in `QUIET_BEATS`.
+        An idle bridge receives an unchanged tally only once every `QUIET_BEATS` heartbeats.
         """
         if not tallies or not (self.incoming or self.matching):
             return
@@ -297,7 +296,7 @@ class Bridges:
         self._heard[producer.tag] = _Heard(tallies, active, revision, last.beats + 1)
 
     def _offer(self, tallies: list[Tally]) -> None:
-        """Let the bridges of routes with placeholders have the routes that nothing reads."""
+        """Offer the routes that have no reader to the bridges of routes with placeholders."""
         for tally in tallies:
             readers = self.incoming.get(tally.address), self.stored.get(tally.address)
             if all(reader is None or reader.state == "closed" for reader in readers):
@@ -306,14 +305,14 @@ class Bridges:
                         break
 
     def wake(self) -> None:
-        """Send what waits, because keys or policy have changed."""
+        """Retry sending pending events, because the keys or the policy have changed."""
         for bridge in self.outgoing.values():
             bridge.wake()
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
         """Record that an incarnation of a producer has ended.
 
-        If it was not a clean stop, its last events may be unknown.
+        If it did not stop cleanly, its last events may be unknown.
         """
         self._heard.pop(tag, None)
         for bridge in self.readers():
@@ -322,12 +321,12 @@ class Bridges:
             listener(tag, incarnation, clean)
 
     def on_producer_ended(self, listener: Callable[[bytes, bytes, bool], None]) -> None:
-        """Call a listener with the arguments of each `producer_ended`.
+        """Register a listener that is called with the arguments of each `producer_ended` call.
 
-        It is for those who read without a bridge.
+        This is for components that read without a bridge.
         """
         self._end_listeners.append(listener)
 
     def freeze_uses(self) -> None:
-        """Go on to report the uses of now, so that the last heartbeat reaches the nodes concerned."""
+        """Keep reporting the current route uses, so that the final heartbeat reaches all contacts."""
         self._final_uses = self.reads()

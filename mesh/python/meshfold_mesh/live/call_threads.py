@@ -1,7 +1,7 @@
-"""`CallThreads`: runs the calls of a plain handler outside the event loop.
+"""Runs the calls of a synchronous handler outside the event loop.
 
-The threads are daemons, unlike those of an executor, so that a call that never returns does not keep the
-process from ending.
+Unlike the threads of an executor, these are daemon threads, so a call that never returns does not prevent the
+process from exiting.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ __all__ = ("CallThreads",)
 
 
 class CallThreads:
-    """Has as many threads as calls have run at once. Use it in one event loop."""
+    """A thread pool that grows to the peak number of concurrent calls. Use it from one event loop."""
 
     def __init__(self, name: str, function: Callable[[Any], object]) -> None:
         self._name = name
         self._function = function
-        #: None ends a thread
+        #: None stops a thread.
         self._calls: SimpleQueue[tuple[asyncio.Future[object], contextvars.Context, object] | None] = (
             SimpleQueue()
         )
@@ -33,9 +33,9 @@ class CallThreads:
         self._running = 0
 
     def call(self, argument: object) -> asyncio.Future[object]:
-        """Call the function with the present context variables.
+        """Call the function with the current context variables.
 
-        Cancelling the result does not end the call.
+        Cancelling the returned future does not stop the call.
         """
         self._running += 1
         if self._running > self._threads:
@@ -53,7 +53,7 @@ class CallThreads:
             try:
                 result = context.run(self._function, argument)
             except StopIteration as error:
-                # A future cannot have this exception.
+                # A future cannot hold this exception.
                 failure = RuntimeError(repr(error))
             except Exception as error:  # noqa: BLE001 - the caller raises it
                 failure = error
@@ -67,7 +67,7 @@ class CallThreads:
         settle(done, result, failure)
 
     def close(self) -> None:
-        """Let each thread end after its call."""
+        """Stop each thread after its current call."""
         for _ in range(self._threads):
             self._calls.put(None)
         self._threads = 0

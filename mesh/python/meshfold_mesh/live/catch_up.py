@@ -1,10 +1,9 @@
-"""How a reader catches up with a producer: it first fetches the values that the producer retains,
-then follows its frames.
+"""Catches a reader up with a producer: first the retained values, then the live frames.
 
-Frames that arrive before the retained values wait here, so that nothing newer is delivered first. If the
-producer does not answer, the events of its next frame get the taint DELIVERY_DROPPED, and it is asked again.
-After a loss the newest values are fetched again. They may arrive after newer events of other keys, so they
-get the taint ORDER_KEYED.
+Frames that arrive before the retained values are buffered, so that newer events are not delivered first. If
+the producer does not respond, the events of its next frame get the taint DELIVERY_DROPPED, and the query is
+retried. After a loss, the newest values are fetched again. They may arrive after newer events of other keys,
+so they get the taint ORDER_KEYED.
 """
 
 from __future__ import annotations
@@ -24,13 +23,13 @@ from meshfold_security import Opened
 
 __all__ = ("CatchUp", "Producer")
 
-#: Frames and bytes that wait for the retained values of one producer.
-#: With more, the reader begins without the values.
+#: Limits on the frames that wait for one producer's retained values. When a limit is reached, the reader
+#: starts without the values.
 FRAMES_MAX: Final = 1024
 BYTES_MAX: Final = 16 * 1024 * 1024
 #: Seconds between two queries to one producer.
 RETRY_S: Final = 1.0
-#: Incarnations that are tracked: as many as an inlet tracks.
+#: Maximum number of tracked incarnations, which is the same as in an inlet.
 INCARNATIONS_MAX: Final = 256
 
 _log = get_logger("meshfold.mesh")
@@ -45,10 +44,10 @@ class Producer(NamedTuple):
 
 @dataclass(slots=True)
 class _State:
-    #: frames that wait for the retained values; None once the reader follows the producer
+    #: Frames that wait for the retained values. None once frames are delivered as they arrive.
     waiting: deque[Opened] | None = field(default_factory=deque[Opened])
     size_bytes: int = 0
-    #: retained values above this number may be missing; None if none are
+    #: Retained values above this sequence number may be missing. None if nothing is missing.
     missing_after: int | None = None
     #: whether the events of the next frame get the taint DELIVERY_DROPPED
     taints_next: bool = False
@@ -70,12 +69,13 @@ class CatchUp:
         on_following: Callable[[Producer], None],
         reject: Callable[[str, str], None],
     ) -> None:
-        """Begin without producers.
+        """Start with no known producers.
 
-        :param fetch: fetches the retained values of a producer above a number
-        :param push_retained: delivers them; the number is the first that the reader counts
+        :param fetch: fetches a producer's retained values above a sequence number
+        :param push_retained: delivers those values; the integer is the first sequence number that the reader
+            counts
         :param push: delivers a frame
-        :param on_following: called when the frames of a producer are delivered as they arrive
+        :param on_following: called once the frames of a producer are delivered as they arrive
         """
         self._route = route
         self._fetch = fetch
@@ -86,18 +86,18 @@ class CatchUp:
         self._producers: dict[Producer, _State] = {}
         self._subscribed = asyncio.Event()
         self._scope = scope
-        #: queries that were not answered
+        #: Number of queries that received no response.
         self.unanswered = 0
 
     def subscribed(self) -> None:
-        """Record that the server has the subscription.
+        """Record that the server has registered the subscription.
 
-        Frames published from now on arrive, so producers may be asked.
+        Frames that are published from now on will arrive, so producers can be queried.
         """
         self._subscribed.set()
 
     def received(self, producer: Producer, opened: Opened) -> None:
-        """Deliver a frame, or keep it until the retained values of its producer are there."""
+        """Deliver a frame, or buffer it until its producer's retained values have arrived."""
         state = self._producers.get(producer) or self._begin(producer)
         if state.waiting is None:
             tainted = state.taints_next
@@ -110,7 +110,7 @@ class CatchUp:
             self._follow(producer, state, missing_after=0)
 
     def heartbeat(self, producer: Producer) -> None:
-        """Begin to catch up with a producer that is alive, or ask it again for missing values."""
+        """Start catching up with a producer that is alive, or query it again for missing values."""
         state = self._producers.get(producer)
         if state is None:
             self._begin(producer)
@@ -125,7 +125,7 @@ class CatchUp:
         return state is not None and state.waiting is None
 
     def complete(self, producer: Producer) -> bool:
-        """Whether there is nothing left to ask a producer."""
+        """Return whether nothing remains to be fetched from a producer."""
         state = self._producers.get(producer)
         return (
             state is not None and state.waiting is None and state.missing_after is None and not state.asking
@@ -139,7 +139,7 @@ class CatchUp:
             state.missing_after = after if known is None else min(known, after)
 
     def ended(self, producer: Producer) -> None:
-        """Ask a producer nothing more, because its incarnation has ended."""
+        """Stop querying a producer, because its incarnation has ended."""
         state = self._producers.get(producer)
         if state is not None:
             if state.waiting is not None:
@@ -186,7 +186,7 @@ class CatchUp:
         next_seq = retained.next_seq
         if state.waiting:
             next_seq = min(next_seq, state.waiting[0].header.first_seq)
-            # The others are in the waiting frames.
+            # Later events are in the buffered frames.
             retained.events = [event for event in retained.events if event.seq < next_seq]
         self._push_retained(producer, retained, next_seq, ())
 

@@ -1,11 +1,11 @@
-"""The producer's side of credit between nodes: how much the readers of a shared route accept.
+"""The producer's side of credit-based flow control between nodes.
 
-A reader that is slower than its producer sends credit: the number of the last event it has, and how many
-events and bytes it accepts beyond that. Both are absolute, so a lost or repeated message does no harm. A
-route may send what its slowest reader accepts. Readers that do not limit the producer send no credit.
+A reader that is slower than its producer sends credit: the sequence number of its last event, and how many
+more events and bytes it accepts. The values are absolute, so a lost or duplicated message does no harm. A
+route may send as much as its slowest reader accepts. Readers that apply no backpressure send no credit.
 
-A reader repeats its credit for each of our heartbeats.
-One that misses several of them no longer limits the route.
+A reader resends its credit after each heartbeat of the producer. A reader that misses several heartbeats no
+longer limits the route.
 """
 
 from __future__ import annotations
@@ -29,11 +29,13 @@ from meshfold_security import GrantStore, Opener
 
 __all__ = ("HEARTBEATS_MISSED_MAX", "READERS_MAX", "CreditReceiver", "RemoteCredit")
 
-#: Readers that may limit one route. One more is refused.
+#: Maximum number of readers that can limit one route. Credit from further readers is rejected.
 READERS_MAX: Final = 256
-#: Heartbeats without credit after which a reader counts as gone: as many as a member may miss.
+#: Number of heartbeats without credit after which a reader is considered gone. A member may miss the same
+#: number.
 HEARTBEATS_MISSED_MAX: Final = 5
-#: Frames whose sizes are remembered. Before them, the bytes that a reader has are counted from the oldest.
+#: Number of frames whose sizes are kept. For a reader that lags further, bytes are counted from the oldest
+#: frame.
 FRAMES_MAX: Final = 4096
 NO_LIMIT: Final = 2**63
 
@@ -64,9 +66,9 @@ class RemoteCredit:
         self._last = _Sent(0, 0)
         #: messages received
         self.received = 0
-        #: events that were granted and never used
+        #: Events that were granted but never used.
         self.revoked = 0
-        #: readers that fell silent
+        #: Readers that stopped sending credit.
         self.expired = 0
 
     def __len__(self) -> int:
@@ -88,7 +90,7 @@ class RemoteCredit:
         return True
 
     def heartbeat_sent(self) -> bool:
-        """Record that we sent a heartbeat. Return whether a silent reader was removed."""
+        """Record that this node sent a heartbeat. Return whether a silent reader was removed."""
         before = len(self._readers)
         for tag, reader in list(self._readers.items()):
             reader.missed += 1
@@ -108,9 +110,9 @@ class RemoteCredit:
         self._sent.append(self._last)
 
     def left(self) -> tuple[int, int]:
-        """(events, bytes) that may be sent now.
+        """Return the `(events, bytes)` that may be sent now.
 
-        If one is 0, nothing may. While bytes are left, an event of any size may.
+        If either is 0, nothing may be sent. While any bytes remain, an event of any size may be sent.
         """
         lefts = [self._left(reader) for reader in self._readers.values()]
         return min((events for events, _ in lefts), default=NO_LIMIT), min(
@@ -118,7 +120,7 @@ class RemoteCredit:
         )
 
     def record_wait(self) -> None:
-        """Record that events wait, for each reader that causes it."""
+        """Count a wait for each reader whose credit is exhausted."""
         for reader in self._readers.values():
             if 0 in self._left(reader):
                 reader.waits += 1
@@ -132,12 +134,12 @@ class RemoteCredit:
         return events, max(0, reader.size - (self._last.size - self._bytes_at(reader.at)))
 
     def _bytes_at(self, seq: int) -> int:
-        """Bytes of the frames whose events all have numbers up to `seq`; 0 if those frames are forgotten."""
+        """Return the total size of the frames up to sequence number `seq`, or 0 if they were evicted."""
         place = bisect_right(self._sent, seq, key=lambda frame: frame.last_seq)
         return self._sent[place - 1].size if place else 0
 
     def readers(self) -> list[RemoteReader]:
-        """Every reader that limits the route, by name."""
+        """Return every reader that limits the route, sorted by name."""
         rows = []
         for reader in list(self._readers.values()):
             events, size = self._left(reader)
@@ -211,7 +213,7 @@ class CreditReceiver:
             self._changed()
 
     def heartbeat_sent(self) -> None:
-        """Record that we sent a heartbeat, which readers have to answer with their credit."""
+        """Record that this node sent a heartbeat, to which readers must respond with their credit."""
         if self.credit.heartbeat_sent():
             self._changed()
 

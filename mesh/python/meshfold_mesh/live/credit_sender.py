@@ -1,8 +1,12 @@
-"""The reader's side of credit between nodes: tells producers how much the local readers of a route accept.
+"""The reader's side of credit-based flow control between nodes.
 
-Nothing is sent while no local reader limits producers. Otherwise a producer gets credit when it is first
-heard, when it has used half of its credit, when it has none left and a reader made room, and for each of its
-heartbeats, which repairs the loss of a message.
+`CreditSender` notifies producers of how much the local readers of a route accept. It sends nothing unless a
+local reader applies backpressure. In that case, a producer receives credit:
+
+- when it is first seen;
+- when it has used half of its credit;
+- when it has no credit left and a reader has freed capacity;
+- after each of its heartbeats, which compensates for lost messages.
 """
 
 from __future__ import annotations
@@ -25,9 +29,9 @@ from meshfold_native import when_room
 
 __all__ = ("CreditSender",)
 
-#: Seconds between two rounds of credit. Room that readers make meanwhile is sent together.
+#: Seconds between two rounds of credit. Capacity that is freed in between is reported in one message.
 PAUSE_S: Final = 0.002
-#: Producers of one route that get credit.
+#: Maximum number of producers of one route that receive credit.
 PRODUCERS_MAX: Final = 1024
 
 _Producer = tuple[bytes, bytes]
@@ -50,7 +54,7 @@ class _Granted:
 class CreditSender:
     """Sends credit to the producers of one route. Call every method in the node's event loop.
 
-    :param scope: when it closes, the producers are told that this reader no longer limits them
+    :param scope: when it closes, the producers are notified that this reader no longer limits them
     :param send: sends one credit message
     :param with_payloads: whether the bridge reads payloads, so that their bytes are limited, too
     """
@@ -92,10 +96,7 @@ class CreditSender:
         self._update(key)
 
     def heartbeat(self, producer: bytes, incarnation: bytes) -> bool:
-        """Repeat the credit of a producer, because its heartbeat was received and applied.
-
-        Return whether it gets any.
-        """
+        """Resend a producer's credit after its heartbeat was applied. Return whether it gets credit."""
         key = producer, incarnation
         limited = key in self._granted or self._inlet.window() is not None
         if limited:
@@ -107,12 +108,12 @@ class CreditSender:
         return window if window is None or self._with_payloads else (window[0], None)
 
     def ended(self, producer: bytes, incarnation: bytes) -> None:
-        """Forget a producer whose incarnation has ended."""
+        """Discard the state of a producer whose incarnation has ended."""
         self._granted.pop((producer, incarnation), None)
         self._due.discard((producer, incarnation))
 
     def _update(self, key: _Producer) -> None:
-        """Send credit to a producer if it would get enough more than it has."""
+        """Send credit to a producer if that would increase its credit significantly."""
         granted = self._granted.get(key)
         window = self._window()
         if granted is None or window is None:
@@ -135,14 +136,14 @@ class CreditSender:
             self._wait_for_room()
 
     def _wait_for_room(self) -> None:
-        """Update the credit when a reader has taken an event."""
-        # While the inlet holds events, it calls back itself.
+        """Update the credit when a reader has consumed an event."""
+        # While the inlet holds events, it invokes the callback itself.
         if not self._waits_for_room and not self._inlet.held:
             self._waits_for_room = True
             when_room(self._graph, partial(_on_room, weakref.ref(self)), self._route, 1)
 
     def on_room(self) -> None:
-        """Update the credit soon, because readers made room. May be called from any thread."""
+        """Schedule a credit update, because readers have freed capacity. Thread-safe."""
         self._scope.call_soon_threadsafe(self._update_all)
 
     def _update_all(self) -> None:
@@ -180,7 +181,7 @@ class CreditSender:
         await self._deliver(Credit(*key, at, events, size))
 
     async def _deliver(self, credit: Credit) -> None:
-        # After a failure the next heartbeat repeats the credit.
+        # If sending fails, the credit is sent again after the next heartbeat.
         with contextlib.suppress(TransportClosed, KeyMissing):
             await self._send(credit)
             self.sent += 1
@@ -193,6 +194,6 @@ class CreditSender:
 
 
 def _on_room(reference: weakref.ref[CreditSender]) -> None:
-    """Called in the thread of the reader that made room."""
+    """Notify the sender. This runs in the thread of the reader that freed capacity."""
     if (sender := reference()) is not None:
         sender.on_room()

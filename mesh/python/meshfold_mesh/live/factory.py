@@ -33,8 +33,8 @@ __all__ = ("BridgeFactory",)
 
 Reader = TypeVar("Reader", bound=IncomingBridge)
 
-#: The flow policy of a bridge where neither the caller, the route nor the graph has one:
-#: publishers never wait for other nodes.
+#: The flow policy of a bridge if the caller, the route and the graph specify none. With it, publishers never
+#: wait for other nodes.
 DEFAULT_FLOW: Final = FlowPolicy("propagate", None, "none", "queued", "drop_oldest")
 
 
@@ -84,7 +84,7 @@ class BridgeFactory:
         """Share a route, or return its open bridge. See `Node.share`.
 
         :param on_demand: whether a new bridge sends nothing before a live reader is known
-        :param stored: whether the route is durable, so that the voters check its schema
+        :param stored: whether the route is durable, in which case the voters check its schema
         """
         known = self._bridges.outgoing.get(route.address)
         if known is not None and known.state != "closed":
@@ -161,7 +161,10 @@ class BridgeFactory:
         return server
 
     def read(self, route: Route[Any]) -> IncomingBridge | MatchingBridge:
-        """Read a route, or return its open bridge: whole events with PAYLOAD_OPEN, else metadata only."""
+        """Read a route, or return its open bridge.
+
+        The bridge reads whole events if the node has PAYLOAD_OPEN, and otherwise only metadata.
+        """
         bridges = self._bridges
         known = bridges.incoming.get(route.address) or bridges.matching.get(route.address)
         if known is not None and known.state not in ("closed", "failed"):
@@ -210,7 +213,8 @@ class BridgeFactory:
     def _read_single(
         self, kind: type[Reader], form: Literal["d", "m"], scope: Scope, route: Route[Any]
     ) -> Reader:
-        # So the key is here before the first frame, also if no voter runs by then.
+        # Request the key now, so that it is available for the first frame even if no voter is running by
+        # then.
         self._scope.call_soon_threadsafe(partial(self._trust.wildcard_routes.want, form, route.addr))
         bridge = kind(
             me=self._me,

@@ -1,4 +1,4 @@
-"""`Feed`: puts opened batches and retained values into the graph. It counts them, and what is refused."""
+"""Pushes decrypted batches and retained values into the graph, and counts accepted and rejected ones."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ __all__ = ("Feed",)
 class Feed:
     """Fills the inlet of one incoming bridge.
 
-    :param reject: counts a refusal, by its reason and its route
+    :param reject: counts a rejection by reason and route
     """
 
     def __init__(
@@ -55,9 +55,10 @@ class Feed:
         self.intake = Intake(route, reject)
 
     def push(self, opened: Opened, taints: Sequence[Taint]) -> InletReceipt | None:
-        """Push a batch of events into the graph. Return None if it is refused.
+        """Push a batch of events into the graph. Return None if the batch is rejected.
 
-        :raises SchemaMismatch: if the route does not read its schema; its events are counted as dropped
+        :raises SchemaMismatch: if its schema is incompatible with the route; its events are counted as
+            dropped
         """
         header = opened.header
         batch = Batch(
@@ -107,8 +108,8 @@ class Feed:
         events = retained.events
         missing = set[int]()
         if follows and (attach := self._inlet.attach_seq(*producer)):
-            # An answer can overtake frames. Their events are still to come,
-            # or will be found missing and fetched then.
+            # A response can overtake frames. Their events will either still arrive, or be detected as missing
+            # and fetched then.
             next_seq = self._inlet.last_seq(*producer) + 1
             events = [event for event in events if event.seq < next_seq]
             missing = self._not_latest(producer, {event.seq for event in events if event.seq >= attach})

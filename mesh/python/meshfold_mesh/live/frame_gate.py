@@ -1,7 +1,9 @@
-"""`FrameGate`: verifies and opens the frames of one route.
+"""Verifies and decrypts the incoming frames of one route.
 
-Invariants: only what passes every check of the opener gets through; a refused frame is counted by its reason;
-the frames of one sender stay in order, also while one of them waits for its key.
+Invariants:
+- Only frames that pass every check of the opener are delivered.
+- A rejected frame is counted by reason.
+- The frames of one sender stay in order, even while one of them waits for its key.
 """
 
 from __future__ import annotations
@@ -26,16 +28,16 @@ from meshfold_security.frame import FIRST_SEQ, HLC, N_EVENTS, SENDER, SENDER_TAG
 
 __all__ = ("FrameGate",)
 
-#: For this time after a producer was told our position, frames may arrive twice.
+#: Duplicate frames are expected for this long after this node has reported its offset to a producer.
 REPEATED_MS: Final = 10_000
-#: Producers of large frames whose lateness is known.
+#: Maximum number of producers of large frames whose delay is tracked.
 LARGE_PRODUCERS_MAX: Final = 64
 
 
 class FrameGate:
-    """The entrance of one incoming bridge.
+    """The first stage of one incoming bridge.
 
-    :param on_opened: gets each frame that has passed
+    :param on_opened: called with each frame that has passed verification
     """
 
     def __init__(
@@ -58,11 +60,11 @@ class FrameGate:
         self._route = route
         self._form: Literal["d", "m"] = form
         self._on_opened = on_opened
-        #: sender and incarnation in the header of this node's own frames
+        #: The sender and incarnation in the header of this node's own frames.
         self._own = me.graph.producer + me.graph.incarnation
-        #: the last subject that was found to be one of this route
+        #: The last subject that was verified to belong to this route.
         self._subject = ""
-        #: until then a frame that was seen before is no sign of an attack
+        #: Until this time, a duplicate frame does not indicate a replay attack.
         self._repeats_until_ms = 0
         self._closed = False
         self._lateness: dict[bytes, Lateness] = {}
@@ -80,7 +82,7 @@ class FrameGate:
         return lateness.skips(int.from_bytes(frame[FIRST_SEQ]), sent_ms, len(frame), self._clock.mono_ms())
 
     def take(self, message: Message) -> None:
-        """Open a frame, keep it until its key arrives, or refuse it."""
+        """Verify and decrypt a frame, buffer it until its key arrives, or reject it."""
         if message.data[SENDER] == self._own:
             return  # our own frame: this node also shares the route
         if self._policy_sync.pending.holds(self._route.address, message.data[SENDER_TAG]):
@@ -114,7 +116,7 @@ class FrameGate:
         self._subject = subject
 
     def _wait(self, message: Message) -> None:
-        """Keep a frame until its key arrives."""
+        """Buffer a frame until its key arrives."""
         if self._closed:
             return
         sender = message.data[SENDER_TAG]
@@ -132,14 +134,14 @@ class FrameGate:
         return self._opener.replay.takes(*producer)
 
     def first_waiting_seq(self, producer: Producer) -> int | None:
-        """The first event of a producer that waits for its key; None if none does."""
+        """Return the first sequence number of a producer that is waiting for its key, or None."""
         waiting = self._policy_sync.pending.first(self._route.address, producer.tag)
         return None if waiting is None else int.from_bytes(waiting.data[FIRST_SEQ])
 
     def expect_repeats(self) -> None:
-        """For `REPEATED_MS`, drop frames that were seen before without counting them as refused."""
+        """For `REPEATED_MS`, drop duplicate frames without counting them as rejected."""
         self._repeats_until_ms = self._clock.mono_ms() + REPEATED_MS
 
     def close(self) -> None:
-        """Let no further frames wait for their key."""
+        """Stop buffering frames whose key is missing."""
         self._closed = True

@@ -1,6 +1,4 @@
-"""`FrameWriter`: seals the batches of one route, and publishes their frames for readers of events
-and of metadata.
-"""
+"""Encrypts and signs the batches of one route, and publishes their event and metadata frames."""
 
 from __future__ import annotations
 
@@ -22,10 +20,11 @@ from meshfold_security.seal import BatchFields
 
 __all__ = ("FrameWriter",)
 
-#: A larger batch, which is one large event, is sent in chunks: the broker accepts 1 MiB, headers included.
+#: A larger batch, which consists of one large event, is sent in chunks, because the broker accepts at most 1
+#: MiB including headers.
 INLINE_BYTES_MAX = 900 * 1024
-#: Metadata is sent for this time after a reader has asked for retained metadata.
-#: After it, the reader's heartbeats count.
+#: Metadata is sent for this long after a reader has requested retained metadata. After that, the reader's
+#: heartbeats decide.
 META_REQUESTED_NS = 5_000_000_000
 
 
@@ -59,14 +58,14 @@ class FrameWriter:
         self._whole_subject = connection.subjects.route("d", route.addr)
         self._meta_subject = connection.subjects.route("m", route.addr)
         self._meta_requested_ns: int | None = None
-        #: frames that were sent, and that were sent again
+        #: Number of frames that were sent, and of frames that were resent.
         self.frames = 0
         self.repeated = 0
         #: events that were too large even for chunks
         self.too_large = 0
 
     def write(self, batch: Any, stamp: int) -> bool:
-        """Seal and publish a batch. Return False if it is too large; readers then see a gap."""
+        """Encrypt, sign and publish a batch. Return False if it is too large; readers then see a gap."""
         try:
             frames, metadata = self._sealed(batch, stamp)
             headers = self._hops.headers(batch) if batch.sampled else None
@@ -85,7 +84,7 @@ class FrameWriter:
         return error is None
 
     def skip(self, batch: Any) -> None:
-        """End the spans of a batch that nobody reads live."""
+        """End the spans of a batch that has no live reader."""
         if batch.sampled:
             self._tracing.bridged(batch, None)
 
@@ -106,8 +105,8 @@ class FrameWriter:
         self._sent.add(SentFrame(subject, data, last_seq, stamp >> 16))
 
     def metadata_requested(self) -> None:
-        """Send metadata from now on, because a reader asked for it whose heartbeat may not have
-        arrived yet.
+        """Start sending metadata, because a reader has requested it and its heartbeat may still be in
+        flight.
         """
         self._meta_requested_ns = self._clock.mono_ns()
 
@@ -118,10 +117,9 @@ class FrameWriter:
         return self._audience.wants_metadata(self._route.addr.text)
 
     def _sealed(self, batch: Any, stamp: int) -> tuple[list[EventFrame], Callable[[], EventFrame]]:
-        """The frames of a batch, one or several chunks,
-        and a function that returns the frame for readers of metadata.
+        """Return the frame or chunks of a batch, and a function that creates its metadata frame.
 
-        :raises TooLarge: if it is too large even for chunks
+        :raises TooLarge: if the batch is too large even for chunks
         """
         schema = self._route.schema
         fields: BatchFields = {

@@ -1,4 +1,4 @@
-"""`GraphEvents`: the events of a route of the graph, for a handler that does not read them from the store."""
+"""The event source for a handler that reads a route from the local graph rather than from the store."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ __all__ = ("GraphEvents",)
 
 
 class GraphEvents:
-    """Has the events from when it is made.
+    """Queues the events that are published after its creation.
 
-    Implements `EventSource`, with the number of an event in its queue as the ticket.
+    It implements `EventSource`. The ticket of an event is its number in the queue.
     """
 
     def __init__(self, graph: Graph, route: Route[Any], name: str) -> None:
@@ -28,12 +28,12 @@ class GraphEvents:
         note.name = name
         self._taken = 0
         self._final: EdgeCounters | None = None
-        #: events that are not tried again
+        #: Number of events that failed and are not retried.
         self.discarded_events = 0
 
     @property
     def counters(self) -> EdgeCounters:
-        """Those of its queue."""
+        """The counters of the queue."""
         return self._final or self._stream.counters
 
     async def next(self) -> tuple[Event[Any], int] | None:
@@ -48,14 +48,14 @@ class GraphEvents:
         """Do nothing, because there is no offset to save."""
 
     def on_dead_letter(self, waiting: WaitingEvent[int], reason: str) -> None:
-        """Count an event."""
+        """Count the event as dropped."""
         self.discarded_events += 1
 
     def guard(self, event: Event[Any]) -> None:
-        """Return None: only a reader of the store knows of crashes."""
+        """Return None, because only consumers of durable routes track crashes."""
 
     def close(self) -> None:
-        """Take no further events. Idempotent."""
+        """Stop receiving events. Idempotent."""
         if self._final is None:
             self._final = self._stream.counters
             self._stream.close()

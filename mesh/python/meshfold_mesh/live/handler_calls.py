@@ -1,9 +1,9 @@
-"""`HandlerCalls`: calls a handler with the events in its lanes, and tries again after an error.
+"""Calls a handler with the events in its `KeyedQueue`, and retries failed calls.
 
-Invariants
-- Each event that is added ends once: it is `handled` when a call with it has returned, or `on_dead_letter`.
-  Only a close leaves it unfinished.
-- An event is given up only after a call with it alone has failed.
+Invariants:
+- Each added event is finished exactly once: with `handled` after a successful call, or with `on_dead_letter`.
+  Only closing the scope leaves an event unfinished.
+- An event becomes a dead letter only after a call with that event alone has failed.
 """
 
 from __future__ import annotations
@@ -34,15 +34,16 @@ __all__ = ("CLOSE_S", "FOR_EVER", "EventSource", "HandlerCalls")
 
 T = TypeVar("T")
 
-#: The default on a durable route. At these pauses, its attempts last for centuries.
+#: The default on a durable route. With this backoff, the attempts last for centuries.
 FOR_EVER: Final = Retry(999_999_999, backoff_max=30.0)
-#: Events that wait for one handler, unless its calls together take more than half of that.
+#: Maximum number of events that wait for one handler. It is raised to twice the capacity of the concurrent
+#: calls if that is larger.
 WAITING_MAX: Final = 4096
-#: Seconds of calls after which the node's other tasks get a turn, also if the handler awaits nothing.
+#: After this many seconds of calls, the worker yields to other tasks, even if the handler never awaits.
 TURN_S: Final = 0.005
-#: Seconds after which a call that has not returned is a problem.
+#: Seconds after which a call that has not returned is reported as a problem.
 STALLED_S: Final = 60.0
-#: Seconds that a close waits for the calls that run.
+#: Seconds that `stop` waits for running calls.
 CLOSE_S: Final = 5.0
 
 
@@ -54,22 +55,22 @@ class EventSource(Protocol[T]):
         ...
 
     def on_dead_letter(self, waiting: WaitingEvent[T], reason: str) -> None:
-        """Record that an event is not tried again."""
+        """Record that an event will not be retried."""
         ...
 
     def guard(self, event: Event[Any]) -> AbstractAsyncContextManager[None] | None:
-        """Return the block in which an event has to be handled alone, if it has to.
+        """Return a context manager if the event must be handled in isolation, and otherwise None.
 
-        Called right before each call, in its task.
+        This is called immediately before each handler call, in the same task.
         """
         ...
 
 
 class HandlerCalls(Generic[T]):
-    """The calls of one handler. They end with the scope.
+    """The calls of one handler. They are cancelled when the scope closes.
 
-    :param what: the handler in messages
-    :param counters: gets the events that were `handled`, and the calls that have `failed`
+    :param what: the handler's name in messages
+    :param counters: counts the `handled` events and the `failed` calls
     """
 
     #: False if the function reports its exceptions itself, and has its own timeout
@@ -98,7 +99,7 @@ class HandlerCalls(Generic[T]):
         self._threads = CallThreads(spec.name, spec.function)
         scope.defer(self._threads.close)
         self._scope = scope.child("calls")
-        #: the events that are not finished, and those of them that have failed
+        #: Number of unfinished events, and of those that have failed at least once.
         self.waiting = 0
         self._failing = 0
         self._workers = 0
@@ -117,16 +118,16 @@ class HandlerCalls(Generic[T]):
         return bool(self._running)
 
     async def wait_for_room(self) -> None:
-        """Return when further events may be added."""
+        """Wait until there is capacity for more events."""
         most = max(WAITING_MAX, 2 * (self._spec.batch or 1) * self._spec.concurrency)
         while self.waiting >= most:
             self._changed.clear()
             await self._changed.wait()
 
     def add(self, event: Event[Any], ticket: T, key: str | None = None) -> None:
-        """Let the handler have an event, after the earlier ones of its key.
+        """Queue an event for the handler, behind earlier events with the same key.
 
-        :param key: None is that of the event
+        :param key: None uses the key of the event
         """
         self.waiting += 1
         self._keyed_queue.add(event, ticket, self._scope.loop.time(), key)
@@ -134,7 +135,7 @@ class HandlerCalls(Generic[T]):
         self._add_worker()
 
     async def stop(self) -> None:
-        """Begin no further call, and give those that run `CLOSE_S` to end."""
+        """Start no more calls, and wait up to `CLOSE_S` for the running ones."""
         self._is_stopping = True
         self._changed.set()
         with contextlib.suppress(TimeoutError):
@@ -211,7 +212,7 @@ class HandlerCalls(Generic[T]):
             task = asyncio.current_task()
             if task is None or task.cancelling():
                 raise
-            # The handler has waited for something that was cancelled.
+            # The handler awaited something that was cancelled. This task itself was not.
             return error
         return None
 
@@ -244,7 +245,7 @@ class HandlerCalls(Generic[T]):
 
     def _repeat(self, taken: list[WaitingEvent[T]]) -> None:
         for waiting in taken:
-            # An event keeps its decoded value, which the failed call may have changed.
+            # An event caches its decoded value, which the failed call may have modified.
             if (payload := waiting.event.payload) is not None:
                 waiting.event = with_payload(waiting.event, waiting.event.route, payload)
         self._keyed_queue.release(taken, again=True)

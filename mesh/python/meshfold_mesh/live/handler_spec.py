@@ -1,4 +1,4 @@
-"""`HandlerSpec`: a function that was given to `Node.on`, with its checked options."""
+"""`HandlerSpec`: a function that was passed to `Node.on`, with its validated options."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ class HandlerSpec:
     function: Callable[[Any], object]
     name: str
     is_async: bool
-    #: whether it takes events, and not their values
+    #: Whether the function receives events rather than their values.
     takes_events: bool
     concurrency: int
-    #: None tries for ever on a durable route, and once on a live one
+    #: None retries indefinitely on a durable route, and makes a single attempt on a live route.
     retry: Retry | None
-    #: the longest list that it takes; None if it takes one event
+    #: The maximum batch size, or None if the function receives single events.
     batch: int | None
     linger_s: float
-    #: the key for its partitions
+    #: The partition key.
     by: Key = None
 
     @classmethod
@@ -51,9 +51,9 @@ class HandlerSpec:
         linger: Duration | None,
         by: Key = None,
     ) -> HandlerSpec:
-        """Check the arguments of `Node.on`.
+        """Validate the arguments of `Node.on`.
 
-        :raises WiringError: if one is invalid
+        :raises WiringError: if an argument is invalid
         """
         _check_number("concurrency", concurrency, CONCURRENCY_MAX)
         if batch is not None:
@@ -108,6 +108,6 @@ def _takes_events(function: Callable[[Any], object], name: str) -> bool:
     try:
         annotation = inspect.signature(function, eval_str=True).parameters[parameter].annotation
     except (NameError, AttributeError, TypeError):
-        # It names something that is local, or imported only for type checkers.
+        # The annotation refers to a local name, or to one that is imported only for type checking.
         return bool(re.search(r"\bEvent\b", str(signature.parameters[parameter].annotation)))
     return any((get_origin(part) or part) is Event for part in (annotation, *get_args(annotation)))

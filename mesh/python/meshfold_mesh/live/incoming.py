@@ -1,8 +1,8 @@
-"""`IncomingBridge`: reads a route of another node into the local graph.
+"""`IncomingBridge`: reads a live route of another node into the local graph.
 
-A frame passes the `FrameGate`, is put in order with the retained values by `CatchUp`, and enters the graph
-through the `Feed`. This file connects them, and applies the tallies of producers: a gap in the numbers is
-counted as lost events.
+`FrameVerifier` checks each frame, `CatchUp` orders it relative to the retained values, and `InletFeeder`
+pushes it into the graph. This module connects those stages and applies the producers' tallies: a gap in the
+sequence numbers is counted as lost events.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ from meshfold_security import Opened
 
 __all__ = ("IncomingBridge",)
 
-#: On a quiet route, only every so many heartbeats look for the first local reader that limits producers.
-#: Each frame does, too.
+#: On an idle route, only every Nth heartbeat checks whether a local reader has started to apply backpressure.
+#: Every frame also triggers that check.
 QUIET_BEATS: Final = 8
 #: Seconds until losses are counted again, while frames wait for their key.
 RECOUNT_S: Final = 1.0
@@ -89,9 +89,9 @@ class IncomingBridge(Bridge):
         self._subscribed_ms = 0
         #: producers whose tally covers frames that wait for their key
         self._recounts: dict[Producer, asyncio.TimerHandle] = {}
-        #: the tally that was applied last, while applying it again would change nothing
+        #: The last applied tally, as long as applying it again would change nothing.
         self._settled: Tally | None = None
-        #: how often it came again
+        #: How many times that tally was received again.
         self._unchanged = 0
         self._pause = Pause()
         self._mismatches = Mismatches(self._scope)
@@ -167,9 +167,9 @@ class IncomingBridge(Bridge):
 
     @property
     def listens(self) -> bool:
-        """Whether it wants frames.
+        """Whether the bridge still accepts frames.
 
-        After a mismatch of schemas it does, because the producer may be upgraded.
+        It does after a schema mismatch, because the producer may be upgraded.
         """
         if self._state == "failed":
             return not self._broken and isinstance(self._failure, SchemaMismatch)
@@ -183,7 +183,10 @@ class IncomingBridge(Bridge):
         self._become_ready()
 
     def _on_mismatch(self, producer: Producer, error: SchemaMismatch) -> None:
-        """A bridge that was never ready fails, until it has a producer that it can read."""
+        """Record a schema mismatch.
+
+        A bridge that was never ready fails until it has a compatible producer.
+        """
         self._mismatches.add(producer, error)
         if self._state == "starting":
             self._fail(error)
@@ -191,7 +194,7 @@ class IncomingBridge(Bridge):
     def _on_arrival(self, message: Message) -> None:
         if self._pause.is_on:
             self._pause.keep(partial(self._gate.take, message), len(message.data))
-        # A reader that limits its producers skips nothing.
+        # A reader that applies backpressure never skips frames.
         elif not self._gate.is_too_late(message.data) or self.inlet.window() is not None:
             self._gate.take(message)
 
@@ -202,26 +205,29 @@ class IncomingBridge(Bridge):
             self._catch_up.received(Producer(opened.sender.tag, opened.header.incarnation), opened)
 
     def offset(self, producer: Producer) -> int | None:
-        """The number of the last event of a producer that is here. None if this bridge does not follow it."""
+        """Return the sequence number of the last event received from a producer.
+
+        Return None if this bridge has not caught up with that producer.
+        """
         if self._state != "ready" or not self._catch_up.follows(producer):
             return None
         self._gate.expect_repeats()
         return self.inlet.last_seq(*producer)
 
     def pause(self) -> None:
-        """Keep what arrives until `unpause`, or until it is too much,
-        because earlier frames may be missing.
+        """Buffer incoming frames until `unpause` or until the buffer is full, because earlier ones may be
+        missing.
         """
         self._pause.begin()
 
     def insert(self, missed: Iterable[Message]) -> None:
-        """Handle frames before those that are kept. Does nothing if the pause has ended."""
+        """Process missed frames ahead of the buffered ones. This does nothing if the pause has ended."""
         if self._pause.is_on:
             for message in missed:
                 self._gate.take(message)
 
     def unpause(self) -> None:
-        """Handle what was kept, and from now on what arrives."""
+        """Process the buffered frames, and resume processing frames as they arrive."""
         self._pause.end()
 
     def _push(self, opened: Opened, taints: Sequence[Taint]) -> None:
@@ -262,13 +268,13 @@ class IncomingBridge(Bridge):
         self._feed.push_retained(producer, retained, next_seq, taints, follows=follows)
 
     def on_tally(self, producer: Producer, tally: Tally, *, look: bool) -> bool:
-        """Apply a producer's tally: events that it sent and this node does not have are lost.
+        """Apply a producer's tally: events that it has sent but that have not arrived are counted as lost.
 
-        Frames that were sent before the tally arrive before it, so this also detects a loss at the end. It is
-        applied after the frames that have arrived. Return whether the route is quiet: the same tally then
-        changes nothing without `look`.
+        Frames that were sent before the tally arrive before it, so this also detects the loss of the newest
+        events. The tally is applied after the frames that have already arrived. Return whether the route is
+        idle, which means that the same tally changes nothing unless `look` is set.
 
-        :param look: whether a quiet route looks for a local reader that limits producers
+        :param look: whether an idle route checks for a local reader that applies backpressure
         """
         if tally is self._settled:
             self._unchanged += 1
@@ -285,7 +291,7 @@ class IncomingBridge(Bridge):
 
     def _apply(self, producer: Producer, tally: Tally) -> None:
         if self._state == "closed":
-            # The producer does not know that yet. What it sends from now on is not offered to this bridge.
+            # The producer does not know about the close yet. Its later events are not offered to this bridge.
             return
         if self._catch_up.follows(producer) and not self._feed.intake.converters.knows(tally.schema_id):
             what = (
@@ -306,7 +312,7 @@ class IncomingBridge(Bridge):
         self._unchanged = 0
 
     def _count_lost(self, producer: Producer) -> None:
-        """Count the events that a producer has sent, and that are neither here nor wait for their key."""
+        """Count the events that a producer has sent, and that have not arrived or been buffered for a key."""
         if (timer := self._recounts.pop(producer, None)) is not None:
             timer.cancel()
         tally = self._accounts.newest_tally(producer)
@@ -315,7 +321,7 @@ class IncomingBridge(Bridge):
         last_seq = tally.sent_seq
         if (waiting_seq := self._gate.first_waiting_seq(producer)) is not None:
             last_seq = min(last_seq, waiting_seq - 1)
-            # This tally may be the last.
+            # No further tally may arrive, so count again later.
             self._recounts[producer] = self._scope.call_later(RECOUNT_S, partial(self._count_lost, producer))
         if last_seq > 0 and (lost := self.inlet.expect(*producer, last_seq)):
             self._catch_up.lost(producer, last_seq - lost)
@@ -339,10 +345,11 @@ class IncomingBridge(Bridge):
             self._accounts.crashed(producer)
 
     def flow(self, reader: str) -> list[FlowRow]:
-        """The accounting of each incarnation of a producer: `offered = delivered + dropped + pending`.
+        """Return the accounting for each incarnation of a producer:
+        `offered = delivered + dropped + pending`.
 
-        Until an open bridge has heard a producer, it has one row without a producer.
-        The node adds `producer_name` and `ended`.
+        An open bridge that has not seen a producer yet returns one row without a producer. The node fills in
+        `producer_name` and `ended`.
         """
         keyless = Keyless(self._recounts, self._gate.epoch_unknown)
         rows = self._accounts.rows(reader, keyless)
@@ -361,8 +368,10 @@ class IncomingBridge(Bridge):
 
     @property
     def counters(self) -> dict[str, Any]:
-        """Over all producers: `frames`, `delivered`, `dropped` by reason, `held` events that wait for credit,
-        `credit_words` (messages sent), and `unanswered` queries for retained values.
+        """Totals for all producers.
+
+        The keys are `frames`, `delivered`, `dropped` (by reason), `held` (events that wait for credit),
+        `credit_words` (credit messages sent) and `unanswered` (queries for retained values).
         """
         delivered, dropped = self._accounts.totals()
         return {

@@ -1,10 +1,10 @@
-"""`Intake`: the one way on which a batch from another node becomes events of this one.
+"""The single path by which a batch from another node becomes local events.
 
-Every reader has an intake for each route: a live bridge, a reader of the store or of another site, and a
-task. It `convert`s payloads to the route's schema and adds taints. Then it can `push` the batch into a graph,
-or return its `events`.
+Every reader has one `Intake` per route, whether it is a live bridge, a reader of the store or of another
+site, or a task. The intake converts payloads to the route's schema and adds taints. It then either pushes the
+batch into a graph or returns its events.
 
-A call that raises has delivered nothing. What happens to the batch then is up to the reader.
+A call that raises has delivered nothing. The reader decides what happens to the batch.
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ __all__ = ("Intake",)
 
 
 class Intake:
-    """Takes in the batches of one route, or of all that its placeholders match.
+    """Ingests the batches of one route, or of all routes that match its placeholders.
 
-    :param reject: counts a refusal, by its reason and its route
+    :param reject: counts a rejection by reason and route
     """
 
     def __init__(self, route: Route[Any], reject: Callable[[str, str], object]) -> None:
         self.route = route
         self._reject = reject
         self.converters = Converters(route)
-        #: what every event of this route gets
+        #: The taints that are added to every event of this route.
         self.taints: tuple[Taint, ...] = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
 
     def convert(self, schema_id: bytes, payload: bytes | None, description: bytes = b"") -> bytes | None:
-        """Return a payload section in the route's schema.
+        """Return a payload section converted to the route's schema.
 
-        A value that cannot be converted is left out, and rejected.
+        A value that cannot be converted is omitted and counted as rejected.
 
-        :raises SchemaMismatch: if the route does not read that schema
+        :raises SchemaMismatch: if the schema is incompatible with the route
         """
         if schema_id == self.route.schema.id:
             return payload
@@ -59,7 +59,7 @@ class Intake:
         return None if payload is None else rewrite_payloads(payload, convert_or_reject)
 
     def push(self, inlet: Inlet, batch: Batch, taints: Sequence[Taint] = ()) -> InletReceipt:
-        """Push a batch into a graph. Raises as `convert` and `Inlet.push`."""
+        """Push a batch into a graph. It raises the errors of `convert` and `Inlet.push`."""
         return inlet.push(
             batch.meta,
             self.convert(batch.schema_id, batch.payload, batch.description),
@@ -69,7 +69,7 @@ class Intake:
         )
 
     def events(self, batch: Batch, taints: Sequence[Taint] = ()) -> list[Event[Any]]:
-        """Return the events of a batch, without those that an earlier one had.
+        """Return the events of a batch, without duplicates from an earlier batch.
 
         :raises SchemaMismatch: as `convert`
         :raises DecodeError: if the sections are not a batch

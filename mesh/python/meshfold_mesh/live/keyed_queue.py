@@ -1,15 +1,12 @@
-"""`KeyedQueue`: the events that wait for a handler, and the order in which it gets them.
+"""Queues the events for a handler, and preserves their order per key.
 
-It has no clock, and calls nothing.
+`KeyedQueue` has no clock and invokes no callbacks. It keeps one sub-queue (a **lane**) per key. Events
+without a key share one lane, unless calls can run concurrently. A lane is **held** from `take` until
+`release`, which covers a call and the backoff after a failed call.
 
-Nouns
-- A **lane** has the waiting events of one key, in order.
-  Events without a key share one lane, unless calls may run at once.
-- A lane is **held** from `take` until `release`: during a call, and during the pause after a failed one.
-
-Invariants
-- Events of a lane are taken in order, and none is taken while the lane is held.
-- Among the lanes that are not held, the event that came first is taken first.
+Invariants:
+- The events of a lane are taken in order, and never while the lane is held.
+- Among the lanes that are not held, the oldest event is taken first.
 """
 
 from __future__ import annotations
@@ -33,11 +30,12 @@ class WaitingEvent(Generic[T]):
 
     event: Event[Any]
     ticket: T
-    #: in the order of arrival
+    #: The position in the order of arrival.
     number: int
     lane: str | int | None
     arrived_s: float
-    #: the most events of a call with it. A list that fails is halved, to find the event that causes it
+    #: The maximum size of a batch that contains this event. A failed batch is halved to isolate the event
+    #: that causes the failure.
     most: int
     attempts: int = 0
 
@@ -46,14 +44,14 @@ class KeyedQueue(Generic[T]):
     """The lanes of one handler.
 
     :param keyless_in_order: whether the events without a key share a lane
-    :param most: the most events of a call
+    :param most: the maximum number of events per call
     """
 
     def __init__(self, *, keyless_in_order: bool, most: int) -> None:
         self._keyless_in_order = keyless_in_order
         self._most = most
         self._keyed_queue: dict[str | int | None, deque[WaitingEvent[T]]] = {}
-        #: the number of the first event and the lane, for each lane that is not held; a heap
+        #: A heap of the lanes that are not held, ordered by the number of their first event.
         self._free: list[tuple[int, deque[WaitingEvent[T]]]] = []
         self._added = 0
         #: the events in lanes that are not held
@@ -82,7 +80,7 @@ class KeyedQueue(Generic[T]):
         assert self.first is not None
         most = self.first.most
         taken: list[WaitingEvent[T]] = []
-        #: as `_free`, for the lanes that this call holds
+        #: Like `_free`, but for the lanes that this call holds.
         own: list[tuple[int, deque[WaitingEvent[T]]]] = []
         while len(taken) < (1 if alone else most) and (own or self._free):
             heap = own if own and (not self._free or own[0][0] < self._free[0][0]) else self._free
@@ -99,9 +97,9 @@ class KeyedQueue(Generic[T]):
         return taken
 
     def release(self, taken: Sequence[WaitingEvent[T]], *, again: bool) -> None:
-        """End the hold on the lanes of what `take` has returned.
+        """Release the lanes of events that `take` returned.
 
-        :param again: put the events back at the front
+        :param again: put the events back at the front of their lanes
         """
         for waiting in reversed(taken) if again else ():
             self._keyed_queue[waiting.lane].appendleft(waiting)

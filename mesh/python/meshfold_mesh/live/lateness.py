@@ -1,16 +1,15 @@
-"""`Lateness`: decides which frames a slow reader skips, so that the broker does not end its connection.
+"""Load shedding for a slow reader, so that the broker does not disconnect it.
 
-No network, no clock.
+The broker buffers what a reader has not consumed, and disconnects the reader at 64 MiB. The reader cannot
+query the size of that buffer, so it estimates it as the bytes that the producer sent during the delay of a
+frame. Skipped events form a gap, which is counted like any other link loss. This module uses no network and
+no clock.
 
-A broker holds what a reader has not taken, and disconnects it at 64 MiB. A reader cannot ask how much that
-is. It estimates it as the bytes that the producer sent in as much time as a frame is late. Skipped events are
-a gap, which is counted as any loss on a link.
-
-Invariants
-- It reads only headers, which the broker can forge.
-  So it only ever drops frames, which the broker could do itself.
-- Skipping goes on for at most `SKIPPING_MS_MAX`. If frames are still late then, a clock was changed, and that
-  delay is the usual one.
+Invariants:
+- Only headers are read, and the broker can forge those. The only action is therefore to drop frames, which
+  the broker could do anyway.
+- Skipping lasts for at most `SKIPPING_MS_MAX`. If frames are still late after that, a clock has been changed,
+  and the current delay becomes the baseline.
 """
 
 from __future__ import annotations
@@ -21,30 +20,31 @@ from typing import Final
 
 __all__ = ("LARGE_FRAME_BYTES", "Lateness")
 
-#: Smaller frames are neither skipped nor noted.
+#: Smaller frames are neither skipped nor recorded.
 LARGE_FRAME_BYTES: Final = 64 * 1024
-#: Frames are skipped while more than this seems to wait at the broker.
+#: Frames are skipped while the estimated backlog at the broker exceeds this size.
 WAITING_BYTES_MAX: Final = 24 * 1024 * 1024
 SKIPPING_MS_MAX: Final = 1000
-#: A burst that a reader takes within this time loses nothing.
+#: A burst that the reader consumes within this time loses nothing.
 LATE_MS_MIN: Final = 150
-#: The usual delay rises by this part of the time that passes, because clocks drift.
+#: The baseline delay rises by this fraction of the elapsed time, because clocks drift.
 DRIFT: Final = 0.001
 
 
 class Lateness:
-    """The large frames of one producer."""
+    """Decides which large frames of one producer are skipped."""
 
     def __init__(self) -> None:
-        #: the shortest time from a frame's timestamp to its arrival, by the clocks of both nodes,
-        #: and when that was noted
+        #: The shortest delay from a frame's timestamp to its arrival, by the clocks of both nodes, and when
+        #: it was recorded.
         self._usual_ms = math.inf
         self._noted_ms = 0
         #: the timestamps and sizes of the last frames, which together have just over `WAITING_BYTES_MAX`
         self._recent: deque[tuple[int, int]] = deque()
         self._recent_bytes = 0
         self._skipping_since_ms: int | None = None
-        #: the first number of the last batch, and whether it is skipped. That holds for all its chunks
+        #: The first sequence number of the last batch, and whether it is skipped. The decision applies to all
+        #: of its chunks.
         self._batch = 0, False
 
     def skips(self, first_seq: int, sent_ms: int, size_bytes: int, now_ms: int) -> bool:

@@ -1,11 +1,12 @@
-"""`MatchingBridge`: reads a route with placeholders live.
+"""`MatchingBridge`: reads a live route with placeholders.
 
-It has one subscription for all routes that match, and names only the route with placeholders in its
-heartbeats. The voters introduce it to each producer before that sends its first frame. The producer's first
-tally then makes a `MatchedBridge`, which checks and counts the frames of one route like any other bridge. The
-graph passes its events on to the route with placeholders.
+The bridge has one subscription for all matching routes, and its heartbeats list only the route with
+placeholders. The voters introduce it to each producer before that producer sends its first frame. The
+producer's first tally then creates a `MatchedBridge`, which verifies and counts the frames of one route like
+any other bridge. The graph forwards those events to the route with placeholders.
 
-Invariant: a bridge is made only for a route whose owner has shown a grant for it. Frames alone make none.
+Invariant: a bridge is created only for a route whose owner has presented a grant for it. Frames alone never
+create one.
 """
 
 from __future__ import annotations
@@ -31,8 +32,7 @@ from meshfold_mesh.protocol.paging import ROUTES_MAX
 
 __all__ = ("MatchedBridge", "MatchingBridge")
 
-#: Frames that have overtaken the first tally of their route:
-#: how many are kept, how many bytes, and for how long.
+#: Limits on the frames that arrive before the first tally of their route: count, bytes and age.
 EARLY_FRAMES_MAX: Final = 1024
 EARLY_BYTES_MAX: Final = 4 * 1024 * 1024
 EARLY_MS_MAX: Final = 5_000
@@ -45,7 +45,7 @@ class _SharedSubscription(NamedTuple):
     """
 
     whole: Subscribed
-    #: when it began, by the monotonic clock
+    #: When the subscription started, by the monotonic clock.
     since_ms: int
 
     @property
@@ -60,13 +60,13 @@ class _SharedSubscription(NamedTuple):
 
 
 class MatchedBridge(IncomingBridge):
-    """Reads one of the routes that match.
+    """Reads one matching route.
 
-    It gets its frames from a `MatchingBridge`, and heartbeats do not name it.
+    It receives its frames from a `MatchingBridge`, and is not listed in heartbeats.
     """
 
     def join(self, subscription: _SharedSubscription) -> None:
-        """Use a subscription that has already begun."""
+        """Use an existing subscription."""
         self._subscription = subscription
         self._subscribed_ms = subscription.since_ms
         self._catch_up.subscribed()
@@ -106,12 +106,12 @@ class _EarlyFrames:
 
 
 class MatchingBridge(Bridge):
-    """Reads all routes that match, also those that appear later.
+    """Reads all matching routes, including those that appear later.
 
-    It is ready when the voters know that, with or without a producer.
+    It is ready once the voters know about it, whether or not a producer exists.
 
-    :param create: makes the bridge of a route in a scope, and adds it to those of the node
-    :param on_change: called when this bridge has begun to read, and when it has ended
+    :param create: creates the bridge of one route in a scope, and registers it with the node
+    :param on_change: called when this bridge starts reading and when it stops
     """
 
     def __init__(
@@ -168,10 +168,7 @@ class MatchingBridge(Bridge):
             bridge.take(message)
 
     def offer(self, address: str) -> bool:
-        """Begin to read a route that a producer shares, and that this node does not read yet.
-
-        Return whether it matches.
-        """
+        """Start reading a shared route that this node does not read yet. Return whether it matches."""
         route = self._routes.get(address)
         if route is None or route.placeholders or self._subscription is None:
             return False
@@ -196,9 +193,7 @@ class MatchingBridge(Bridge):
 
     @property
     def counters(self) -> dict[str, Any]:
-        """The number of `routes` that it reads, and over all of them:
-        `frames`, `delivered`, `dropped` by reason, and `held`.
-        """
+        """The number of matching `routes`, and their total `frames`, `delivered`, `dropped` and `held`."""
         each = [bridge.counters for bridge in list(self._matched.values())]
         dropped = Counter[str]()
         for counters in each:

@@ -1,6 +1,6 @@
-"""`Mismatches`: the producers of a live route whose schema the reader does not read.
+"""Tracks the producers of a live route whose schema is incompatible with the reader's.
 
-While there is one, that is a problem.
+A problem is reported as long as there is such a producer.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ class Mismatches:
             self._report()
 
     def ended(self, producer: Producer) -> None:
-        """Record that an incarnation has ended, or can be read after all."""
+        """Record that an incarnation has ended, or has turned out to be compatible."""
         if producer in self:
             self.replaced(producer.tag)
 
     def replaced(self, tag: bytes) -> None:
-        """Record that a producer no longer has such a schema."""
+        """Record that a producer no longer has an incompatible schema."""
         if self._producers.pop(tag, None) is not None:
             self._report()
 

@@ -1,8 +1,8 @@
-"""A reader that lost its connection fetches the frames that it missed,
-as far as their senders still have them.
+"""Fetches the frames that a reader missed while it was disconnected, if their senders still have them.
 
-The senders may not have noticed anything, because they use another server. New frames wait at the reader
-until the missed ones are delivered, for `HOLD_S` at most. Fetched frames pass the same checks as all others.
+The senders may not have noticed the outage, because they can be connected to another server. The reader
+buffers new frames for at most `HOLD_S` until the missed ones are delivered. Fetched frames pass the same
+checks as all others.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from meshfold_security.rate_limiter import RateLimiter
 
 __all__ = ("MissedFrames",)
 
-#: Bytes of frames in one answer. A larger frame is not sent again.
+#: Maximum size of the frames in one response. A larger frame is not resent.
 PAGE_BYTES_MAX: Final = 600 * 1024
-#: Answers to one reader: at once, and again each second.
+#: The rate limit on responses to one reader: the burst size, and the rate per second.
 PAGES_MAX: Final = 128
 PAGES_PER_S: Final = 2
 
@@ -68,12 +68,12 @@ class MissedFrames:
         responder.serve(FRAMES, self.answer)
 
     async def answer(self, sender: Identity, query: FramesQuery) -> FramePage:
-        """Answer `frames`: a page of those `after` an event of each route.
+        """Handle the query `frames`: return a page of the frames that follow the `after` event of each route.
 
-        Only what was sent while the sender read the route.
+        Only frames that were sent while the requester was reading the route are returned.
 
-        :raises FrameRejected: with reason `limit` if it asks too often,
-            `route` if it names something else than a route
+        :raises FrameRejected: with reason `limit` if the requester exceeds the rate limit, or `route` if the
+            query names something that is not a route
         """
         self._pages.spend(sender.tag, 1, self._me.clock.mono_ns())
         wanted: dict[str, tuple[str, int, int]] = {}
@@ -161,7 +161,7 @@ class MissedFrames:
             for fetch in fetches:
                 await fetch
         finally:
-            # Unless the connection was lost again.
+            # If the connection was lost again, the bridge stays paused.
             if self._job is not None:
                 del self._paused[bridge]
                 bridge.unpause()

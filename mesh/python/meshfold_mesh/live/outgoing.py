@@ -1,9 +1,8 @@
-"""`OutgoingBridge`: publishes a route of the local graph to the mesh,
-one batch of events in each sealed frame.
+"""`OutgoingBridge`: publishes a route of the local graph to the mesh, one batch per encrypted frame.
 
-The engine does the work for each event; this file runs once for each frame. Events wait in the
-`SendQueue`, the `Pacer` says when a frame is due, and the `FrameWriter` seals and publishes it. Signing
-and verifying a frame costs 0.1 ms whatever its size, so events are collected for 1 ms, up to 512 KiB.
+The engine does the per-event work, and this module runs once per frame. Events wait in the `SendQueue`, the
+`Pacer` decides when a frame is due, and the `FrameWriter` encrypts, signs and publishes it. Signing and
+verifying a frame costs 0.1 ms regardless of its size, so events are batched for 1 ms, up to 512 KiB.
 `express` skips that wait.
 """
 
@@ -37,18 +36,18 @@ from meshfold_mesh.rpc.write_server import WriteServer
 
 __all__ = ("OutgoingBridge",)
 
-#: Bytes of events in one frame, each counted with 64 more:
-#: about half of the broker's limit without compression.
+#: Maximum bytes of events per frame, with 64 bytes of overhead counted per event. This is about half of the
+#: broker's limit without compression.
 FRAME_BYTES_MAX = 512 * 1024
 FRAME_EVENTS_MAX = 4096
-#: Seconds in which events are collected on a request route that no member reads.
-#: Its frames would only delay the next answers.
+#: The batching window, in seconds, of a request route that no member reads. Its frames would only delay the
+#: next responses.
 UNREAD_WINDOW_S = 0.05
-#: Seconds between two attempts while keys or a confirmed policy are missing,
-#: and until that is reported as a problem.
+#: Seconds between attempts while keys or a confirmed policy are missing, and seconds until that is reported
+#: as a problem.
 RETRY_S = 0.25
 REPORT_S = 5.0
-#: Frames that are sent before other work of the event loop gets its turn.
+#: Number of frames that are sent before yielding to the event loop.
 FRAMES_AT_ONCE_MAX = 4
 
 
@@ -95,7 +94,7 @@ class OutgoingBridge(Publisher):
         self._write_server = write_server
         self._loop_thread = 0
         self._retry: asyncio.Handle | None = None
-        #: whether events wait until the readers are back after an outage
+        #: Whether events are held back until the readers have reconnected after an outage.
         self._held = False
         self._closing = False
         self._credit = (
@@ -115,8 +114,8 @@ class OutgoingBridge(Publisher):
             audience=audience,
             sent=sent,
         )
-        # A publisher that can wait for the tap must not also be its reader.
-        # On the write plane, the answer to a request comes first.
+        # A publisher that can block on the tap must not also drain it. On the write plane, the response to a
+        # request has priority.
         sends_in_publish = flow.overflow not in ("block", "reject") and route.addr.plane != "write"
         self._pacer = Pacer(self._scope, self._pump, self._pending, sends_in_publish=sends_in_publish)
         self._queue = SendQueue(me.graph, me.clock, route, flow, self._on_ready)
@@ -137,19 +136,21 @@ class OutgoingBridge(Publisher):
         if get_ident() != self._loop_thread or self._state != "ready":
             self._scope.call_soon_threadsafe(self._pump)
         elif self._on_demand:
-            # Nobody waits for these events, so the store gets them first.
+            # No reader is waiting for these events, so writing them to the store has priority.
             self._pacer.send_in(UNREAD_WINDOW_S)
         else:
             self._pacer.event_arrived()
         self._activity.changed.add(self._address)
 
     async def _run(self, connection: BrokerConnection, announcer: Announcer) -> None:
-        """Before the first frame: the broker allows it, readers know the owner,
-        and a shreddable route has keys of its own.
+        """Prepare for the first frame.
+
+        The broker must allow publishing, the readers must know the owner, and a shreddable route must have
+        its own keys.
         """
         self._loop_thread = get_ident()
         if not self._rule.policy_sync.is_online:
-            # The program goes on, and its events wait in the queue, as in any outage.
+            # Let the program continue. Its events wait in the queue, as in any outage.
             self._stop_waiting()
             await self._rule.policy_sync.wait_until_online()
         if self._write_server is not None:
@@ -176,7 +177,7 @@ class OutgoingBridge(Publisher):
         self.wake()
 
     def wake(self) -> None:
-        """Try again to send the events that wait."""
+        """Retry sending the pending events."""
         self._scope.call_soon(self._pump)
 
     def hold(self) -> None:
@@ -185,14 +186,14 @@ class OutgoingBridge(Publisher):
         self._activity.changed.add(self._address)
 
     def resume(self, missing: list[SentFrame]) -> None:
-        """Send again the frames that readers lack, then the events that waited."""
+        """Resend the frames that readers are missing, and then send the pending events."""
         self._held = False
         self._activity.changed.add(self._address)
         self._writer.repeat(missing)
         self.wake()
 
     def _try_again(self) -> None:
-        """Send events that had to wait. A tap that is not empty does not report further ones."""
+        """Retry sending the pending events. A tap that is not empty does not signal new ones."""
         self._retry = None
         self._pump()
         if self._waits_too_long():
@@ -206,7 +207,7 @@ class OutgoingBridge(Publisher):
         return self._retry is not None and self._transport.connected and self.stalled_s() > REPORT_S
 
     def _pump(self) -> None:
-        """Send the events of the tap, as far as their keys are here and the readers accept them.
+        """Send the events in the tap, as far as the available keys and the readers' credit allow.
 
         The rest stays pending.
         """
@@ -262,9 +263,9 @@ class OutgoingBridge(Publisher):
         return True
 
     def _limits(self) -> tuple[int, int]:
-        """(events, bytes) that the next frame may have.
+        """Return the `(events, bytes)` limits for the next frame.
 
-        The last frames ignore credit, because inlets can hold some events.
+        The final frames before a close ignore credit, because inlets can buffer some events.
         """
         if self._credit is None or not self._credited or self._closing:
             return FRAME_EVENTS_MAX, FRAME_BYTES_MAX
@@ -272,10 +273,7 @@ class OutgoingBridge(Publisher):
         return min(FRAME_EVENTS_MAX, events), min(FRAME_BYTES_MAX, size)
 
     def reader_asked(self, *, metadata: bool) -> None:
-        """Send from now on, because a reader has asked for the route.
-
-        Its heartbeat may not have arrived yet.
-        """
+        """Start sending, because a reader has requested the route. Its heartbeat may still be in flight."""
         self._on_demand = False
         if metadata:
             self._writer.metadata_requested()
@@ -286,12 +284,12 @@ class OutgoingBridge(Publisher):
         return self._sends_retained
 
     def withhold_retained(self) -> None:
-        """Give new readers no retained values from now on."""
+        """Stop sending retained values to new readers."""
         self._sends_retained = False
 
     @property
     def next_seq(self) -> int:
-        """The first event that is still to be sent. A new reader has to fetch those before it."""
+        """The sequence number of the next event to be sent. A new reader must fetch earlier events."""
         return self._queue.next_seq
 
     def beginning(self) -> LiveStart | None:
@@ -303,7 +301,7 @@ class OutgoingBridge(Publisher):
         return self._queue.stalled_s()
 
     def heartbeat_sent(self) -> None:
-        """Record that we sent a heartbeat, which readers have to answer with their credit."""
+        """Record that this node sent a heartbeat, to which readers must respond with their credit."""
         if self._credited and self._credit is not None and not self._held:
             self._credit.heartbeat_sent()
 
@@ -313,8 +311,10 @@ class OutgoingBridge(Publisher):
 
     @property
     def counters(self) -> dict[str, Any]:
-        """`offered`, `delivered` (sent), `dropped` by reason, `pending`, `frames`, `repeated` (frames sent
-        again after an outage), `too_large` and `credit`; for a request route also `writes`.
+        """The counters of this bridge.
+
+        The keys are `offered`, `delivered` (sent), `dropped` (by reason), `pending`, `frames`, `repeated`
+        (frames resent after an outage), `too_large` and `credit`. A request route also has `writes`.
         """
         counters = self._queue.counters()
         more = {} if self._write_server is None else {"writes": self._write_server.counters}

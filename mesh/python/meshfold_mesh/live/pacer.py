@@ -1,9 +1,8 @@
-"""`Pacer`: when the next frame of a route is due.
+"""Decides when the next frame of a route is due.
 
-A single event is sent at once. For a window after a frame, while that is on its way, further events are
-collected. While the events of a route come one at a time, and are published in the node's event loop, each is
-sent before `publish` returns. Otherwise the publisher first finishes its step of the loop, so that a burst
-becomes one frame.
+A single event is sent immediately. Further events are batched for a short window while that frame is in
+flight. As long as events are published one at a time in the node's event loop, each is sent before `publish`
+returns. Otherwise the publisher first finishes its iteration of the loop, so that a burst becomes one frame.
 
 Invariant: there is at most one timer, and no frame is due while it runs.
 """
@@ -17,7 +16,7 @@ from meshfold_core.concurrency.scope import Scope
 
 __all__ = ("BATCH_WINDOW_S", "Pacer")
 
-#: Seconds after a frame in which events are collected.
+#: Seconds after a frame during which events are batched.
 BATCH_WINDOW_S = 0.001
 
 
@@ -39,12 +38,12 @@ class Pacer:
         self._timer: asyncio.Handle | None = None
         #: no frame is sent before this time of the event loop
         self._next_s = 0.0
-        #: whether the last event came alone
+        #: Whether the last frame contained a single event.
         self.alone = False
 
     def event_arrived(self) -> None:
-        """Send an event that was just published: at once if it seems to be alone,
-        else in the next step of the loop.
+        """Send a new event: immediately if it is probably not part of a burst, or else in the next loop
+        iteration.
         """
         if self.alone and self._sends_in_publish and self._timer is None:
             self._pump()
@@ -70,11 +69,11 @@ class Pacer:
         return True
 
     def collect_until(self, at_s: float) -> None:
-        """Let no frame be due before a time of the event loop."""
+        """Batch events until the given event loop time."""
         self._next_s = at_s
 
     def _send_burst(self) -> None:
-        """Send the events that followed one that seemed to be alone."""
+        """Send the rest of a burst whose first event was sent on its own."""
         self._timer = None
         if self._pending():
             self._on_timer()

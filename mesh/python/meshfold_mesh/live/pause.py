@@ -1,4 +1,4 @@
-"""`Pause`: keeps what arrives for a route while earlier frames are fetched, and then handles it in order."""
+"""Buffers the messages of a route while earlier frames are fetched, and then processes them in order."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import Final
 
 __all__ = ("Pause",)
 
-#: Messages and bytes that are kept during a pause.
+#: Limits on the messages and bytes that are buffered during a pause.
 PAUSED_MAX: Final = 16_384
 PAUSED_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
 class Pause:
-    """It ends by itself when it has kept too much, so nothing is dropped here."""
+    """A bounded buffer of callbacks. The pause ends when the buffer is full, so nothing is dropped."""
 
     def __init__(self) -> None:
         self.is_on = False
@@ -25,14 +25,14 @@ class Pause:
         self.is_on = True
 
     def keep(self, handle: Callable[[], None], size_bytes: int) -> None:
-        """Keep the handling of a message until the pause ends."""
+        """Defer the processing of a message until the pause ends."""
         self._kept.append(handle)
         self._size_bytes += size_bytes
         if len(self._kept) >= PAUSED_MAX or self._size_bytes >= PAUSED_BYTES_MAX:
             self.end()
 
     def end(self) -> None:
-        """Handle what was kept. Idempotent."""
+        """End the pause and process the buffered messages. Idempotent."""
         kept = self._kept
         self.is_on = False
         self._kept = []

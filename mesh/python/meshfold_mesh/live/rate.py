@@ -1,4 +1,4 @@
-"""Measures the event rate and the latency of an incoming route. It gets one entry for each frame."""
+"""Measures the event rate and the latency of an incoming route, with one sample per frame."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from meshfold_mesh.protocol.route_rows import Latencies
 
 __all__ = ("RateMeter",)
 
-#: Frames kept. A route with more frames in the window is measured over a shorter time.
+#: Number of samples that are kept. A route with more frames in the window is measured over a shorter time.
 FRAMES_MAX: Final = 512
 WINDOW_NS: Final = 5_000_000_000
-#: The shortest window: two frames close together do not make a high rate.
+#: The minimum window, so that two frames in quick succession do not result in a high rate.
 WINDOW_NS_MIN: Final = 1_000_000_000
 #: Upper bounds of the histogram buckets, in seconds. One more bucket has the rest.
 BOUNDS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)

@@ -1,9 +1,9 @@
-"""Continues shared routes after the connection to the broker was lost, without a gap.
+"""Resumes shared routes without a gap after the connection to the broker was lost.
 
-While the connection is down, events wait in the taps. When it is back, each reader is asked for the last
-event that it has. Its answer also shows that it has subscribed again. Then the frames that a reader lacks are
-sent again, and after them the events that waited. A route waits `HOLD_S` for readers that do not answer.
-These fetch later what they missed (`missed_frames`).
+While the connection is down, events wait in the taps. After the reconnect, each reader is queried for its
+last event. The response also proves that the reader has subscribed again. The frames that a reader is missing
+are then resent, followed by the pending events. A route waits up to `HOLD_S` for readers that do not respond.
+Those readers fetch the missed frames later (see `missed_frames`).
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _Offsets = dict[str, int]
 async def ask_when_back(
     requester: Requester, node: Identity, call: Call[RequestT, ResponseT], request: RequestT
 ) -> ResponseT:
-    """Ask a node until it answers. The caller limits the time."""
+    """Retry a request until the node responds. The caller must apply a timeout."""
     while True:
         with contextlib.suppress(TransportTimeout):
             return await requester.ask(node, call, request)
@@ -58,7 +58,7 @@ async def ask_when_back(
 
 
 class Resumption:
-    """Holds and resumes the outgoing bridges of one node, and answers other nodes that do the same."""
+    """Holds and resumes the outgoing bridges of one node, and serves the offset queries of other nodes."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class Resumption:
         responder.serve(OFFSETS, self.answer)
 
     async def answer(self, sender: Identity, query: OffsetsQuery) -> Offsets:
-        """Answer `offsets`: the last event that is here of some routes of the sender."""
+        """Handle the query `offsets`: return the last event received on each of the sender's given routes."""
         producer = Producer(sender.tag, query.incarnation)
         bridges = filter(None, map(self._bridges.incoming.get, query.addresses))
         last_seqs = {bridge.use: bridge.offset(producer) for bridge in bridges}
@@ -128,9 +128,9 @@ class Resumption:
         return addresses
 
     async def _offsets(self, tag: bytes, addresses: list[str]) -> _Offsets:
-        """Ask a reader until it answers.
+        """Query a reader until it responds.
 
-        Routes are missing for which it does not in time, or not properly.
+        The result omits the routes for which no valid response arrives in time.
         """
         reader = self._directory.lookup(tag)
         offsets: _Offsets = {}
@@ -158,7 +158,7 @@ class Resumption:
             bridge.resume(missing)
 
     async def _confirm_connection(self) -> None:
-        """Return when the server has answered, and the resumption has begun if one is needed."""
+        """Wait until the server has responded, and until resuming has started if it is needed."""
         transport = self._connection.transport
         timeout_s = 5 * PAUSE_S
         while True:
@@ -171,10 +171,10 @@ class Resumption:
             await asyncio.sleep(PAUSE_S)
 
     async def _finish(self) -> None:
-        """Wait for the connection and for the resumption,
-        so that the last events and counters reach the readers.
+        """Wait for the connection and for resuming to finish, so that the last events and counters reach the
+        readers.
 
-        A connection may have ended without this node knowing yet, so it is tested first.
+        The connection may be broken without this node knowing yet, so it is tested first.
         """
         if any(self._held.values()) or any(map(self._readers, self._bridges.outgoing)):
             try:

@@ -28,10 +28,11 @@ from meshfold_mesh.rpc.requester import Requester
 
 __all__ = ("Retained", "RetainedClient", "RetainedEvent")
 
-#: If a grant limits the rate, the values arrive in parts: seconds before the next query, and for all of them.
+#: If a grant limits the rate, the values arrive in parts. These are the seconds between queries, and the
+#: timeout for the whole fetch.
 PAUSE_S: Final = 0.25
 FETCH_S: Final = 10.0
-#: The largest event that is accepted, with its metadata. No frame can have a larger one.
+#: The maximum size of an event, including its metadata. No frame can carry a larger one.
 EVENT_BYTES_MAX: Final = 64 * 1024 * 1024
 
 
@@ -61,36 +62,36 @@ class Retained:
     #: the incarnation of the owner that published them
     incarnation: bytes = b""
     schema_id: bytes = b""
-    #: of that schema, if the reader has another one
+    #: The description of that schema, if the reader has a different one.
     description: bytes = b""
     #: events from this number on are sent live
     next_seq: int = 1
-    #: in the order of their numbers
+    #: Sorted by sequence number.
     events: list[RetainedEvent] = field(default_factory=list[RetainedEvent])
-    #: None if that is unknown
+    #: Where the live stream started, or None if that is unknown.
     began: LiveStart | None = None
 
 
 @dataclass(slots=True)
 class _Fetch:
-    """One route that is fetched, and how much of it has arrived."""
+    """The progress of fetching one route."""
 
     address: str
     form: Literal["d", "m"]
     after: int
-    #: of the reader
+    #: The reader's schema.
     schema_id: bytes
     result: asyncio.Future[Retained]
     deadline: float
     retained: Retained = field(default_factory=Retained)
-    #: the beginning of an event that is too large for one answer, and its number
+    #: The received prefix of an event that is too large for one response, and its sequence number.
     part: bytearray = field(default_factory=bytearray)
     part_seq: int = 0
 
     def take(self, incarnation: bytes, row: RetainedRoute) -> bool:
-        """Apply one answer. Return whether it was the last.
+        """Apply one response. Return whether it was the last.
 
-        :raises FrameRejected: with reason `decode` if it does not continue what has arrived
+        :raises FrameRejected: with reason `decode` if it does not continue the data received so far
         """
         if self.retained.incarnation != incarnation:
             # The owner was restarted meanwhile.
@@ -123,11 +124,11 @@ class _Fetch:
             self.part.clear()
 
     def query(self) -> WantedRoute:
-        """Its entry in the next query."""
+        """Return the entry for this route in the next query."""
         return WantedRoute(self.address, self.form, self.after, self.part_seq, len(self.part), self.schema_id)
 
     def fail(self, error: MeshfoldError) -> None:
-        """End it with an error."""
+        """Fail the fetch with an error."""
         if not self.result.done():
             self.result.set_exception(error)
 
@@ -147,10 +148,10 @@ class RetainedClient:
         """Fetch the newest event of every key of a route from the owner with this tag.
 
         :param form: `d` for whole events, `m` for metadata only
-        :param after: leave out events up to this number
-        :raises TransportTimeout: if the owner does not answer in time
+        :param after: omit events up to this sequence number
+        :raises TransportTimeout: if the owner does not respond in time
         :raises GrantDenied: if it does not let this node read the route
-        :raises FrameRejected: if the answer is malformed or not authentic
+        :raises FrameRejected: if the response is malformed or not authentic
         """
         loop = asyncio.get_running_loop()
         fetch = _Fetch(

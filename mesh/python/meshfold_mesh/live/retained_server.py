@@ -1,4 +1,4 @@
-"""Answers readers that catch up: the newest event of every key of the routes that this node shares."""
+"""Serves the retained values of the routes that this node shares: the newest event of every key."""
 
 from __future__ import annotations
 
@@ -28,13 +28,14 @@ from meshfold_security import CaveatKind, Identity
 
 __all__ = ("RetainedServer",)
 
-#: Bytes of events in one answer, each counted with `EVENT_BYTES` more: as JSON they fit one control frame.
+#: Maximum bytes of events per response, with `EVENT_BYTES` of overhead per event, so that the JSON fits into
+#: one control frame.
 ANSWER_BYTES_MAX: Final = 480 * 1024
 EVENT_BYTES: Final = 64
 
 
 class _Page(NamedTuple):
-    """The events of one route that fit an answer."""
+    """The events of one route that fit into a response."""
 
     parts: list[EventPart]
     more: bool
@@ -42,7 +43,7 @@ class _Page(NamedTuple):
 
 
 class RetainedServer:
-    """Answers the query `retained`."""
+    """Serves the query `retained`."""
 
     def __init__(self, me: ThisNode, trust: MeshTrust, responder: Responder, bridges: Bridges) -> None:
         self._me = me
@@ -51,10 +52,10 @@ class RetainedServer:
         responder.serve(RETAINED, self.retained)
 
     async def retained(self, sender: Identity, query: RetainedQuery) -> RetainedResponse:
-        """Answer `retained`: for each route the events after a number, as far as they fit.
+        """Return the events of each route after a sequence number, as many as fit into the response.
 
-        :raises FrameRejected: with reason `decode` if it names something else than a route, `limit` for too
-            many routes without a grant
+        :raises FrameRejected: with reason `decode` if the query names something that is not a route, or
+            `limit` if it names too many routes without a grant
         """
         left = ANSWER_BYTES_MAX
         rows: list[RetainedRoute] = []
@@ -70,7 +71,8 @@ class RetainedServer:
             address = parse_address(query.address)
         except WiringError:
             raise FrameRejected("decode", "a question about retained values") from None
-        # The grant is checked first: who may not read a route does not learn whether it is shared.
+        # Check the grant first, so that a node without read permission cannot learn whether the route is
+        # shared.
         if not self._trust.book.decide(sender.tag, action, address).allowed:
             self._trust.claims.refuse(sender)
             return RetainedRoute(denied=f"{sender.name} may not {action.name} {address.short}"), 0
@@ -125,7 +127,7 @@ class RetainedServer:
         return _Page(parts, more, size)
 
     def _spend(self, decision: Decision, size_bytes: int) -> bool:
-        """Take an event off the budget of the sender's grant. Return whether the budget allows it now."""
+        """Charge an event to the rate limit of the sender's grant. Return whether the limit allows it now."""
         now_ns = self._me.clock.mono_ns()
         try:
             self._trust.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)

@@ -1,4 +1,4 @@
-"""`SealingRule`: when this node may seal a frame of a route, live or for the store."""
+"""Decides when this node may encrypt and sign a frame of a live or durable route."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ __all__ = ("SealingRule",)
 
 
 class SealingRule:
-    """A frame may be sealed if a voter has confirmed the policy recently enough,
-    and the keys of its epoch are here.
+    """Allows a frame if a voter has confirmed the policy recently enough and the epoch's keys are
+    available.
     """
 
     def __init__(self, keyring: Keyring, policy_sync: PolicySync, voter_client: VoterClient) -> None:
@@ -26,21 +26,24 @@ class SealingRule:
         self._voter_client = voter_client
         #: the grace periods of routes that have their own, by address
         self._grace_ms: dict[str, int] = {}
-        #: by shared address: for which revision of the keyring, and from when until when, its keys were found
+        #: For each shared address: the keyring revision and the time range for which its keys were found.
         self._keyed: dict[str, tuple[int, int, int]] = {}
 
     def limit_grace(self, route: Route[Any], seconds: float) -> None:
-        """Send a route for at most this time without hearing a voter. Raises as `check_grace`."""
+        """Limit how long a route is sent without contact with a voter.
+
+        It raises the errors of `check_grace`.
+        """
         self._grace_ms[route.address] = check_grace(seconds)
 
     def forget_keys(self, route: Route[Any]) -> None:
-        """Look for the keys of a route again, because it is shared anew."""
+        """Invalidate the cached key lookup of a route, because it is shared again."""
         self._keyed.pop(route.address, None)
 
     async def declare_keys(self, route: Route[Any]) -> None:
-        """Have the voters make keys for a shreddable route that has none of its own.
+        """Request keys from the voters for a shreddable route that has none of its own.
 
-        Raises as `VoterClient.ask`.
+        It raises the errors of `VoterClient.ask`.
         """
         if self._misses_own_keys(route):
             await self._voter_client.ask(KEY_DECLARE, DeclareShreddable(route.address))
@@ -49,13 +52,13 @@ class SealingRule:
         return route.shreddable and not self._keyring.epochs.outside(route.addr.tokens)
 
     def in_grace(self, route: Route[Any]) -> bool:
-        """Whether a voter confirmed the policy within the grace period of the mesh, and that of the route."""
+        """Return whether a voter confirmed the policy within the grace periods of both the mesh and the
+        route.
+        """
         return self.policy_sync.may_send(self._grace_ms.get(route.address))
 
     def may_seal(self, route: Route[Any], at_ms: int) -> bool:
-        """Whether a frame may be sealed at a time:
-        the policy is not too old, and the keys of its epoch are here.
-        """
+        """Return whether the policy is recent enough and the keys for the epoch at `at_ms` are available."""
         if not self.in_grace(route):
             return False
         if route.secrecy == "none":

@@ -1,6 +1,6 @@
-"""`SendQueue`: the events of a shared route that wait to be sent, and how far sending has come.
+"""The queue of a shared route's unsent events, and its send progress.
 
-Invariant: every event that was offered is sent, dropped or pending, also after `close`.
+Invariant: every offered event is sent, dropped or pending, even after `close`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from meshfold_native import EdgeCounters
 
 __all__ = ("TAP_EVENTS_MAX", "SendQueue")
 
-#: Events that the tap holds while they cannot be sent. Beyond that the oldest are dropped, and counted.
+#: Capacity of the tap while events cannot be sent. Beyond it, the oldest events are dropped and counted.
 TAP_EVENTS_MAX = 65_536
 
 
@@ -51,7 +51,7 @@ class SendQueue:
         self.tap = graph.links.tap(
             route, capacity=TAP_EVENTS_MAX, flow=flow, own=True, on_ready=self._on_ready
         )
-        #: events below this number were sent, or published before this queue was made
+        #: Events below this sequence number were sent, or were published before this queue was created.
         self.next_seq = graph.flow.published(route) + 1
 
     def _on_ready(self) -> None:
@@ -68,21 +68,21 @@ class SendQueue:
         return batch
 
     def done(self, last_seq: int, *, sent: bool) -> None:
-        """Record that the batch from `take` was sent, or given up."""
+        """Record that the batch from `take` was sent or dropped."""
         self._sent_seq = last_seq
         self.next_seq = last_seq + 1
         if sent:
             self._progress_ns = self._clock.mono_ns()
 
     def beginning(self) -> LiveStart | None:
-        """The first number that was offered to readers, and how many ms ago."""
+        """Return the first sequence number that was offered to readers, and its age in milliseconds."""
         if self._first_ms is None:
             return None
         return LiveStart(self._first_seq, self._clock.mono_ms() - self._first_ms)
 
     def stalled_s(self) -> float:
-        """Seconds since the last event was sent, while events wait;
-        0 if none waits, or readers limit the route.
+        """Return the seconds since the last send, or 0 if no event is pending or readers apply
+        backpressure.
         """
         waits = self.tap.pending and not self.limited
         return (self._clock.mono_ns() - self._progress_ns) / 1e9 if waits else 0.0
@@ -98,7 +98,7 @@ class SendQueue:
             published=published,
             first_seq=self._first_seq,
             offered=counters.offered,
-            # Readers would count the frames that are to be sent again as lost.
+            # Otherwise readers would count the frames that are about to be resent as lost.
             sent_seq=0 if held else self._sent_seq,
             pending=counters.pending,
             dropped=dict(counters.dropped),

@@ -1,6 +1,6 @@
-"""The last frames that a node has sent.
+"""A buffer of the frames that a node sent most recently.
 
-If the broker dies, some of them were still on their way, and are sent again.
+If the broker fails, the frames that were still in flight are resent from this buffer.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from meshfold_security import CLOCK_MS_MAX
 
 __all__ = ("KEPT_MS", "SentFrame", "SentFrames")
 
-#: Limits for all routes together. The time is longer than it takes to notice a silent server.
+#: Limits for all routes together. The time is longer than it takes to detect an unresponsive server.
 FRAMES_MAX: Final = 16_384
 BYTES_MAX: Final = 8 * 1024 * 1024
 KEPT_MS: Final = 20_000
 
 
 class SentFrame(NamedTuple):
-    """A sealed frame, with the number of its last event and its stamp."""
+    """An encrypted frame, with the sequence number of its last event and its timestamp."""
 
     subject: str
     data: bytes
@@ -52,7 +52,7 @@ class SentFrames:
             self._size_bytes -= len(frames.popleft().data)
 
     def numbered(self, first: int) -> Iterator[tuple[int, SentFrame]]:
-        """The frames from a number on, with their numbers."""
+        """Return the frames from number `first` onwards, with their numbers."""
         oldest = self.count - len(self._frames)
         return islice(enumerate(self._frames, oldest), min(max(0, first - oldest), len(self._frames)), None)
 

@@ -1,7 +1,7 @@
-"""`SharedSchemas`: the schemas with which a node has shared its live routes, in its file `schemas`.
+"""Records the schemas with which a node has shared its live routes, in its file `schemas`.
 
-Sharing a live route asks no voter, so the node itself refuses a change that would stop the readers.
-For durable routes the voters do.
+Sharing a live route involves no voter, so the node itself rejects a schema change that would break readers.
+For durable routes, the voters perform this check.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from meshfold_mesh.member.enrolment.restart_state import RestartState
 __all__ = ("SharedSchemas",)
 
 FILE: Final = "schemas"
-#: Routes that are remembered, and schemas of each. The oldest are forgotten.
+#: Maximum number of routes, and of schemas per route. The oldest are evicted.
 ROUTES_MAX: Final = 32_768
 SCHEMAS_EACH_MAX: Final = 16
 
@@ -34,7 +34,7 @@ class _Saved(msgspec.Struct):
 
 
 def _read(path: Path) -> _Saved:
-    """A missing or damaged file has no schemas. Readers still report a mismatch."""
+    """Load the file. If it is missing or corrupt, return no schemas; readers still report a mismatch."""
     try:
         return msgspec.msgpack.decode(path.read_bytes(), type=_Saved)
     except (OSError, ValueError, msgspec.MsgspecError):
@@ -42,7 +42,7 @@ def _read(path: Path) -> _Saved:
 
 
 class SharedSchemas:
-    """Any thread may use it."""
+    """The schema history of the shared live routes. Thread-safe."""
 
     def __init__(self, files: RestartState) -> None:
         self._files = files
@@ -51,11 +51,11 @@ class SharedSchemas:
         self._saved: _Saved | None = None
 
     def admit(self, route: Route[Any]) -> None:
-        """Remember the schema of a route that is about to be shared.
+        """Check and record the schema of a route that is about to be shared.
 
-        A node without state on disk remembers nothing.
+        A node without state on disk records nothing.
 
-        :raises SchemaMismatch: if it is not compatible with an earlier one of the same version
+        :raises SchemaMismatch: if the schema is incompatible with an earlier one of the same version
         """
         writer = self._files.writer
         schema = route.schema

@@ -1,5 +1,6 @@
-"""Lazy payloads between nodes: a reader fetches chunks from the node that published the event,
-or from the store.
+"""Transfers lazy payloads between nodes.
+
+A reader fetches the chunks from the node that published the event, or from the store.
 """
 
 __all__ = ()

@@ -36,28 +36,28 @@ __all__ = ("PayloadClient",)
 #: Seconds between two attempts.
 PAUSE_S: Final = 0.25
 
-#: Fetches a chunk within a time. Returns None if it does not have it.
+#: Fetches a chunk from one location within a timeout. It returns None if the chunk is not there.
 Place = Callable[[Event[Any], ChunkQuery, float], Awaitable[ChunkPart | None]]
 
 
 class Members(Protocol):
-    """Knows the members that this node has not heard itself."""
+    """Looks up members from which this node receives no heartbeats."""
 
     async def find(self, *, id: str) -> Identity | None:
-        """Return the living member with an id; None if there is none."""
+        """Return the online member with this id, or None."""
         ...
 
 
 class ChunkStore(Protocol):
-    """Has the chunks that producers have stored."""
+    """Provides the chunks that producers have stored."""
 
     async def fetch_chunk(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart | None:
-        """Return a chunk within a time; None if it is not stored."""
+        """Return a chunk within the timeout, or None if it is not stored."""
         ...
 
 
 class PayloadClient:
-    """Asks the producer of an event, and the store.
+    """Fetches chunks from the producer of an event, or from the store.
 
     Implements `RemotePayloads`. Create it in the node's event loop.
     """
@@ -88,7 +88,7 @@ class PayloadClient:
         graph.payloads.use_remote(self)
 
     def check_thread(self) -> None:
-        """Return if this thread may wait for another node.
+        """Check that this thread may block while it waits for another node.
 
         :raises WiringError: in the node's event loop
         """
@@ -142,7 +142,7 @@ class PayloadClient:
         return await self._requester.ask(await self._link_runner.find(), SITE_PAYLOAD, request, timeout_s + 1)
 
     async def ask_producer(self, producer: bytes, query: ChunkQuery, timeout_s: float) -> ChunkPart:
-        """Ask a node of this mesh once. Raises as `Requester.ask`."""
+        """Send one request to a node of this mesh. It raises the errors of `Requester.ask`."""
         owner = self._trust.directory.lookup(producer) or await self._members.find(id=producer.hex())
         if owner is None:
             raise TransportTimeout("it is not running", subject=query.route, timeout_s=timeout_s)
@@ -151,10 +151,10 @@ class PayloadClient:
     async def _ask(
         self, event: Event[Any], places: list[Place], query: ChunkQuery, timeout_s: float
     ) -> ChunkPart:
-        """Ask the places in turn. The one that answers is asked first for the next chunk."""
+        """Try each location in turn. The one that responds is tried first for the next chunk."""
         loop = self._loop
         because = "it is not running"
-        # It doubles with each attempt, for slow links.
+        # The timeout doubles with each attempt, to allow for slow links.
         ask_s = PAYLOAD.timeout_s
         end = loop.time() + timeout_s
         while (left_s := end - loop.time()) > 0:
@@ -170,7 +170,7 @@ class PayloadClient:
                 if part is not None:
                     places.insert(0, places.pop(places.index(place)))
                     return part
-            # An owner that is only busy may still send what the store refuses.
+            # An owner that is merely busy may still send a chunk that the store denies.
             refusals = [
                 failure for failure in errors if not (failure.retryable or isinstance(failure, PayloadGone))
             ]
@@ -193,7 +193,7 @@ class PayloadClient:
         )
 
     def close(self) -> None:
-        """End all fetches with `TransportClosed`. Idempotent."""
+        """Fail all running fetches with `TransportClosed`. Idempotent."""
         self._graph.payloads.use_remote(None)
         with self._lock:
             self._closed = True

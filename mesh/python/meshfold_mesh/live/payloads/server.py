@@ -1,4 +1,4 @@
-"""Answers the query `payload`: the chunks of lazy payloads on the routes that this node shares."""
+"""Serves the query `payload`, which returns chunks of lazy payloads on the routes that this node shares."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ from meshfold_security import CaveatKind, GrantStore, Identity
 
 __all__ = ("PayloadServer", "authorize")
 
-#: Sources that are read at once. The node needs its other threads for its own files.
+#: Maximum number of concurrent reads. The node needs its other threads for its own files.
 READS_MAX: Final = 2
-#: Queries that wait for them. Further readers are told to try again.
+#: Maximum number of queued queries. Further readers get a retryable error.
 WAITING_MAX: Final = 32
 
 
@@ -86,7 +86,7 @@ class PayloadServer:
         decision = authorize(self._trust.book, sender, address, Reference.parse(query.reference))
         route = self._bridges.shared(address.text)
         if route is None:
-            # Readers try again, because this node may just have started.
+            # The error is retryable, because this node may have only just started.
             raise WouldBlock(f"{self._me.name} does not share {address.short}", route=address.short)
         if not self._rule.in_grace(route):
             raise NoQuorum(
