@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshfold_mesh.live.lateness import Lateness
+from meshfold_mesh.live.load_shedder import LoadShedder
 
 FRAME_BYTES = 6 << 20
 FRAME_MS = 33
@@ -13,7 +13,7 @@ BROKER_BYTES_MAX = 64 << 20
 
 def watch(handling_ms: int, *, clock_step_ms: int = 0) -> tuple[list[int], int]:
     """Return the frames that a reader has taken of 600, and the most bytes that have waited for it."""
-    lateness = Lateness()
+    lateness = LoadShedder()
     taken: list[int] = []
     now_ms = most_bytes = 0
     for number in range(1, 601):

@@ -15,7 +15,7 @@ from meshfold.core.errors import TransportTimeout
 from meshfold.mesh import Node
 from meshfold.security import Capability, Caveat, CaveatKind
 from meshfold_mesh.live.catch_up import INCARNATIONS_MAX, Producer
-from meshfold_mesh.live.retained_client import Retained, RetainedClient
+from meshfold_mesh.live.retained_client import RetainedClient, RetainedValues
 from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.contacts import CONTACTS
@@ -97,8 +97,8 @@ async def test_a_value_larger_than_a_message_arrives_whole(mesh: LocalMesh) -> N
 async def test_a_reader_follows_any_number_of_restarts_and_keeps_their_losses(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def two_events_ago(*_: object) -> Retained:
-        return Retained(producer.incarnation, STATE.schema.id, next_seq=3, began=LiveStart(1, -1))
+    async def two_events_ago(*_: object) -> RetainedValues:
+        return RetainedValues(producer.incarnation, STATE.schema.id, next_seq=3, began=LiveStart(1, -1))
 
     monkeypatch.setattr(RetainedClient, "fetch", two_events_ago)
     async with mesh.node("hub") as hub:

@@ -15,7 +15,14 @@ from typing import Final
 from meshfold_core.errors import ConfigError
 from meshfold_core.files import replace_file
 
-__all__ = ("FileWriter", "as_config_error", "leads_outside", "read_named", "read_named_text", "write_private")
+__all__ = (
+    "FileWriter",
+    "as_config_error",
+    "read_named",
+    "read_named_text",
+    "resolves_outside",
+    "write_private",
+)
 
 #: Seconds before `FileWriter` tries a failed write again.
 RETRY_S: Final = 1.0
@@ -32,7 +39,7 @@ def as_config_error(action: str) -> Generator[None]:
         ) from error
 
 
-def leads_outside(path: Path, folder: Path) -> bool:
+def resolves_outside(path: Path, folder: Path) -> bool:
     """Return whether a path is outside a folder once all symbolic links are followed.
 
     It does not have to exist.

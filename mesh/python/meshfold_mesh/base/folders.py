@@ -14,13 +14,13 @@ from typing import IO, Final, Self
 
 from meshfold_core.errors import ConfigError
 from meshfold_core.formats import VERSION_FILE, Format
-from meshfold_mesh.base.files import leads_outside
+from meshfold_mesh.base.files import resolves_outside
 from meshfold_mesh.base.forks import register_after_fork
 
-__all__ = ("FolderLock", "check_links", "is_trusted", "state_folder", "taking_turns", "user_folder")
+__all__ = ("FolderLock", "check_links", "is_trusted", "lock_folder", "state_folder", "user_folder")
 
 #: A folder with one of these files is a state folder.
-OURS: Final = frozenset(
+STATE_FILES: Final = frozenset(
     {"lock", "context.json", "authority", "member.json", "join.body", "identity", "root.key", VERSION_FILE}
 )
 #: Entries that exist in an empty file system.
@@ -59,7 +59,7 @@ def state_folder(path: Path) -> Path:
             item="--dir",
         ) from error
     names = {entry.name for entry in entries}
-    if names and not names & OURS:
+    if names and not names & STATE_FILES:
         raise ConfigError(
             f"{path} holds files that are not Meshfold's, such as {min(names)}",
             fix="choose a folder that is empty or new",
@@ -82,7 +82,7 @@ def check_links(folder: Path) -> None:
             path = Path(entry.path)
             if entry.is_dir(follow_symlinks=False):
                 waiting.append(path)
-            elif entry.is_symlink() and path.parent != folder / CONTEXTS and leads_outside(path, folder):
+            elif entry.is_symlink() and path.parent != folder / CONTEXTS and resolves_outside(path, folder):
                 raise ConfigError(
                     f"{path} is a symbolic link that leads out of the state folder",
                     fix="remove it. To use another disk, mount it there, or move the whole folder",
@@ -237,7 +237,7 @@ class FolderLock:
 
 
 @contextlib.contextmanager
-def taking_turns(folder: Path) -> Generator[None]:
+def lock_folder(folder: Path) -> Generator[None]:
     """Hold an exclusive lock on a folder for the duration of the block, waiting for other processes and
     threads.
 

@@ -10,12 +10,12 @@ from typing import Any, Generic, TypeVar
 from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import TransportTimeout, WiringError
 
-__all__ = ("Reply", "is_inside")
+__all__ = ("Reply", "is_running_loop")
 
 T = TypeVar("T")
 
 
-def is_inside(loop: asyncio.AbstractEventLoop) -> bool:
+def is_running_loop(loop: asyncio.AbstractEventLoop) -> bool:
     """Return whether this thread is running the given event loop."""
     try:
         return asyncio.get_running_loop() is loop
@@ -37,7 +37,7 @@ class Reply(Generic[T]):
         self._future: concurrent.futures.Future[T] | None = None
         if isinstance(work, asyncio.Future):
             self._task = work
-        elif is_inside(loop):
+        elif is_running_loop(loop):
             self._task = loop.create_task(work)
         else:
             self._future = asyncio.run_coroutine_threadsafe(work, loop)

@@ -22,7 +22,7 @@ from meshfold_core.ports.connectors import Setup, TakesSetpoints
 from meshfold_core.writes.binding import WriteBinding
 from meshfold_mesh.rpc.write_server import WriteServer
 
-__all__ = ("ServeRequests", "Setpoints")
+__all__ = ("ServeRequests", "SetpointWriter")
 
 #: Shares a request route until the scope closes, and returns the server that accepts its requests.
 ServeRequests = Callable[[Scope, Route[Any]], WriteServer]
@@ -36,7 +36,7 @@ WAITING_MAX: Final = 256
 _log = get_logger("meshfold.mesh")
 
 
-class Setpoints:
+class SetpointWriter:
     """Accepts the requests of a binding until the scope closes. The key of a request names the tag.
 
     :param tally: counts `setpoints_written`, `setpoints_refused`, and `setpoints_unknown` for requests
@@ -70,9 +70,9 @@ class Setpoints:
     def _add(self, request: Event[Any], due_s: float) -> None:
         due_s = min(due_s, self._scope.loop.time() + self._server.left_s(request))
         if self._waiting is None:
-            self._refuse(request, "the device is not connected")
+            self._reject(request, "the device is not connected")
         elif self._waiting.full():
-            self._refuse(request, "too many setpoints wait")
+            self._reject(request, "too many setpoints wait")
         else:
             self._waiting.put_nowait((request, due_s))
 
@@ -88,18 +88,18 @@ class Setpoints:
         finally:
             self._waiting = None
             while not waiting.empty():
-                self._refuse(waiting.get_nowait()[0], "the connection has ended")
+                self._reject(waiting.get_nowait()[0], "the connection has ended")
 
     async def _write(self, setup: Setup, request: Event[Any], due_s: float) -> None:
         if request.key is None:
-            return self._refuse(request, "it names no tag: pass key=")
+            return self._reject(request, "it names no tag: pass key=")
         if due_s - self._scope.loop.time() < BEGIN_S:
-            return self._refuse(request, "it has waited too long, or its timeout is too short")
+            return self._reject(request, "it has waited too long, or its timeout is too short")
         try:
             async with asyncio.timeout_at(due_s):
                 value = await self._device.write(request.key, request.value)
         except Rejected as error:
-            return self._refuse(request, setup.describe(error))
+            return self._reject(request, setup.describe(error))
         except BaseException:
             self._tally["setpoints_unknown"] += 1
             raise
@@ -110,7 +110,7 @@ class Setpoints:
             _log.warning("%s was written, but its value cannot be reported: %s", request.key, error)
         self._shadow.acknowledge(request)
 
-    def _refuse(self, request: Event[Any], reason: str) -> None:
+    def _reject(self, request: Event[Any], reason: str) -> None:
         self._tally["setpoints_refused"] += 1
         _log.warning("the setpoint %r of %s was refused: %s", request.key, request.route.text, reason)
         self._shadow.acknowledge(request, accepted=False)

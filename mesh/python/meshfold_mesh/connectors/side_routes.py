@@ -40,15 +40,15 @@ class RefusedRecord:
 
 def quality_route(into: Route[Any]) -> Route[Quality]:
     """Return the route `STREAM-quality`. Raises `WiringError` if that name is too long."""
-    return _beside(into, "quality", Schema.json(Quality))
+    return _companion(into, "quality", Schema.json(Quality))
 
 
 def refused_route(into: Route[Any]) -> Route[RefusedRecord]:
     """Return the route `STREAM-refused`. Raises `WiringError` if that name is too long."""
-    return _beside(into, "refused", Schema.json(RefusedRecord))
+    return _companion(into, "refused", Schema.json(RefusedRecord))
 
 
-def _beside(into: Route[Any], suffix: str, schema: Schema[T]) -> Route[T]:
+def _companion(into: Route[Any], suffix: str, schema: Schema[T]) -> Route[T]:
     address = replace(into.addr, stream=f"{into.addr.stream}-{suffix}")
     return Route(address, schema, into.secrecy, into.shreddable).with_options(
         retention=into.retention, retention_bytes=SIDE_BYTES

@@ -22,7 +22,7 @@ from meshfold_core.model.route import Route
 from meshfold_core.ports.connectors import REASON_CHARS_MAX, Reading, Readings
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.connectors.options import SourceOptions
-from meshfold_mesh.connectors.qualities import Qualities, QualityChange
+from meshfold_mesh.connectors.quality_tracker import QualityChange, QualityTracker
 from meshfold_mesh.connectors.recent_ids import RecentIds
 from meshfold_mesh.connectors.side_routes import Quality, RefusedRecord, quality_route, refused_route
 from meshfold_mesh.log.disk.committer import Committer
@@ -69,8 +69,8 @@ class SourceStore:
         self._key = f"source/{options.route.address}/{options.name}"
         self._saved = _SavedSource()
         self._ids = RecentIds("", options.ids_max, ())
-        self.qualities = Qualities(follows_good=False)
-        self.last_refusal = ""
+        self.qualities = QualityTracker(follows_good=False)
+        self.last_rejection = ""
 
     @property
     def offset(self) -> bytes | None:
@@ -98,7 +98,7 @@ class SourceStore:
         self._ids = RecentIds(prefix, self._options.ids_max, await store.scan(prefix))
         good = await store.get(f"{self._key}/good") if follows_good else None
         tags = msgspec.msgpack.decode(good, type=list[str | None]) if good else []
-        self.qualities = Qualities(follows_good=follows_good, good=tags)
+        self.qualities = QualityTracker(follows_good=follows_good, good=tags)
 
     async def save(self, readings: Readings) -> None:
         """Publish readings, and wait without a timeout until they are on disk.
@@ -182,7 +182,7 @@ class SourceStore:
     async def _take(self, reading: Reading, now_ns: int, now_s: float) -> QualityChange | None:
         """Publish or reject a reading. Return the resulting change in its tag's quality, if any."""
         if reading.quality == "refused":
-            await self._refuse(reading, reading.reason)
+            await self._reject(reading, reading.reason)
             return None
         key = reading.key
         try:
@@ -194,7 +194,7 @@ class SourceStore:
             self._check_size(reading.value)
             await self._publish(self._options.route, reading.value, key, time_ns)
         except (MeshfoldError, ValueError, TypeError, OverflowError) as error:
-            await self._refuse(reading, str(error))
+            await self._reject(reading, str(error))
             return None
         self._tally["published"] += 1
         # A value that did not change during a gap has an old timestamp, which must not move the end of the
@@ -222,7 +222,7 @@ class SourceStore:
         if not isinstance(value, float | int) and len(route.encode_value(value)) > VALUE_BYTES_MAX:
             raise WiringError(f"it is larger than {VALUE_BYTES_MAX} bytes", item="value")
 
-    async def _refuse(self, reading: Reading, reason: str) -> None:
+    async def _reject(self, reading: Reading, reason: str) -> None:
         payload = ascii(reading.value).encode() if reading.raw is None else reading.raw
         record = RefusedRecord(
             self._options.name, _printable(reason), payload[:PAYLOAD_BYTES_MAX], len(payload)
@@ -230,7 +230,7 @@ class SourceStore:
         key = None if reading.key is None else str(reading.key).encode(errors="replace")[:KEY_BYTES_MAX]
         await self._publish(self._refused, record, key.decode(errors="ignore") if key else None, None)
         self._tally["refused"] += 1
-        self.last_refusal = record.reason
+        self.last_rejection = record.reason
 
     async def _publish(self, route: Route[Any], value: object, key: str | None, time_ns: int | None) -> None:
         try:

@@ -24,7 +24,7 @@ from meshfold_mesh.protocol.records import Tally
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_native import forget_producer
 
-__all__ = ("Keyless", "LiveAccounts")
+__all__ = ("LiveAccounts", "MissingKeys")
 
 #: Maximum number of incarnations per producer whose last tally is kept.
 INCARNATIONS_MAX: Final = 64
@@ -32,7 +32,7 @@ INCARNATIONS_MAX: Final = 64
 TRACKED_MAX: Final = 192
 
 
-class Keyless(NamedTuple):
+class MissingKeys(NamedTuple):
     """The state of the frames that arrived before their key."""
 
     #: Producers whose last tally covers frames that are still waiting.
@@ -105,7 +105,7 @@ class LiveAccounts:
             dropped += self._dropped(Producer(known.producer, known.incarnation), known.counters.dropped)
         return delivered, dict(dropped)
 
-    def rows(self, reader: str, keyless: Keyless) -> list[FlowRow]:
+    def rows(self, reader: str, keyless: MissingKeys) -> list[FlowRow]:
         """Return one row for each incarnation of a producer."""
         return [
             self._row(
@@ -114,7 +114,7 @@ class LiveAccounts:
             for known in self._inlet.producers()
         ]
 
-    def empty_row(self, reader: str, keyless: Keyless) -> FlowRow:
+    def empty_row(self, reader: str, keyless: MissingKeys) -> FlowRow:
         """Return a row without a producer."""
         return self._row(reader, Producer(b"", b""), sum_counters([]), 0, keyless)
 
@@ -148,7 +148,7 @@ class LiveAccounts:
         self._unknown_tails.pop(producer, None)
 
     def _row(
-        self, reader: str, producer: Producer, counters: Any, last_seq: int, keyless: Keyless
+        self, reader: str, producer: Producer, counters: Any, last_seq: int, keyless: MissingKeys
     ) -> FlowRow:
         tally = self._tallies.get(producer)
         lost = dict(self._dropped(producer, counters.dropped))

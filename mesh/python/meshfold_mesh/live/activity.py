@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-__all__ = ("Activity",)
+__all__ = ("RouteActivity",)
 
 
 @dataclass(frozen=True, slots=True)
-class Activity:
+class RouteActivity:
     """Sets of route addresses. The outgoing bridges of a node add themselves, from any thread."""
 
     #: routes whose counters may have changed since the last heartbeat

@@ -9,7 +9,7 @@ from meshfold_core.errors import WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
-from meshfold_mesh.live.activity import Activity
+from meshfold_mesh.live.activity import RouteActivity
 from meshfold_mesh.live.catch_up import Producer
 from meshfold_mesh.live.incoming import QUIET_BEATS, IncomingBridge
 from meshfold_mesh.live.matching import MatchedBridge, MatchingBridge
@@ -68,7 +68,7 @@ class _Table(dict[str, B]):
         return [(address, self[address]) for address in self]
 
 
-class _Heard(NamedTuple):
+class _LastHeartbeat(NamedTuple):
     """The last heartbeat of a producer."""
 
     tallies: list[Tally]
@@ -104,10 +104,10 @@ class Bridges:
         #: The bridges of routes with placeholders. The bridges of the matching routes are in `incoming`.
         self.matching = _Table[MatchingBridge]()
         #: The last heartbeat of each producer, by tag.
-        self._heard: dict[bytes, _Heard] = {}
+        self._last_heartbeats: dict[bytes, _LastHeartbeat] = {}
         #: the last frames of the outgoing bridges
         self.sent = SentFrames()
-        self.activity = Activity()
+        self.activity = RouteActivity()
         #: the newest tally of each outgoing bridge, by address and as a list
         self._tallies: dict[str, Tally] = {}
         self._tally_list: list[Tally] = []
@@ -126,7 +126,7 @@ class Bridges:
         #: The route uses at the time when the node began to stop.
         self._final_uses: list[str] | None = None
 
-    def check_room_to_share(self, route: Route[Any]) -> None:
+    def check_share_limit(self, route: Route[Any]) -> None:
         """Check that the limit on shared routes allows another outgoing bridge.
 
         Closed bridges count, because heartbeats still carry their final counters.
@@ -136,7 +136,7 @@ class Bridges:
         if len(self.outgoing) >= ROUTES_MAX and route.address not in self.outgoing:
             raise _too_many(route, "share")
 
-    def check_room_to_read(self, route: Route[Any]) -> None:
+    def check_read_limit(self, route: Route[Any]) -> None:
         """Check that the limit on read routes allows another incoming bridge.
 
         :raises WiringError: if this node reads `ROUTES_MAX` routes live
@@ -162,13 +162,13 @@ class Bridges:
         self.incoming.revision += 1
         self.uses_changed()
 
-    def reading_the_store(self, route: Route[Any]) -> RouteReader | None:
+    def store_reader_for(self, route: Route[Any]) -> RouteReader | None:
         """Return the open store reader that delivers all events of a route to the graph, if any."""
         readers = (self.stored.get(route.address), *self.stored_patterns.values())
         open_readers = (reader for reader in readers if reader is not None and reader.state != "closed")
         return next((reader for reader in open_readers if reader.route.addr.covers(route.addr)), None)
 
-    def require_apart(self, route: Route[Any], *, from_store: bool) -> None:
+    def require_no_overlap(self, route: Route[Any], *, from_store: bool) -> None:
         """Check that a new reader would not deliver the same events as a reader with another address.
 
         Live readers avoid duplicates by skipping each other's routes. A store reader cannot, because it has
@@ -281,7 +281,7 @@ class Bridges:
         """
         if not tallies or not (self.incoming or self.matching):
             return
-        last = self._heard.get(producer.tag) or _Heard([], [], 0, 0)
+        last = self._last_heartbeats.get(producer.tag) or _LastHeartbeat([], [], 0, 0)
         revision = self.incoming.revision
         look = not last.beats % QUIET_BEATS
         due = tallies if look or last.revision != revision else last.due(tallies, difference)
@@ -293,7 +293,7 @@ class Bridges:
             if (bridge := self.incoming.get(tally.address)) is not None
             and not bridge.on_tally(producer, tally, look=look)
         ]
-        self._heard[producer.tag] = _Heard(tallies, active, revision, last.beats + 1)
+        self._last_heartbeats[producer.tag] = _LastHeartbeat(tallies, active, revision, last.beats + 1)
 
     def _offer(self, tallies: list[Tally]) -> None:
         """Offer the routes that have no reader to the bridges of routes with placeholders."""
@@ -314,7 +314,7 @@ class Bridges:
 
         If it did not stop cleanly, its last events may be unknown.
         """
-        self._heard.pop(tag, None)
+        self._last_heartbeats.pop(tag, None)
         for bridge in self.readers():
             bridge.producer_ended(tag, incarnation, clean=clean)
         for listener in self._end_listeners:

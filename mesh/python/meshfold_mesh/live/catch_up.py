@@ -18,7 +18,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import DecodeError, FrameRejected, MeshfoldError, SchemaMismatch, TaintExceeded
 from meshfold_core.logs import get_logger
 from meshfold_core.model.registry import Taint
-from meshfold_mesh.live.retained_client import Retained
+from meshfold_mesh.live.retained_client import RetainedValues
 from meshfold_security import Opened
 
 __all__ = ("CatchUp", "Producer")
@@ -63,8 +63,8 @@ class CatchUp:
         route: str,
         scope: Scope,
         *,
-        fetch: Callable[[bytes, int], Awaitable[Retained]],
-        push_retained: Callable[[Producer, Retained, int, Sequence[Taint]], None],
+        fetch: Callable[[bytes, int], Awaitable[RetainedValues]],
+        push_retained: Callable[[Producer, RetainedValues, int, Sequence[Taint]], None],
         push: Callable[[Opened, Sequence[Taint]], None],
         on_following: Callable[[Producer], None],
         reject: Callable[[str, str], None],
@@ -179,7 +179,7 @@ class CatchUp:
         finally:
             state.asking = False
 
-    def _take(self, producer: Producer, state: _State, retained: Retained) -> None:
+    def _take(self, producer: Producer, state: _State, retained: RetainedValues) -> None:
         if state.waiting is None:
             self._push_retained(producer, retained, retained.next_seq, (Taint.ORDER_KEYED,))
             return

@@ -117,7 +117,7 @@ class BridgeFactory:
             [flow, configured.sources.get(route), configured.default, DEFAULT_FLOW, builtin_policy(route)]
         )
         self._trust.require(Action.OWN, route)
-        self._bridges.check_room_to_share(route)
+        self._bridges.check_share_limit(route)
         if not stored and route.addr.layer != "internal":
             self._schemas.admit(route)
         bridge = OutgoingBridge(
@@ -138,7 +138,7 @@ class BridgeFactory:
             flow=policy,
             write_server=self._write_server(route, fence),
         )
-        self.rule.forget_keys(route)
+        self.rule.invalidate_keys(route)
         self._bridges.add_outgoing(bridge)
         return bridge
 
@@ -173,11 +173,11 @@ class BridgeFactory:
             raise WiringError(
                 f"{route.text} is read from the store already", fix="use that bridge", item=route.text
             )
-        bridges.require_apart(route, from_store=False)
+        bridges.require_no_overlap(route, from_store=False)
         bridges.stored.pop(route.address, None)
         self._trust.require(Action.META_READ, route)
         form: Literal["d", "m"] = "d" if self._trust.allows(Action.PAYLOAD_OPEN, route) else "m"
-        bridges.check_room_to_read(route)
+        bridges.check_read_limit(route)
         bridge = (
             self._read_matches(route, form)
             if route.placeholders

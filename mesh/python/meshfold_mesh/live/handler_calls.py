@@ -30,12 +30,12 @@ from meshfold_mesh.telemetry import Recorder
 from meshfold_mesh.telemetry.app_spans import handler_span
 from meshfold_native import note_failure, with_payload
 
-__all__ = ("CLOSE_S", "FOR_EVER", "EventSource", "HandlerCalls")
+__all__ = ("CLOSE_S", "RETRY_FOREVER", "EventSource", "HandlerCalls")
 
 T = TypeVar("T")
 
 #: The default on a durable route. With this backoff, the attempts last for centuries.
-FOR_EVER: Final = Retry(999_999_999, backoff_max=30.0)
+RETRY_FOREVER: Final = Retry(999_999_999, backoff_max=30.0)
 #: Maximum number of events that wait for one handler. It is raised to twice the capacity of the concurrent
 #: calls if that is larger.
 WAITING_MAX: Final = 4096
@@ -236,14 +236,14 @@ class HandlerCalls(Generic[T]):
                 " and tries again"
             )
             self._scope.report("failing", f"{what}: {reason}")
-            self._scope.call_later(self._retry.pause(first.attempts), partial(self._repeat, taken))
+            self._scope.call_later(self._retry.pause(first.attempts), partial(self._requeue, taken))
         elif len(taken) > 1:
-            self._repeat(taken)
+            self._requeue(taken)
         else:
             self._end(taken)
             self._source.on_dead_letter(first, reason)
 
-    def _repeat(self, taken: list[WaitingEvent[T]]) -> None:
+    def _requeue(self, taken: list[WaitingEvent[T]]) -> None:
         for waiting in taken:
             # An event caches its decoded value, which the failed call may have modified.
             if (payload := waiting.event.payload) is not None:

@@ -20,16 +20,16 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.registry import FrameKind, Taint
 from meshfold_core.model.route import Route
 from meshfold_core.ports.transport import Message, Subscribed
-from meshfold_mesh.live.accounts import Keyless, LiveAccounts
+from meshfold_mesh.live.accounts import LiveAccounts, MissingKeys
 from meshfold_mesh.live.base import Bridge
 from meshfold_mesh.live.catch_up import CatchUp, Producer
 from meshfold_mesh.live.credit_sender import CreditSender
-from meshfold_mesh.live.feed import Feed
-from meshfold_mesh.live.frame_gate import FrameGate
-from meshfold_mesh.live.mismatches import Mismatches
-from meshfold_mesh.live.pause import Pause
+from meshfold_mesh.live.frame_verifier import FrameVerifier
+from meshfold_mesh.live.inlet_feeder import InletFeeder
+from meshfold_mesh.live.mismatches import SchemaMismatches
+from meshfold_mesh.live.pause_buffer import PauseBuffer
 from meshfold_mesh.live.rate import RateMeter
-from meshfold_mesh.live.retained_client import Retained, RetainedClient
+from meshfold_mesh.live.retained_client import RetainedClient, RetainedValues
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.policy_sync import PolicySync
@@ -93,9 +93,9 @@ class IncomingBridge(Bridge):
         self._settled: Tally | None = None
         #: How many times that tally was received again.
         self._unchanged = 0
-        self._pause = Pause()
-        self._mismatches = Mismatches(self._scope)
-        self._gate = FrameGate(
+        self._pause = PauseBuffer()
+        self._mismatches = SchemaMismatches(self._scope)
+        self._verifier = FrameVerifier(
             me=me,
             opener=sealing.opener,
             subjects=connection.subjects,
@@ -108,7 +108,7 @@ class IncomingBridge(Bridge):
         self.inlet = graph.links.inlet(route, name="bridge")
         self._accounts = LiveAccounts(graph, self._clock, route, self.inlet)
         reject = diagnostics.refusals.reject
-        self._feed = Feed(
+        self._feeder = InletFeeder(
             graph, self._clock, route, self.inlet, self._accounts, reject, with_payloads=form == "d"
         )
         self._credit = CreditSender(
@@ -138,7 +138,7 @@ class IncomingBridge(Bridge):
         self._subscribed_ms = self._clock.mono_ms()
         self._catch_up.subscribed()
 
-    async def _fetch(self, client: RetainedClient, owner: bytes, after: int) -> Retained:
+    async def _fetch(self, client: RetainedClient, owner: bytes, after: int) -> RetainedValues:
         """Fetch retained values. Their `began` is kept only if the first frame should have arrived here."""
         self._accounts.make_room()
         reading_ms = self._clock.mono_ms() - self._subscribed_ms
@@ -162,7 +162,7 @@ class IncomingBridge(Bridge):
     def _check_ready(self, producer: Producer) -> None:
         """Become ready if the frames of a producer are accepted and delivered as they arrive."""
         readable = producer not in self._mismatches and self._catch_up.follows(producer)
-        if readable and self._gate.accepts(producer):
+        if readable and self._verifier.accepts(producer):
             self._on_readable(producer)
 
     @property
@@ -193,10 +193,10 @@ class IncomingBridge(Bridge):
 
     def _on_arrival(self, message: Message) -> None:
         if self._pause.is_on:
-            self._pause.keep(partial(self._gate.take, message), len(message.data))
+            self._pause.keep(partial(self._verifier.take, message), len(message.data))
         # A reader that applies backpressure never skips frames.
-        elif not self._gate.is_too_late(message.data) or self.inlet.window() is not None:
-            self._gate.take(message)
+        elif not self._verifier.is_too_late(message.data) or self.inlet.window() is not None:
+            self._verifier.take(message)
 
     def _on_opened(self, opened: Opened) -> None:
         if opened.partial:
@@ -211,7 +211,7 @@ class IncomingBridge(Bridge):
         """
         if self._state != "ready" or not self._catch_up.follows(producer):
             return None
-        self._gate.expect_repeats()
+        self._verifier.expect_duplicates()
         return self.inlet.last_seq(*producer)
 
     def pause(self) -> None:
@@ -224,7 +224,7 @@ class IncomingBridge(Bridge):
         """Process missed frames ahead of the buffered ones. This does nothing if the pause has ended."""
         if self._pause.is_on:
             for message in missed:
-                self._gate.take(message)
+                self._verifier.take(message)
 
     def unpause(self) -> None:
         """Process the buffered frames, and resume processing frames as they arrive."""
@@ -234,9 +234,9 @@ class IncomingBridge(Bridge):
         header = opened.header
         producer = Producer(header.sender_tag, header.incarnation)
         try:
-            taken = self._feed.push(opened, taints)
+            taken = self._feeder.push(opened, taints)
         except SchemaMismatch as error:
-            if self._feed.intake.converters.knows(header.schema_id):
+            if self._feeder.intake.converters.knows(header.schema_id):
                 self._on_mismatch(producer, error)
             else:
                 self._settled = None
@@ -250,10 +250,10 @@ class IncomingBridge(Bridge):
             self._on_readable(producer)
 
     def _push_retained(
-        self, producer: Producer, retained: Retained, next_seq: int, taints: Sequence[Taint]
+        self, producer: Producer, retained: RetainedValues, next_seq: int, taints: Sequence[Taint]
     ) -> None:
         try:
-            self._feed.intake.converters.find(retained.schema_id, retained.description)
+            self._feeder.intake.converters.find(retained.schema_id, retained.description)
         except SchemaMismatch as error:
             self._on_mismatch(producer, error)
             retained.events = []
@@ -261,11 +261,11 @@ class IncomingBridge(Bridge):
         else:
             self._mismatches.ended(producer)
         follows = self._catch_up.follows(producer)
-        if not follows and (waiting_seq := self._gate.first_waiting_seq(producer)) is not None:
+        if not follows and (waiting_seq := self._verifier.first_waiting_seq(producer)) is not None:
             # The rest comes with the frames that wait for their key.
             next_seq = min(next_seq, max(1, waiting_seq))
             retained.events = [event for event in retained.events if event.seq < next_seq]
-        self._feed.push_retained(producer, retained, next_seq, taints, follows=follows)
+        self._feeder.push_retained(producer, retained, next_seq, taints, follows=follows)
 
     def on_tally(self, producer: Producer, tally: Tally, *, look: bool) -> bool:
         """Apply a producer's tally: events that it has sent but that have not arrived are counted as lost.
@@ -293,7 +293,7 @@ class IncomingBridge(Bridge):
         if self._state == "closed":
             # The producer does not know about the close yet. Its later events are not offered to this bridge.
             return
-        if self._catch_up.follows(producer) and not self._feed.intake.converters.knows(tally.schema_id):
+        if self._catch_up.follows(producer) and not self._feeder.intake.converters.knows(tally.schema_id):
             what = (
                 f"{self.route.text} is shared with another schema, {tally.schema_name},"
                 " which is not described"
@@ -319,7 +319,7 @@ class IncomingBridge(Bridge):
         if tally is None or not self._catch_up.follows(producer) or self._state == "closed":
             return
         last_seq = tally.sent_seq
-        if (waiting_seq := self._gate.first_waiting_seq(producer)) is not None:
+        if (waiting_seq := self._verifier.first_waiting_seq(producer)) is not None:
             last_seq = min(last_seq, waiting_seq - 1)
             # No further tally may arrive, so count again later.
             self._recounts[producer] = self._scope.call_later(RECOUNT_S, partial(self._count_lost, producer))
@@ -351,7 +351,7 @@ class IncomingBridge(Bridge):
         An open bridge that has not seen a producer yet returns one row without a producer. The node fills in
         `producer_name` and `ended`.
         """
-        keyless = Keyless(self._recounts, self._gate.epoch_unknown)
+        keyless = MissingKeys(self._recounts, self._verifier.epoch_unknown)
         rows = self._accounts.rows(reader, keyless)
         if rows or self._state in ("closed", "failed"):
             return rows
@@ -359,7 +359,7 @@ class IncomingBridge(Bridge):
 
     def latest(self) -> Event[Any] | None:
         """The newest event of the route in this graph."""
-        return self._feed.latest()
+        return self._feeder.latest()
 
     @property
     def rate(self) -> RateMeter:
@@ -386,7 +386,7 @@ class IncomingBridge(Bridge):
     async def _close(self) -> None:
         self.unpause()
         self._become_closed()
-        self._gate.close()
+        self._verifier.close()
         self._on_end()
         if self._subscription is not None:
             await self._subscription.close()

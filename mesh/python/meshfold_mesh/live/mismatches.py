@@ -9,10 +9,10 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import SchemaMismatch
 from meshfold_mesh.live.catch_up import Producer
 
-__all__ = ("Mismatches",)
+__all__ = ("SchemaMismatches",)
 
 
-class Mismatches:
+class SchemaMismatches:
     """Keeps only the last incarnation of each producer."""
 
     def __init__(self, scope: Scope) -> None:

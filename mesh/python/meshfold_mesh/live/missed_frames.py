@@ -19,7 +19,7 @@ from meshfold_core.ports.transport import Message, TransportEvent
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.live.catch_up import Producer
 from meshfold_mesh.live.incoming import IncomingBridge
-from meshfold_mesh.live.resumption import HOLD_S, ask_when_back
+from meshfold_mesh.live.resumption import HOLD_S, ask_with_retry
 from meshfold_mesh.live.sent_frames import KEPT_MS
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
@@ -148,7 +148,7 @@ class MissedFrames:
     ) -> None:
         """Fetch all frames for a query, and pass them to their bridges, which are given by `FORM ADDRESS`."""
         while True:
-            page = await ask_when_back(self._requester, owner, FRAMES, query)
+            page = await ask_with_retry(self._requester, owner, FRAMES, query)
             for use in sorted(page.frames.keys() & query.after.keys()):
                 subject = self._connection.subjects.route(bridges[use].form, bridges[use].route.addr)
                 bridges[use].insert(Message(subject, frame) for frame in page.frames[use])

@@ -16,7 +16,7 @@ from typing import Any
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.model.route import Route
-from meshfold_mesh.live.activity import Activity
+from meshfold_mesh.live.activity import RouteActivity
 from meshfold_mesh.live.audience import Announcer, Audience
 from meshfold_mesh.live.base import Publisher
 from meshfold_mesh.live.credit_receiver import CreditReceiver
@@ -68,7 +68,7 @@ class OutgoingBridge(Publisher):
         audience: Audience,
         announcer: Announcer,
         sent: SentFrames,
-        activity: Activity,
+        activity: RouteActivity,
         express: bool,
         on_demand: bool,
         flow: FlowPolicy,
@@ -192,7 +192,7 @@ class OutgoingBridge(Publisher):
         self._writer.repeat(missing)
         self.wake()
 
-    def _try_again(self) -> None:
+    def _retry_send(self) -> None:
         """Retry sending the pending events. A tap that is not empty does not signal new ones."""
         self._retry = None
         self._pump()
@@ -242,7 +242,7 @@ class OutgoingBridge(Publisher):
         stamp = self._clock.stamp()
         if not self._transport.connected or not self._rule.may_seal(self.route, stamp >> 16):
             if self._retry is None and self._queue.tap.pending:
-                self._retry = self._scope.call_later(RETRY_S, self._try_again)
+                self._retry = self._scope.call_later(RETRY_S, self._retry_send)
             return False
         batch = self._queue.take(*self._limits())
         if batch is None:

@@ -32,7 +32,7 @@ from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_security import Identity
 
-__all__ = ("HOLD_S", "Resumption", "ask_when_back")
+__all__ = ("HOLD_S", "RouteResumer", "ask_with_retry")
 
 #: Seconds that a route waits for its readers after the connection is back.
 HOLD_S: Final = 5.0
@@ -47,7 +47,7 @@ _log = get_logger("meshfold.mesh")
 _Offsets = dict[str, int]
 
 
-async def ask_when_back(
+async def ask_with_retry(
     requester: Requester, node: Identity, call: Call[RequestT, ResponseT], request: RequestT
 ) -> ResponseT:
     """Retry a request until the node responds. The caller must apply a timeout."""
@@ -57,7 +57,7 @@ async def ask_when_back(
         await asyncio.sleep(PAUSE_S)
 
 
-class Resumption:
+class RouteResumer:
     """Holds and resumes the outgoing bridges of one node, and serves the offset queries of other nodes."""
 
     def __init__(
@@ -140,7 +140,7 @@ class Resumption:
             async with asyncio.timeout(HOLD_S):
                 for page in pages(addresses):
                     query = OffsetsQuery(self._me.graph.incarnation, page)
-                    offsets |= (await ask_when_back(self._requester, reader, OFFSETS, query)).last_seqs
+                    offsets |= (await ask_with_retry(self._requester, reader, OFFSETS, query)).last_seqs
         return offsets
 
     async def _resume_one(

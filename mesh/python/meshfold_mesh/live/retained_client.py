@@ -26,7 +26,7 @@ from meshfold_mesh.protocol.live import (
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold_mesh.rpc.requester import Requester
 
-__all__ = ("Retained", "RetainedClient", "RetainedEvent")
+__all__ = ("RetainedClient", "RetainedEvent", "RetainedValues")
 
 #: If a grant limits the rate, the values arrive in parts. These are the seconds between queries, and the
 #: timeout for the whole fetch.
@@ -56,7 +56,7 @@ class RetainedEvent(NamedTuple):
 
 
 @dataclass(slots=True)
-class Retained:
+class RetainedValues:
     """The values that an owner retains of one route."""
 
     #: the incarnation of the owner that published them
@@ -81,9 +81,9 @@ class _Fetch:
     after: int
     #: The reader's schema.
     schema_id: bytes
-    result: asyncio.Future[Retained]
+    result: asyncio.Future[RetainedValues]
     deadline: float
-    retained: Retained = field(default_factory=Retained)
+    retained: RetainedValues = field(default_factory=RetainedValues)
     #: The received prefix of an event that is too large for one response, and its sequence number.
     part: bytearray = field(default_factory=bytearray)
     part_seq: int = 0
@@ -95,7 +95,7 @@ class _Fetch:
         """
         if self.retained.incarnation != incarnation:
             # The owner was restarted meanwhile.
-            self.retained = Retained(incarnation)
+            self.retained = RetainedValues(incarnation)
             self.after = 0
             self.part_seq = 0
             self.part.clear()
@@ -144,7 +144,7 @@ class RetainedClient:
 
     async def fetch(
         self, owner: bytes, route: Route[Any], form: Literal["d", "m"], after: int = 0
-    ) -> Retained:
+    ) -> RetainedValues:
         """Fetch the newest event of every key of a route from the owner with this tag.
 
         :param form: `d` for whole events, `m` for metadata only

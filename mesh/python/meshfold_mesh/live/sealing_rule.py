@@ -36,7 +36,7 @@ class SealingRule:
         """
         self._grace_ms[route.address] = check_grace(seconds)
 
-    def forget_keys(self, route: Route[Any]) -> None:
+    def invalidate_keys(self, route: Route[Any]) -> None:
         """Invalidate the cached key lookup of a route, because it is shared again."""
         self._keyed.pop(route.address, None)
 

@@ -211,7 +211,7 @@ class DurableRoutes:
             return known
         if live is not None and live.state != "closed":
             raise _in_use(route, "read")
-        self._bridges.require_apart(route, from_store=True)
+        self._bridges.require_no_overlap(route, from_store=True)
         self._trust.require(Action.META_READ, route)
         bridge = self._bridges.stored[key] = self._reads[key] = (
             LatestReader(

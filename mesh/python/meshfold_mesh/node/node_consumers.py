@@ -26,7 +26,7 @@ from meshfold_mesh.node.session import Session
 if TYPE_CHECKING:
     from meshfold_core.ports.connectors import Sink, Source
     from meshfold_mesh.connectors.options import SinkOptions, SourceOptions
-    from meshfold_mesh.connectors.runs import ConnectorRuns
+    from meshfold_mesh.connectors.registry import ConnectorRegistry
     from meshfold_mesh.consumers.options import ConsumerOptions
     from meshfold_mesh.consumers.pipelines.graph_definition import GraphDefinition
     from meshfold_mesh.consumers.queues.settings import QueueSettings
@@ -136,8 +136,8 @@ class NodeConsumers:
 
         return self._lifecycle.declare(what, declare, consumer=what.removeprefix("the consumer "))
 
-    def _connectors(self, session: Session) -> ConnectorRuns:
-        from meshfold_mesh.connectors.runs import ConnectorRuns
+    def _connectors(self, session: Session) -> ConnectorRegistry:
+        from meshfold_mesh.connectors.registry import ConnectorRegistry
 
         if self._lifecycle.replica is not None:
             raise WiringError(
@@ -147,7 +147,7 @@ class NodeConsumers:
             )
         with self._lock:
             reporter = session.reporter
-            reporter.connectors = reporter.connectors or ConnectorRuns(
+            reporter.connectors = reporter.connectors or ConnectorRegistry(
                 me=session.me,
                 trust=session.trust,
                 scope=session.handler_scope,

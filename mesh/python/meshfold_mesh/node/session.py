@@ -25,7 +25,7 @@ from meshfold_mesh.live.factory import BridgeFactory
 from meshfold_mesh.live.missed_frames import MissedFrames
 from meshfold_mesh.live.payloads.client import PayloadClient
 from meshfold_mesh.live.payloads.server import PayloadServer
-from meshfold_mesh.live.resumption import Resumption
+from meshfold_mesh.live.resumption import RouteResumer
 from meshfold_mesh.live.retained_client import RetainedClient
 from meshfold_mesh.live.retained_server import RetainedServer
 from meshfold_mesh.live.sealing_rule import SealingRule
@@ -322,7 +322,7 @@ class Session:
             responder=responder,
             bridges=bridges,
         )
-        Resumption(
+        RouteResumer(
             me=me,
             directory=trust.directory,
             connection=connection,
@@ -533,7 +533,7 @@ class Session:
 
         def read() -> Bridge | None:
             latest = ReadOptions("latest", None) if route.latest else None
-            return None if self.bridges.reading_the_store(route) else self.read(route, latest)
+            return None if self.bridges.store_reader_for(route) else self.read(route, latest)
 
         self.presence.hints.look_soon()
         self.trust.require(Action.META_READ, route)

@@ -11,7 +11,7 @@ import msgspec
 
 from meshfold_core.actors.files.syntax import convert, parse, write_file
 from meshfold_core.errors import PackRefused
-from meshfold_mesh.base.files import leads_outside, read_named
+from meshfold_mesh.base.files import read_named, resolves_outside
 from meshfold_ops.packs.archive import PACK_BYTES_MAX, check_paths, write_archive
 from meshfold_ops.packs.manifest import MANIFEST, PackManifest
 from meshfold_ops.packs.pack import SIGNATURES, Pack
@@ -58,7 +58,7 @@ def build_pack(folder: str | Path, out: str | Path = ".", *, keys: Iterable[Pack
 def _read_source(folder: Path, name: str, bytes_max: int) -> bytes:
     """Return the content of a regular file inside the folder, which may have come from somebody else."""
     path = folder / name
-    if leads_outside(path, folder):
+    if resolves_outside(path, folder):
         raise PackRefused(
             f"{path} leads outside its folder through a symbolic link",
             fix="if the file belongs in the pack, copy it into the folder",

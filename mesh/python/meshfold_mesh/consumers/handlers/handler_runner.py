@@ -35,7 +35,7 @@ from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.supervisor import is_transient
-from meshfold_mesh.live.handler_calls import CLOSE_S, FOR_EVER, HandlerCalls
+from meshfold_mesh.live.handler_calls import CLOSE_S, RETRY_FOREVER, HandlerCalls
 from meshfold_mesh.live.handler_spec import HandlerSpec
 from meshfold_mesh.live.keyed_queue import WaitingEvent
 from meshfold_mesh.log import ReaderOffset
@@ -206,7 +206,7 @@ class HandlerRunner(TaskRunner):
     def _create_calls(self, context: RunContext, spec: HandlerSpec) -> HandlerCalls[Ticket]:
         task = self.definition
         what = f"the {task.kind} {task.name.consumer} of {task.route.text}"
-        retry = task.options.retry or FOR_EVER
+        retry = task.options.retry or RETRY_FOREVER
         counters = self._state.counters
         return HandlerCalls[Ticket](
             graph=context.me.graph,
@@ -370,7 +370,9 @@ class HandlerRunner(TaskRunner):
     def on_dead_letter(self, waiting: WaitingEvent[Ticket], reason: str) -> None:
         """Make a dead letter of an event."""
         ticket = waiting.ticket
-        attempts = waiting.attempts + (waiting.attempts <= (self.definition.options.retry or FOR_EVER).times)
+        attempts = waiting.attempts + (
+            waiting.attempts <= (self.definition.options.retry or RETRY_FOREVER).times
+        )
         if isinstance(ticket, DeadLetterRecord):
             self._redriving.discard(ticket.number)
             self._renew_letter(ticket, reason, attempts)

@@ -13,7 +13,7 @@ from typing import Any
 from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import EncodeError, LeaseExpired, TransportTimeout, WiringError
 from meshfold_core.model.event import Event
-from meshfold_mesh.base.reply import is_inside
+from meshfold_mesh.base.reply import is_running_loop
 from meshfold_mesh.consumers.queues.host_client import HostClient
 from meshfold_mesh.protocol.queues import (
     JOB_BYTES_MAX,
@@ -35,7 +35,7 @@ def reject_in_loop(loop: asyncio.AbstractEventLoop, instead: str) -> None:
 
     :raises WiringError: if it runs the node's event loop
     """
-    if is_inside(loop):
+    if is_running_loop(loop):
         raise WiringError("waiting inside the node's event loop would block it", fix=instead, item="queue")
 
 

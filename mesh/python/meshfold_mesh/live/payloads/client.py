@@ -37,7 +37,7 @@ __all__ = ("PayloadClient",)
 PAUSE_S: Final = 0.25
 
 #: Fetches a chunk from one location within a timeout. It returns None if the chunk is not there.
-Place = Callable[[Event[Any], ChunkQuery, float], Awaitable[ChunkPart | None]]
+ChunkFetcher = Callable[[Event[Any], ChunkQuery, float], Awaitable[ChunkPart | None]]
 
 
 class Members(Protocol):
@@ -103,7 +103,7 @@ class PayloadClient:
         """Return a function that waits for a chunk of the event's payload."""
         return partial(self._wait, event, [], timeout_s)
 
-    def _wait(self, event: Event[Any], places: list[Place], timeout_s: float, number: int) -> bytes:
+    def _wait(self, event: Event[Any], places: list[ChunkFetcher], timeout_s: float, number: int) -> bytes:
         closed = TransportClosed(f"node {self._node_name} was closed", address="", because="closed")
         with self._lock:
             if self._closed:
@@ -119,7 +119,9 @@ class PayloadClient:
             with self._lock:
                 self._running.discard(work)
 
-    async def _fetch(self, event: Event[Any], places: list[Place], number: int, timeout_s: float) -> bytes:
+    async def _fetch(
+        self, event: Event[Any], places: list[ChunkFetcher], number: int, timeout_s: float
+    ) -> bytes:
         self._trust.require(Action.PAYLOAD_OPEN, event.route)
         if not places:
             # Only files are stored, and only at their own site.
@@ -149,7 +151,7 @@ class PayloadClient:
         return await self._requester.ask(owner, PAYLOAD, query, timeout_s)
 
     async def _ask(
-        self, event: Event[Any], places: list[Place], query: ChunkQuery, timeout_s: float
+        self, event: Event[Any], places: list[ChunkFetcher], query: ChunkQuery, timeout_s: float
     ) -> ChunkPart:
         """Try each location in turn. The one that responds is tried first for the next chunk."""
         loop = self._loop

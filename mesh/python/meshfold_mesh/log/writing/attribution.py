@@ -17,7 +17,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
-from meshfold_mesh.base.reply import is_inside
+from meshfold_mesh.base.reply import is_running_loop
 
 __all__ = ("HandlerOutputs", "RouteAttribution")
 
@@ -47,7 +47,7 @@ class RouteAttribution:
             return self
         return (
             self
-            if is_inside(self._loop) or threading.current_thread() is threading.main_thread()
+            if is_running_loop(self._loop) or threading.current_thread() is threading.main_thread()
             else self._graph
         )
 

@@ -16,7 +16,7 @@ from meshfold_core.logs import get_logger
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.polling import poll_until
-from meshfold_mesh.base.reply import Reply, is_inside
+from meshfold_mesh.base.reply import Reply, is_running_loop
 from meshfold_mesh.live.base import Level, Publisher
 from meshfold_mesh.log.disk.committer import Committer
 from meshfold_mesh.log.disk.write_ahead_log import Row
@@ -289,7 +289,7 @@ class DurablePublisher(Publisher):
 
     def _reached(self, level: Level, timeout_s: float | None) -> Reply[None]:
         seq = self._queue.last_seq()
-        if is_inside(self._loop) and self.options.token is None:
+        if is_running_loop(self._loop) and self.options.token is None:
             # A task would add a tenth to the time of a single event.
             return Reply(self._when(level, seq, timeout_s), self._loop)
         return Reply(self._wait(level, seq, timeout_s), self._loop)

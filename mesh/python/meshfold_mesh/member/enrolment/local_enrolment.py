@@ -17,7 +17,7 @@ from meshfold_core.errors import ConfigError
 from meshfold_core.model.address import escape_token
 from meshfold_core.model.registry import LAYERS, PLANES, Action
 from meshfold_mesh.base.files import write_private
-from meshfold_mesh.base.folders import taking_turns
+from meshfold_mesh.base.folders import lock_folder
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment.authority_folder import LOGIN_S_MAX, AuthorityFolder
 from meshfold_mesh.member.enrolment.enrolment import Enrolment
@@ -264,7 +264,7 @@ def enrol_locally(context: Context, name: str, now_ms: int) -> Enrolment:
     """
     reject_reserved_name(name)
     # Several commands may be the first to run as `operator`.
-    with taking_turns(context.state_dir / "nodes"):
+    with lock_folder(context.state_dir / "nodes"):
         return _enrol(context, name, now_ms)
 
 

@@ -54,7 +54,7 @@ from meshfold_native import VERSION
 from meshfold_security import Identity, Opener
 
 if TYPE_CHECKING:
-    from meshfold_mesh.connectors.runs import ConnectorRuns
+    from meshfold_mesh.connectors.registry import ConnectorRegistry
 
 __all__ = ("Reporter",)
 
@@ -110,7 +110,7 @@ class Reporter:
         self._host = socket.gethostname()
         self._links: Callable[[Identity], list[LinkSummary]] = lambda sender: []
         #: None until the node has a source or a sink
-        self.connectors: ConnectorRuns | None = None
+        self.connectors: ConnectorRegistry | None = None
 
     def show_links(self, section: Callable[[Identity], list[LinkSummary]]) -> None:
         """Add the links that this node runs to its reports. `section` gets the asker."""

@@ -25,7 +25,7 @@ from meshfold_mesh.live import Bridge
 from meshfold_mesh.protocol.report import ConnectorRow
 from meshfold_mesh.rpc.election import Election
 
-__all__ = ("BACKOFF", "CLOSE_S", "OPEN_S", "ConnectorRun", "client_name", "is_cancelled")
+__all__ = ("BACKOFF", "CLOSE_S", "OPEN_S", "ConnectorRunner", "client_name", "is_cancelled")
 
 #: The backoff between connection attempts.
 BACKOFF: Final = Backoff(0.2, 10.0)
@@ -35,7 +35,7 @@ CLOSE_S: Final = 5.0
 LEASE_S: Final = 5.0
 
 
-class ConnectorRun(Bridge):
+class ConnectorRunner(Bridge):
     """Runs one connector until it is closed.
 
     It is ready while the connector is connected, or while another node runs the connector.
@@ -109,7 +109,7 @@ class ConnectorRun(Bridge):
                 async with asyncio.timeout(CLOSE_S):
                     await close()
 
-    async def _pause(self) -> None:
+    async def _back_off(self) -> None:
         await asyncio.sleep(next(self._pauses))
 
     def _disconnected(self, reason: str) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, Literal, NamedTuple
 
-__all__ = ("Qualities", "QualityChange")
+__all__ = ("QualityChange", "QualityTracker")
 
 #: Maximum number of tracked tags. An untracked tag that is not good is reported on every reading.
 TAGS_MAX: Final = 65_536
@@ -25,7 +25,7 @@ class QualityChange(NamedTuple):
     time_ns: int | None
 
 
-class Qualities:
+class QualityTracker:
     """The quality of each tag of one source.
 
     :param follows_good: whether good tags are tracked, so that a gap or a silence can mark them as bad

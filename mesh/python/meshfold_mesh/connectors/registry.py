@@ -12,8 +12,8 @@ from meshfold_core.model.route import Route
 from meshfold_core.ports.connectors import Sink, Source
 from meshfold_mesh.connectors.options import SinkOptions, SourceOptions, election_of
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
-from meshfold_mesh.connectors.sink_run import SinkDefinition
-from meshfold_mesh.connectors.source_run import SourceRun
+from meshfold_mesh.connectors.sink_runner import SinkDefinition
+from meshfold_mesh.connectors.source_runner import SourceRunner
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.log.routes import DurableRoutes
@@ -24,12 +24,12 @@ from meshfold_mesh.protocol.report import ConnectorRow
 from meshfold_mesh.rpc.election import Election
 from meshfold_mesh.rpc.write_server import WriteServer
 
-__all__ = ("ConnectorRuns",)
+__all__ = ("ConnectorRegistry",)
 
 CONNECTORS_MAX: Final = 1024
 
 
-class ConnectorRuns:
+class ConnectorRegistry:
     """The connectors of a node. They stop when the scope closes.
 
     :param share: `Node.share`
@@ -55,7 +55,7 @@ class ConnectorRuns:
         self._share = share
         self._write_servers = write_servers
         self._election = election
-        self._runs: dict[str, SourceRun] = {}
+        self._runs: dict[str, SourceRunner] = {}
         self._sinks: dict[str, tuple[Consumer, SinkDefinition]] = {}
 
     def rows(self) -> list[ConnectorRow]:
@@ -84,7 +84,7 @@ class ConnectorRuns:
         shares = [self._durable_share(output) for output in (route, *sides)]
         election = self._election(election_of(options.name)) if options.failover else None
         committer = self._routes.committer
-        run = SourceRun(
+        run = SourceRunner(
             me=self._me,
             parent=self._scope,
             committer=committer,

@@ -21,14 +21,14 @@ from meshfold_mesh.live.accounts import LiveAccounts
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.live.catch_up import Producer
 from meshfold_mesh.live.intake import Intake
-from meshfold_mesh.live.retained_client import Retained
+from meshfold_mesh.live.retained_client import RetainedValues
 from meshfold_native import wall_ns
 from meshfold_security import Opened
 
-__all__ = ("Feed",)
+__all__ = ("InletFeeder",)
 
 
-class Feed:
+class InletFeeder:
     """Fills the inlet of one incoming bridge.
 
     :param reject: counts a rejection by reason and route
@@ -99,7 +99,13 @@ class Feed:
         return None
 
     def push_retained(
-        self, producer: Producer, retained: Retained, next_seq: int, taints: Sequence[Taint], *, follows: bool
+        self,
+        producer: Producer,
+        retained: RetainedValues,
+        next_seq: int,
+        taints: Sequence[Taint],
+        *,
+        follows: bool,
     ) -> None:
         """Push the retained values of a producer into the graph.
 

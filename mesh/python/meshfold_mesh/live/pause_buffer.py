@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-__all__ = ("Pause",)
+__all__ = ("PauseBuffer",)
 
 #: Limits on the messages and bytes that are buffered during a pause.
 PAUSED_MAX: Final = 16_384
 PAUSED_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
-class Pause:
+class PauseBuffer:
     """A bounded buffer of callbacks. The pause ends when the buffer is full, so nothing is dropped."""
 
     def __init__(self) -> None:

@@ -12,8 +12,8 @@ from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.ports.connectors import Setup, Source, TakesSetpoints
 from meshfold_mesh.connectors.options import SourceOptions
-from meshfold_mesh.connectors.run import OPEN_S, ConnectorRun
-from meshfold_mesh.connectors.setpoints import ServeRequests, Setpoints
+from meshfold_mesh.connectors.runner import OPEN_S, ConnectorRunner
+from meshfold_mesh.connectors.setpoints import ServeRequests, SetpointWriter
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 from meshfold_mesh.connectors.source_store import SourceStore
 from meshfold_mesh.log.disk.committer import Committer
@@ -21,12 +21,12 @@ from meshfold_mesh.log.writing.outgoing import DurablePublisher
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.rpc.election import Election
 
-__all__ = ("SourceRun",)
+__all__ = ("SourceRunner",)
 
 #: A read that returns this many readings indicates a backlog, so the next read starts immediately.
 BACKLOG_READINGS: Final = 500
 #: Seconds between checks for silent tags.
-LOOK_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 1.0
 #: Seconds after which the connection to a device is considered healthy even without readings. Before that,
 #: its first poll may still fail.
 QUIET_S: Final = 30.0
@@ -34,7 +34,7 @@ QUIET_S: Final = 30.0
 NAMED_MAX: Final = 3
 
 
-class SourceRun(ConnectorRun):
+class SourceRunner(ConnectorRunner):
     """See `Node.source`."""
 
     def __init__(
@@ -69,18 +69,20 @@ class SourceRun(ConnectorRun):
             begin = partial(store.open, follows_good=follows_good)
             while error := await scope.attempt("state", begin, problem=f"{self._what} cannot begin"):
                 self._fail(error)
-                await self._pause()
+                await self._back_off()
             scope.defer(partial(self._problems.clear, "tags"))
             if store.read_ns:
                 await self._mark_gap("the source did not run")
             setpoints = None
             if options.setpoints is not None and isinstance(source, TakesSetpoints):
-                setpoints = Setpoints(self._graph, scope, self._serve, options.setpoints, source, self._tally)
+                setpoints = SetpointWriter(
+                    self._graph, scope, self._serve, options.setpoints, source, self._tally
+                )
             while True:
                 setup = Setup(self.name, self._client, self.route, store.offset)
                 await self._connection(setup, partial(self._use, setup, setpoints), source.close)
                 await self._mark_gap(self._last_error)
-                await self._pause()
+                await self._back_off()
 
     async def _mark_gap(self, reason: str) -> None:
         if not self._source.replays:
@@ -88,7 +90,7 @@ class SourceRun(ConnectorRun):
             await self._store.save_changes(self._store.qualities.lose_all(reason, since_ns))
             self._problems.clear("tags")
 
-    async def _use(self, setup: Setup, setpoints: Setpoints | None) -> None:
+    async def _use(self, setup: Setup, setpoints: SetpointWriter | None) -> None:
         async with asyncio.timeout(OPEN_S):
             await self._source.open(setup)
         self._connected()
@@ -107,7 +109,7 @@ class SourceRun(ConnectorRun):
             async with asyncio.timeout(OPEN_S):
                 await self._source.ack()
             self._worked()
-            if loop.time() - began_s > LOOK_S:
+            if loop.time() - began_s > CHECK_INTERVAL_S:
                 self._store.qualities.restart_silence(loop.time())
             if readings.missing:
                 self._tally["gaps"] += 1
@@ -121,7 +123,7 @@ class SourceRun(ConnectorRun):
         silent_s = self.options.silent_s
         works_s = self._loop.time() + (0.0 if self._source.replays else QUIET_S)
         while True:
-            await asyncio.sleep(min(LOOK_S, silent_s or LOOK_S))
+            await asyncio.sleep(min(CHECK_INTERVAL_S, silent_s or CHECK_INTERVAL_S))
             if self._loop.time() > works_s:
                 self._scope.clear("connection")
             if silent_s is not None and self._listens:
@@ -145,7 +147,7 @@ class SourceRun(ConnectorRun):
                 "refused",
                 (
                     f"records that it has refused since its start: {refused}; the last:"
-                    f" {self._store.last_refusal}"
+                    f" {self._store.last_rejection}"
                 ),
                 fix=f"they are on the route {refused_route(self.route).text}",
                 severity="warning",

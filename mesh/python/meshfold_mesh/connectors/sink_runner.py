@@ -33,7 +33,7 @@ from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.event import Event
 from meshfold_core.ports.connectors import Setup, Sink
 from meshfold_mesh.connectors.options import SinkOptions
-from meshfold_mesh.connectors.run import BACKOFF, CLOSE_S, OPEN_S, client_name, is_cancelled
+from meshfold_mesh.connectors.runner import BACKOFF, CLOSE_S, OPEN_S, client_name, is_cancelled
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.handlers.handler_inputs import StoredTicket

@@ -18,7 +18,7 @@ import math
 from collections import deque
 from typing import Final
 
-__all__ = ("LARGE_FRAME_BYTES", "Lateness")
+__all__ = ("LARGE_FRAME_BYTES", "LoadShedder")
 
 #: Smaller frames are neither skipped nor recorded.
 LARGE_FRAME_BYTES: Final = 64 * 1024
@@ -31,7 +31,7 @@ LATE_MS_MIN: Final = 150
 DRIFT: Final = 0.001
 
 
-class Lateness:
+class LoadShedder:
     """Decides which large frames of one producer are skipped."""
 
     def __init__(self) -> None:

@@ -18,7 +18,7 @@ from meshfold_core.errors import (
 from meshfold_core.model.route import Route
 from meshfold_core.ports.transport import Message
 from meshfold_mesh.live.catch_up import Producer
-from meshfold_mesh.live.lateness import LARGE_FRAME_BYTES, Lateness
+from meshfold_mesh.live.load_shedder import LARGE_FRAME_BYTES, LoadShedder
 from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
@@ -26,15 +26,15 @@ from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_security import Opened, Opener
 from meshfold_security.frame import FIRST_SEQ, HLC, N_EVENTS, SENDER, SENDER_TAG
 
-__all__ = ("FrameGate",)
+__all__ = ("FrameVerifier",)
 
 #: Duplicate frames are expected for this long after this node has reported its offset to a producer.
-REPEATED_MS: Final = 10_000
+DUPLICATES_MS: Final = 10_000
 #: Maximum number of producers of large frames whose delay is tracked.
 LARGE_PRODUCERS_MAX: Final = 64
 
 
-class FrameGate:
+class FrameVerifier:
     """The first stage of one incoming bridge.
 
     :param on_opened: called with each frame that has passed verification
@@ -65,19 +65,19 @@ class FrameGate:
         #: The last subject that was verified to belong to this route.
         self._subject = ""
         #: Until this time, a duplicate frame does not indicate a replay attack.
-        self._repeats_until_ms = 0
+        self._duplicates_until_ms = 0
         self._closed = False
-        self._lateness: dict[bytes, Lateness] = {}
+        self._shedders: dict[bytes, LoadShedder] = {}
         #: events of frames whose key never arrived
         self.epoch_unknown = 0
 
     def is_too_late(self, frame: bytes) -> bool:
-        """Return whether a frame that has just arrived should be skipped; see `Lateness`."""
+        """Return whether a frame that has just arrived should be skipped; see `LoadShedder`."""
         if len(frame) < LARGE_FRAME_BYTES:
             return False
-        if frame[SENDER] not in self._lateness and len(self._lateness) >= LARGE_PRODUCERS_MAX:
-            self._lateness.clear()
-        lateness = self._lateness.setdefault(frame[SENDER], Lateness())
+        if frame[SENDER] not in self._shedders and len(self._shedders) >= LARGE_PRODUCERS_MAX:
+            self._shedders.clear()
+        lateness = self._shedders.setdefault(frame[SENDER], LoadShedder())
         sent_ms = int.from_bytes(frame[HLC]) >> 16
         return lateness.skips(int.from_bytes(frame[FIRST_SEQ]), sent_ms, len(frame), self._clock.mono_ms())
 
@@ -100,7 +100,7 @@ class FrameGate:
                 allow_unsigned=self._route.secrecy == "group",
             )
         except FrameRejected as error:
-            if error.reason != "replay" or self._clock.mono_ms() > self._repeats_until_ms:
+            if error.reason != "replay" or self._clock.mono_ms() > self._duplicates_until_ms:
                 self._reject(error.reason, self._route.text)
         except KeyMissing as error:
             if error.because == "epoch":
@@ -121,10 +121,10 @@ class FrameGate:
             return
         sender = message.data[SENDER_TAG]
         now_ms = self._clock.mono_ms()
-        self._policy_sync.pending.add(self._route.address, sender, message, now_ms, self.take, self._give_up)
+        self._policy_sync.pending.add(self._route.address, sender, message, now_ms, self.take, self._drop)
         self._policy_sync.request_keys()
 
-    def _give_up(self, message: Message) -> None:
+    def _drop(self, message: Message) -> None:
         """Count the events of a frame whose key did not arrive."""
         self.epoch_unknown += int.from_bytes(message.data[N_EVENTS])
         self._reject("epoch", self._route.text)
@@ -138,9 +138,9 @@ class FrameGate:
         waiting = self._policy_sync.pending.first(self._route.address, producer.tag)
         return None if waiting is None else int.from_bytes(waiting.data[FIRST_SEQ])
 
-    def expect_repeats(self) -> None:
-        """For `REPEATED_MS`, drop duplicate frames without counting them as rejected."""
-        self._repeats_until_ms = self._clock.mono_ms() + REPEATED_MS
+    def expect_duplicates(self) -> None:
+        """For `DUPLICATES_MS`, drop duplicate frames without counting them as rejected."""
+        self._duplicates_until_ms = self._clock.mono_ms() + DUPLICATES_MS
 
     def close(self) -> None:
         """Stop buffering frames whose key is missing."""
