@@ -128,7 +128,7 @@ def test_a_folder_with_secrets_in_it_cannot_be_served(tmp_path: Path) -> None:
     allowed = {"files": [tmp_path], "listen": ["127.0.0.1:8090"]}
     assert not plan_of(tmp_path, EXAMPLE + sink % "pages", **allowed).errors
     (error,) = plan_of(tmp_path, EXAMPLE + sink % ".", **allowed).errors
-    assert "has secrets in it; keep them in a folder beside it" in str(error)
+    assert "contains secrets; keep secrets in a separate folder" in str(error)
 
 
 def test_two_sources_cannot_have_one_address_for_setpoints(tmp_path: Path) -> None:

@@ -145,7 +145,7 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
     "switch": [
         ("usual", {"cases": {"one": 1, "also": 1}}, "in < 1.0; one > 1.0; in < '1'; other > '1'"),
         ("empty", {"cases": {}}, "in < None; other > None"),
-        ("wrong", {"cases": {"other": 1}}, "refused exists already"),
+        ("wrong", {"cases": {"other": 1}}, "refused already exists"),
         ("wrong", {"cases": {"a": 1}, "on": "kind"}, "in < 3; ! missing"),
         ("extreme", {"cases": {f"c{n}": [n] for n in range(63)}}, "in < [62]; c62 > [62]"),
     ],

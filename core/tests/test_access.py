@@ -84,9 +84,9 @@ async def test_awaiting_publishes_are_checked_too() -> None:
 @pytest.mark.covers("M113")
 def test_a_principal_is_not_made_by_name() -> None:
     graph, _, reader, _ = made()
-    with pytest.raises(WiringError, match="cannot be made directly"):
+    with pytest.raises(WiringError, match="cannot be created directly"):
         Principal(object(), "reader", reader.tag)
-    with pytest.raises(WiringError, match="exists already"):
+    with pytest.raises(WiringError, match="already exists"):
         graph.access.principal("reader")
     with pytest.raises(TypeError):
         pickle.dumps(reader)

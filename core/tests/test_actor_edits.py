@@ -172,7 +172,7 @@ def test_waiting_events_follow_a_rename_and_are_reported_when_they_are_removed(
     net.add("it", pair)
     feed(net, 1, 2, port="it.left")
     net.rename("it", "sum")
-    with pytest.raises(WiringError, match="cannot continue with what waits"):
+    with pytest.raises(WiringError, match="cannot continue with its queued events"):
         net.replace("sum", Total)
     found = results(graph, net, "sum.out")
     feed(net, 10, port="sum.right")

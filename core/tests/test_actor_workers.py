@@ -353,7 +353,7 @@ def test_a_thread_that_exceeds_its_deadline_is_replaced_and_its_output_refused(
         def run(self, tick: Tick[Total.State]) -> None:
             if tick.attempt == 1:
                 release.wait(PATIENCE)
-                with pytest.raises(WiringError, match="given up"):
+                with pytest.raises(WiringError, match="was abandoned"):
                     tick.send(self.out, -1)
                 refused.append(threading.current_thread())
             super().run(tick)

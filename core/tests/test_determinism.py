@@ -105,10 +105,10 @@ def test_a_plan_is_chosen_executed_and_measured(left: Any, right: Any, kind: str
         (kind, 9, True)
     ]
     assert graph.shapes.explain_join("pairs") == told
-    with pytest.raises(WiringError, match="runs already"):
+    with pytest.raises(WiringError, match="is already running"):
         plan.install(None, PAIRS)
     other = graph.shapes.plan_join("pairs", JoinInput(ROWS, key), JoinInput(STATE, key, bounded=True))
-    with pytest.raises(WiringError, match="runs already"):
+    with pytest.raises(WiringError, match="is already running"):
         other.install(None, PAIRS)
     plan.close()
     assert graph.operators() == []

@@ -111,7 +111,7 @@ def test_what_has_no_result_fails_with_a_reason(text: str, why: str) -> None:
         ("'ä' == lowr(kind)", 8, "did you mean lower"),
         ("temp > > 3", 8, "syntax"),
         ("1 + sqrt(1, 2)", 5, "at most 1"),
-        ("__import__('os').system('id')", 1, "a method"),
+        ("__import__('os').system('id')", 1, "methods and keyword arguments"),
         ("1 + [x for x in axes]", 5, "not supported"),
         ("a is None", 1, "use =="),
         ("1 + 9223372036854775808", 5, "64 bits"),

@@ -58,7 +58,7 @@ def test_a_path_that_leads_out_is_not_opened(allowed: Path) -> None:
             Folder(path, make=True)
         with pytest.raises(EffectDenied):
             Effects(files=[allowed]).open_folder(path, make=True)
-    with pytest.raises(EffectDenied, match="has secrets in it"):
+    with pytest.raises(EffectDenied, match="contains secrets"):
         Effects(files=[allowed], secrets=[allowed / "own"]).open_folder(allowed)
 
 

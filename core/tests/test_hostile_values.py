@@ -423,7 +423,7 @@ def test_a_compressed_arrow_body_is_refused_before_it_inflates(compression: str)
 @pytest.mark.covers("HS1")
 def test_arrow_messages_of_other_kinds_are_refused() -> None:
     schema = pa.schema([("id", pa.int64())])
-    assert "no record batch" in refused(BATCH, schema.serialize().to_pybytes())
+    assert "not a record batch" in refused(BATCH, schema.serialize().to_pybytes())
     refused(BATCH, pa.record_batch({"id": [1]}).serialize().to_pybytes())
 
 

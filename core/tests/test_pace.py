@@ -85,7 +85,7 @@ def test_sample_gives_the_newest_at_each_beat_or_pulse_and_nothing_twice() -> No
     graph.publish(PULSE, True)
     graph.publish(PULSE, True)
     assert pulsed == [4]
-    with pytest.raises(WiringError, match="either a time or a trigger"):
+    with pytest.raises(WiringError, match="either an interval or a trigger"):
         graph.pipe(IN).sample()
 
 

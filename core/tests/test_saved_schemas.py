@@ -91,7 +91,7 @@ def test_a_sum_of_numbers_is_refused_with_another_unit() -> None:
 
 
 def test_the_state_of_scalars_cannot_be_kept_over_a_mapper() -> None:
-    with pytest.raises(SchemaMismatch, match="leave out keep_state"):
+    with pytest.raises(SchemaMismatch, match="omit keep_state"):
         Schema.float("euro").accepts(Schema.float("cent"), lambda cents: cents / 100, keep_state=True)
 
 

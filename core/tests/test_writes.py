@@ -53,7 +53,7 @@ def test_routes_that_do_not_belong_together_are_refused() -> None:
     with pytest.raises(WiringError, match="different streams"):
         WriteBinding(TARGET, good.desired, good.reported, good.effective, good.override)
     graph, binding, _ = bound()
-    with pytest.raises(WiringError, match="bound already"):
+    with pytest.raises(WiringError, match="already bound"):
         graph.writes.bind(binding)
 
 

@@ -1,9 +1,9 @@
-"""Dataflow between the machines that you are responsible for.
+"""Meshfold: a distributed dataflow runtime over NATS.
 
-`import meshfold as mf` gives you the names that most programs need, and `mf.__version__`. Each name is
-imported when it is first used, so a program with only a local graph never loads the network code.
+`import meshfold as mf` provides the names that most programs need, and `mf.__version__`. Each name is
+imported on first use, so a program that uses only a local graph never loads the networking code.
 
-The other public names are in `meshfold.core` (errors in `meshfold.core.errors`), `meshfold.mesh`,
+The rest of the public API is in `meshfold.core` (errors in `meshfold.core.errors`), `meshfold.mesh`,
 `meshfold.consensus` and `meshfold.security`.
 """
 
@@ -99,7 +99,7 @@ def _load(name: str) -> object:
         home = "meshfold.core.actors"
     elif name in _OF_MESH:
         home = "meshfold.mesh"
-    # Later uses find the name without this function.
+    # Cache the name, so that later lookups bypass this function.
     globals()[name] = getattr(import_module(home), name)
     return globals()[name]
 

@@ -1,4 +1,8 @@
-"""Runs an ASGI application on uvicorn, in a `Scope`. Needs the extra `web` or `ui`."""
+"""Serving an ASGI application with uvicorn.
+
+The server runs inside a `Scope` and stops when the scope closes. This module requires the `web` or `ui`
+extra.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from meshfold_core.concurrency.scope import Scope
 
 __all__ = ("serve_asgi",)
 
-#: Seconds after which a handler whose client was disconnected by the shutdown is cancelled.
+#: How long to wait, in seconds, before cancelling a handler whose client was disconnected by the shutdown.
 _CANCEL_S: Final = 6
 
 
@@ -35,7 +39,7 @@ class _Server(uvicorn.Server):
 
     @contextlib.contextmanager
     def capture_signals(self) -> Generator[None]:
-        """Leave the signals to the program."""
+        """Install no signal handlers, because signals belong to the host program."""
         yield
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
@@ -57,10 +61,10 @@ def serve_asgi(
     """Serve an application until the scope closes, and return the task of the server.
 
     :param listener: a listening socket, which is closed with the scope
-    :param grace_s: how long open responses may take when the scope closes
-    :param ws: uvicorn's implementation of WebSockets
-    :param options: further arguments of `uvicorn.Config`
-    :raises OSError: if the files for TLS cannot be used
+    :param grace_s: how long in-flight responses may continue after the scope closes, in seconds
+    :param ws: the WebSocket implementation that uvicorn uses
+    :param options: additional arguments for `uvicorn.Config`
+    :raises OSError: if the TLS files cannot be loaded
     """
     scope.defer(listener.close)
     config = uvicorn.Config(

@@ -1,6 +1,6 @@
-"""The catalog of building blocks for graphs: what each reads, writes and can be configured with.
+"""A catalog of the building blocks of a graph, with their inputs, outputs and settings.
 
-It is made from signatures and docstrings, so it always matches the code.
+The catalog is generated from signatures and docstrings, so it always matches the code.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class PartInfo:
 
     :param needs: the parameters for routes that it reads
     :param gives: the parameters for routes that it publishes on
-    :param knobs: the other parameters with their defaults, as text
+    :param knobs: the other parameters with their defaults, as strings
     :param required: the other parameters without a default
     """
 
@@ -50,8 +50,9 @@ class PartInfo:
 
 
 def parts() -> list[PartInfo]:
-    """Return all building blocks, sorted by group and name:
-    methods of graphs and pipelines, sensor helpers, stores, schemas.
+    """Return all building blocks, sorted by group and name.
+
+    The list covers the methods of graphs and pipelines, the sensor helpers, the stores and the schemas.
     """
     return sorted(_all(), key=lambda part: (part.group, part.name))
 

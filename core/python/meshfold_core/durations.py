@@ -1,8 +1,7 @@
-"""Durations and instants as users write them: a `timedelta`, or a text such as `"5s"`.
+"""Parsing of durations and instants.
 
-Most calls also take a number of seconds.
-
-Durations of event time take no bare number. Events are dated in ns, so `width=5` could mean either unit.
+A duration is a `timedelta` or a string such as `"5s"`. Most calls also accept a number of seconds. Event-time
+durations do not, because timestamps are in nanoseconds and `width=5` would be ambiguous.
 """
 
 from __future__ import annotations
@@ -31,14 +30,15 @@ __all__ = (
 
 #: A `timedelta`, or a number and one of the units ns, us, ms, s, m, h and d, such as `"1.5s"`.
 EventDuration: TypeAlias = timedelta | str
-#: The same, or a number of seconds.
+#: An `EventDuration`, or a number of seconds.
 Duration: TypeAlias = timedelta | str | float
 if TYPE_CHECKING:
-    #: A `Duration` in a struct that is also read from files. msgspec allows only one type of text in a union.
+    #: A `Duration` in a struct that is also loaded from files. msgspec allows only one string type in a
+    #: union.
     DurationField: TypeAlias = Duration
 else:
     DurationField = str | float
-#: A `datetime` with a time zone, or int ns since 1970 UTC.
+#: A timezone-aware `datetime`, or integer nanoseconds since the Unix epoch.
 Instant: TypeAlias = datetime | int
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -55,7 +55,7 @@ _TEXT: Final = re.compile(rf"([0-9]{{1,19}}(?:\.[0-9]{{1,9}})?)({'|'.join(_UNIT_
 
 
 def text_ns(text: str) -> int | None:
-    """Return the ns of a text such as `"5s"`. None if it is not a duration."""
+    """Parse a string such as `"5s"` into nanoseconds. Return None if it is not a duration."""
     match = _TEXT.fullmatch(text)
     return None if match is None else round(Decimal(match[1]) * _UNIT_NS[match[2]])
 
@@ -71,9 +71,9 @@ def _refusal(duration: object, name: str, fix: str) -> WiringError:
 
 
 def to_seconds(duration: Duration, name: str) -> float:
-    """Return a duration in seconds. The caller checks its range.
+    """Convert a duration to seconds. The caller is responsible for checking the range.
 
-    :param name: of the argument, for the error
+    :param name: the name of the argument, for the error message
     :raises WiringError: if it is not a duration
     """
     if type(duration) is float:
@@ -81,14 +81,14 @@ def to_seconds(duration: Duration, name: str) -> float:
     if not isinstance(duration, bool) and isinstance(duration, Real):
         return float(duration)
     if (ns := _exact_ns(duration)) is None:
-        raise _refusal(duration, name, 'use a text such as "5s", a timedelta, or a number of seconds')
+        raise _refusal(duration, name, 'use a string such as "5s", a timedelta, or a number of seconds')
     return ns / 1e9
 
 
 def fields_to_seconds(options: object, *names: str) -> None:
-    """Turn the durations in a frozen dataclass into seconds, so that equal options compare equal.
+    """Convert the duration fields of a frozen dataclass to seconds, so that equal options compare equal.
 
-    None stays.
+    Fields that are None are left unchanged.
     """
     for name in names:
         if (duration := getattr(options, name)) is not None:
@@ -103,28 +103,35 @@ def positive_ns(duration: Duration, name: str) -> int:
     seconds = to_seconds(duration, name)
     ns = round(seconds * 1e9) if math.isfinite(seconds) and abs(seconds) < 1e9 else 0
     if ns <= 0:
-        raise _refusal(duration, name, "use a time above 0 and below 10^9 s")
+        raise _refusal(duration, name, "use a duration above 0 and below 10^9 s")
     return ns
 
 
 def event_ns(duration: EventDuration, name: str) -> int:
-    """Return a duration of event time in ns, exactly.
+    """Convert an event-time duration to nanoseconds, without rounding.
 
     :raises WiringError: if it is a bare number, not a duration, negative, or longer than 2^63 - 1 ns
     """
     ns = _exact_ns(duration)
     if ns is None or not 0 <= ns < 1 << 63:
-        raise _refusal(duration, name, f'use a text with a unit, such as {name}="5s", or a timedelta')
+        raise _refusal(duration, name, f'use a string with a unit, such as {name}="5s", or a timedelta')
     return ns
 
 
 def instant_ns(instant: Instant, name: str) -> int:
-    """Return an instant in ns since 1970 UTC, exactly.
+    """Convert an instant to nanoseconds since the Unix epoch, without rounding.
 
     :raises WiringError: if it is neither an int nor a `datetime` with a time zone
     """
     if isinstance(instant, datetime) and instant.utcoffset() is not None:
         return (instant - _EPOCH) // timedelta(microseconds=1) * 1000
     if isinstance(instant, bool) or not isinstance(instant, Integral):
-        raise _refusal(instant, name, "use a datetime with a time zone, such as datetime.now(UTC), or int ns")
+        raise _refusal(
+            instant,
+            name,
+            (
+                "use a datetime with a time zone, such as datetime.now(UTC),"
+                " or an int of nanoseconds since 1970 UTC"
+            ),
+        )
     return int(instant)

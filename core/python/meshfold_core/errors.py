@@ -1,4 +1,7 @@
-"""The exceptions of all packages. Programs import them from `meshfold.core.errors`."""
+"""The exception classes of all Meshfold packages.
+
+Applications import them from `meshfold.core.errors`.
+"""
 
 from __future__ import annotations
 
@@ -48,11 +51,11 @@ __all__ = (
 
 
 class MeshfoldError(Exception):
-    """The base class of all errors of Meshfold.
+    """The base class of all Meshfold errors.
 
     :param what: what happened, and to which route, file or setting
-    :param fix: what the reader can do next
-    :param fields: further facts, readable as attributes of the same names
+    :param fix: what the user can do to resolve the error
+    :param fields: structured details, available as attributes with the same names
     """
 
     code: ClassVar[str] = "meshfold"
@@ -72,7 +75,7 @@ class MeshfoldError(Exception):
 
 
 class CoreError(MeshfoldError):
-    """The base class of errors of the local graph, its routes, schemas and stores."""
+    """The base class of errors raised by the local graph and its routes, schemas and stores."""
 
     code = "core"
 
@@ -96,7 +99,7 @@ class MeshError(MeshfoldError):
 
 
 class SchemaMismatch(CoreError):
-    """Two schemas do not match, or a schema cannot be made as declared.
+    """Two schemas do not match, or a schema cannot be created as declared.
 
     Fields: `route`, `expected`, `found`.
     """
@@ -105,7 +108,7 @@ class SchemaMismatch(CoreError):
 
 
 class EncodeError(CoreError):
-    """A value does not fit the schema of its route. Nothing was stored, and no event number was used.
+    """A value does not match the schema of its route. Nothing was stored, and no sequence number was used.
 
     Fields: `route`, `schema`.
     """
@@ -114,7 +117,7 @@ class EncodeError(CoreError):
 
 
 class DecodeError(CoreError):
-    """Bytes are not a valid value of the schema, or not a valid batch.
+    """The bytes cannot be decoded as a value of the schema, or as a batch.
 
     Fields: `reason` (one of REJECT_REASONS), `schema`.
     """
@@ -123,7 +126,7 @@ class DecodeError(CoreError):
 
 
 class WouldBlock(CoreError):
-    """The call would have to wait for room. Fields: `route`."""
+    """The call would have to block until a full queue has free capacity. Fields: `route`."""
 
     code = "core.would_block"
     retryable = True
@@ -137,16 +140,16 @@ class QueueFull(CoreError):
 
 
 class Rejected(CoreError):
-    """A function raises this for an event that no further attempt can fix.
+    """Raise this from your own code for an event that would fail on every retry.
 
-    The event becomes a dead letter at once.
+    The event is dead-lettered immediately, without further attempts.
     """
 
     code = "core.rejected"
 
 
 class Deadlock(CoreError):
-    """Waiting for room would never end, because the code that would make room waits, too.
+    """Waiting for queue capacity would block forever, because the code that drains the queue is blocked too.
 
     Fields: `route`, `queues`.
     """
@@ -155,19 +158,19 @@ class Deadlock(CoreError):
 
 
 class WiringError(CoreError):
-    """A route, edge or operator cannot be made as requested. Fields: `item`."""
+    """A route, edge or operator cannot be created with the given arguments. Fields: `item`."""
 
     code = "core.wiring"
 
 
 class TaintExceeded(CoreError):
-    """An event has a taint that the declared bound of its route does not allow. Fields: `route`, `taints`."""
+    """An event carries a taint that its route's taint bound does not allow. Fields: `route`, `taints`."""
 
     code = "core.taint_exceeded"
 
 
 class EffectDenied(CoreError):
-    """An actor asked for a path, host or program that the `Effects` of its network do not list.
+    """An actor tried to use a path, host or program that the `Effects` of its network do not allow.
 
     Fields: `effect`, `target`.
     """
@@ -188,7 +191,7 @@ class PayloadDamaged(CoreError):
 
 
 class StreamClosed(CoreError):
-    """A byte stream takes no more data: all its readers have left, or it has ended. Fields: `route`."""
+    """A byte stream accepts no more data, because it has ended or has no readers left. Fields: `route`."""
 
     code = "core.stream_closed"
 
@@ -203,7 +206,7 @@ class StreamFailed(CoreError):
 
 
 class StoreDamaged(CoreError):
-    """A file of a durable store is damaged in a part that was already acknowledged.
+    """A file of a durable store is corrupt in a region that was already acknowledged.
 
     Fields: `path`, `offset`.
     """
@@ -212,16 +215,16 @@ class StoreDamaged(CoreError):
 
 
 class NewerFormat(CoreError):
-    """A newer version of Meshfold has written a file or folder.
+    """A file or folder was written by a newer version of Meshfold.
 
-    It was not changed. Fields: `path`, `version`, `supported`.
+    The data was left unchanged. Fields: `path`, `version`, `supported`.
     """
 
     code = "core.newer_format"
 
 
 class StoreUnavailable(CoreError):
-    """A durable store cannot be used. Nothing of the call was stored, unless `because` is `unsure`.
+    """A durable store is unavailable. The call stored nothing, unless `because` is `unsure`.
 
     Fields: `path`, `because` (`full`, `locked`, `unreadable`, `unsure`, `closed`, `files`).
     """
@@ -233,9 +236,9 @@ class StoreUnavailable(CoreError):
 class LeaseExpired(CoreError):
     """A delivery was acknowledged after its lease had expired.
 
-    Its entry was leased to another consumer, or waits again.
+    The entry has been leased to another consumer, or is waiting for redelivery.
 
-    Fields: `event`, `ticket`, `current` (the ticket of the present lease, or None).
+    Fields: `event`, `ticket`, `current` (the ticket of the current lease, or None).
     """
 
     code = "core.lease_expired"
@@ -244,7 +247,7 @@ class LeaseExpired(CoreError):
 class VersionConflict(CoreError):
     """Another writer changed the key first.
 
-    Nothing of the transaction was stored. Fields: `key`, `expected`, `found`.
+    The transaction was not applied. Fields: `key`, `expected`, `found`.
     """
 
     code = "core.version_conflict"
@@ -276,7 +279,7 @@ class GrantRevoked(GrantDenied):
 
 
 class KeyMissing(SecurityError):
-    """This node does not have the key that is needed to seal or open a frame.
+    """This node does not have the key that is required to encrypt or decrypt a frame.
 
     Fields: `route`, `key_class`, `because`.
     """
@@ -325,7 +328,7 @@ class NotLeader(ConsensusError):
 
 
 class Fenced(ConsensusError):
-    """The fencing token is outdated: another holder has a newer one. Fields: `name`, `token`, `highest`."""
+    """The fencing token is stale: another holder has a newer one. Fields: `name`, `token`, `highest`."""
 
     code = "consensus.fenced"
 
@@ -345,14 +348,14 @@ class TransportClosed(MeshError):
 
 
 class TransportTimeout(MeshError):
-    """No answer arrived before the timeout. Fields: `subject`, `timeout_s`."""
+    """No response arrived before the timeout. Fields: `subject`, `timeout_s`."""
 
     code = "mesh.transport_timeout"
     retryable = True
 
 
 class CallFailed(MeshError):
-    """The function that serves a call has raised an error whose class the caller does not have.
+    """The handler of a call raised an exception whose class is not available to the caller.
 
     Fields: `kind`, `node`.
     """

@@ -1,4 +1,4 @@
-"""Checks that an optional dependency is installed."""
+"""Checks for optional dependencies."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ __all__ = ("require_extra",)
 
 
 def require_extra(feature: str, extra: str, *modules: str) -> None:
-    """Check that the modules that a feature needs are installed. Imports none of them.
+    """Check that the modules required by a feature are installed, without importing them.
 
-    :raises ConfigError: with the command that installs the extra, if one is missing
+    :raises ConfigError: if a module is missing. The message contains the command that installs the extra
     """
     for module in modules:
         if find_spec(module) is None:

@@ -1,4 +1,4 @@
-"""The features of one graph in one object, for manifests and queries."""
+"""A bundle of all features of one graph, used by manifests and queries."""
 
 from __future__ import annotations
 

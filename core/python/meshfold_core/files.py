@@ -1,4 +1,4 @@
-"""Writing small files so that they survive a power failure."""
+"""Crash-safe writes of small files."""
 
 import os
 from pathlib import Path
@@ -7,7 +7,7 @@ __all__ = ("replace_file", "sync_path")
 
 
 def sync_path(path: Path) -> None:
-    """Wait until the contents of a file, or the names in a folder, are on disk. Raises OSError."""
+    """Flush a file's contents, or a folder's entries, to disk with fsync. Raises `OSError`."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -19,11 +19,11 @@ def replace_file(path: Path, data: bytes, mode: int = 0o666) -> None:
     """Replace a file atomically and durably. A symbolic link is replaced, not followed.
 
     :param mode: the permissions of the new file, before the umask
-    :raises OSError: with the name of the file, which the system leaves out if the disk is full
+    :raises OSError: if the write fails. The error always names the file, even if the disk is full
     """
     temporary = path.with_name(path.name + ".new")
     try:
-        # What has this name may be a link, or readable by others.
+        # An existing file with this name could be a symbolic link, or be readable by other users.
         temporary.unlink(missing_ok=True)
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
         with os.fdopen(descriptor, "wb") as file:

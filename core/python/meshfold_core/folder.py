@@ -1,8 +1,8 @@
-"""`Folder`: the handle through which templates and connectors reach files.
+"""Confined file access for templates and connectors.
 
-A path is checked once, after its symbolic links are resolved. From then on no link is followed, and only
-plain names are accepted. So neither a link that appears after the check nor a name that was read from a file
-can lead out of an allowed folder.
+A path is checked once, after its symbolic links have been resolved. After that, `Folder` follows no links and
+accepts only plain file names. This prevents path traversal, both through a link that is created after the
+check and through a name that was read from a file.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from typing import BinaryIO, Final, Literal, Self
 
 __all__ = ("Folder", "open_to_read", "read_at_most")
 
-#: Opens a folder on the way. With `O_PATH`, that needs no right to list it.
+#: The flags for opening an intermediate folder. With `O_PATH`, no permission to list the folder is required.
 _PASS: Final = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
 class Folder:
-    """An open folder. A context manager. Templates get one from `Effects.open_folder`.
+    """A handle to an open folder, usable as a context manager. Templates get one from `Effects.open_folder`.
 
-    All methods raise `OSError`, also for a name that is empty, `.` or `..`, or contains `/`.
-    Others may write to the same folder, so treat what is read from it as untrusted input.
+    All methods raise `OSError` on failure, including for a name that is empty, is `.` or `..`, or contains
+    `/`. Other processes may write to the same folder, so treat its contents as untrusted input.
 
-    :param path: absolute, and without symbolic links or `..`
-    :param make: create the folder and its parents if they are missing. They are on disk on return
+    :param path: an absolute path without symbolic links or `..`
+    :param make: whether to create the folder and any missing parents, and sync them to disk
     """
 
     def __init__(self, path: Path, *, make: bool = False) -> None:
@@ -48,7 +48,7 @@ class Folder:
             raise
 
     def open(self, name: str, mode: Literal["rb", "xb", "x+b", "a+b"], *, access: int = 0o666) -> BinaryIO:
-        """Open a regular file. A link is refused, and so is a pipe or a device, which could block forever.
+        """Open a regular file. Rejects symbolic links, and pipes and devices, which could block forever.
 
         :param mode: as for the built-in `open`
         :param access: the permissions of a new file, before the umask is applied
@@ -64,18 +64,18 @@ class Folder:
         return open(str(self.path / _plain(name)), mode, opener=opener)
 
     def read(self, name: str, bytes_max: int) -> bytes:
-        """Return the content of a regular file. A larger one is an error."""
+        """Return the contents of a regular file. Raises `OSError` if it is larger than `bytes_max`."""
         with self.open(name, "rb") as file:
             data = file.read(min(os.fstat(file.fileno()).st_size, bytes_max) + 1)
             if len(data) <= bytes_max and (more := file.read(1)):
-                # It has grown, or its file system reports no size.
+                # The file has grown, or its file system does not report sizes.
                 data += more + file.read(bytes_max - len(data))
         if len(data) > bytes_max:
             raise OSError(errno.EFBIG, f"it has more than {bytes_max} bytes", name)
         return data
 
     def status(self, name: str) -> os.stat_result | None:
-        """Return the status of an entry, or None if there is none. That of a link is its own."""
+        """Return the status of an entry, or None if it does not exist. Symbolic links are not followed."""
         try:
             return os.stat(_plain(name), dir_fd=self._descriptor, follow_symlinks=False)
         except FileNotFoundError:
@@ -90,14 +90,14 @@ class Folder:
             os.close(opened)
 
     def make_folder(self, name: str, *, access: int = 0o777) -> None:
-        """Create a folder unless the name exists. It is on disk on return."""
+        """Create a folder unless the name exists, and sync the change to disk."""
         if self.status(name) is None:
             with contextlib.suppress(FileExistsError):
                 os.mkdir(name, access, dir_fd=self._descriptor)
             self.sync()
 
     def replace(self, source: str, target: str) -> None:
-        """Rename an entry atomically, in place of one that has the new name. That is on disk on return."""
+        """Rename an entry atomically, replacing any existing target, and sync the change to disk."""
         os.replace(_plain(source), _plain(target), src_dir_fd=self._descriptor, dst_dir_fd=self._descriptor)
         self.sync()
 
@@ -107,7 +107,7 @@ class Folder:
             os.unlink(_plain(name), dir_fd=self._descriptor)
 
     def sync(self) -> None:
-        """Wait until the names in the folder are on disk."""
+        """Sync the folder's entries to disk."""
         opened = os.open(".", os.O_RDONLY, dir_fd=self._descriptor)
         try:
             os.fsync(opened)
@@ -134,12 +134,12 @@ def _plain(name: str) -> str:
 
 
 def open_to_read(path: Path) -> BinaryIO:
-    """Open a regular file through the `Folder` that it is in. Raises `OSError`."""
+    """Open a regular file for reading, through its parent `Folder`. Raises `OSError`."""
     with Folder(path.parent) as folder:
         return folder.open(path.name, "rb")
 
 
 def read_at_most(path: Path, bytes_max: int) -> bytes:
-    """Read a regular file through the `Folder` that it is in. Raises `OSError`, also if it is larger."""
+    """Read a regular file through its parent `Folder`. Raises `OSError`, including if it is too large."""
     with Folder(path.parent) as folder:
         return folder.read(path.name, bytes_max)

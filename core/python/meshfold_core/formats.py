@@ -1,11 +1,11 @@
-"""The formats that Meshfold writes to disk, and their versions.
+"""The on-disk formats and their versions.
 
-Whoever opens a file or folder checks its version first.
-A newer one raises `NewerFormat` before anything is changed or repaired.
+Code that opens a file or folder checks its version first. A newer version raises `NewerFormat` before
+anything is modified or repaired.
 
-The version of a folder is in its file `format-version`, and counts for everything in it that has no version
-of its own. A folder without that file has version 1. Raise a version whenever the present code would misread
-what the next one writes.
+A folder's version is stored in its `format-version` file and applies to all contents that have no version of
+their own. A folder without that file has version 1. Increment a version whenever the current code would
+misread what the new code writes.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ class _Versioned(msgspec.Struct):
 
 
 class Format(Enum):
-    """A format on disk: what it is called, and the version that this Meshfold writes."""
+    """An on-disk format: its display name, and the version that this release writes."""
 
     #: context, keys, identity, grants, logins, policy, replay windows, schemas and audit logs,
     #: also below `nodes/`
     STATE_FOLDER = ("state folder", 1)
-    #: the sealed root, the issuer, and join tokens
+    #: the encrypted root, the issuer, and join tokens
     AUTHORITY_FOLDER = ("authority folder", 1)
     #: the log, its snapshots and votes, and the keys of routes
     CONTROL_LOG = ("control log", 1)
-    #: outboxes with their row log, positions of readers, and local copies of changelogs
+    #: outboxes with their write-ahead log, consumer offsets, and local copies of changelogs
     LOCAL_STORE = ("local store", 1)
     LINK_FOLDER = ("folder of a link", 1)
     LINK_JOURNAL = ("journal of a link", 1)
@@ -55,23 +55,23 @@ class Format(Enum):
     CHECKPOINT = ("checkpoint", 1)
     GUARDED_WRITE = ("guarded write", 1)
     NETWORK_STORE = ("store of a network", 1)
-    #: the last version that a gateway has accepted, with the files that it names
+    #: the last version that a gateway accepted, with the files that it references
     GATEWAY_FILE = ("saved gateway file", 1)
 
     @property
     def title(self) -> str:
-        """What messages call it."""
+        """The name of the format in messages."""
         return self.value[0]
 
     @property
     def version(self) -> int:
-        """The version that this Meshfold writes, and the newest that it reads."""
+        """The version that this release writes, which is also the newest that it can read."""
         return self.value[1]
 
     def check(self, version: int, path: Path | str) -> None:
-        """Return unless a version that was read from a path is newer than ours.
+        """Check that this release supports a version that was read from `path`.
 
-        :raises NewerFormat: if it is
+        :raises NewerFormat: if the version is newer than this release supports
         """
         if version > self.version:
             raise NewerFormat(
@@ -84,9 +84,9 @@ class Format(Enum):
             )
 
     def check_record(self, data: bytes, path: Path | str) -> None:
-        """As `check`, for a MessagePack array that begins with its version, or a map with `version`.
+        """Like `check`, for a MessagePack array that starts with its version, or a map with a `version` key.
 
-        Other data passes.
+        Data of any other shape passes the check.
         """
         try:
             head = msgspec.msgpack.decode(data, type=list[msgspec.Raw] | _Versioned)
@@ -96,9 +96,9 @@ class Format(Enum):
         self.check(version, path)
 
     def check_folder(self, folder: Path) -> None:
-        """As `check`, for a folder.
+        """Like `check`, for a folder.
 
-        One that is missing or closed passes, because the caller will say so in its own words.
+        A missing or unreadable folder passes, because the caller reports that with a more specific error.
 
         :raises StoreDamaged: if its version is not a number
         """
@@ -114,7 +114,7 @@ class Format(Enum):
         self.check(int(text), folder)
 
     def mark_folder(self, folder: Path) -> None:
-        """Write our version into a folder that has none. It is on disk on return.
+        """Write the current version to a folder that has no version file, and sync it to disk.
 
         :raises NewerFormat, StoreDamaged: as `check_folder`
         :raises OSError: if it cannot be written
@@ -123,7 +123,7 @@ class Format(Enum):
         path = folder / VERSION_FILE
         if path.exists():
             return
-        # Several processes may do this at once.
+        # Several processes may do this concurrently.
         fresh = path.with_suffix(f".{os.getpid()}")
         fresh.unlink(missing_ok=True)
         with os.fdopen(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:

@@ -1,8 +1,8 @@
-"""`Graph`: publish and read events, derive routes from other routes, and inspect all of it.
+"""The `Graph` class, which is the entry point for local dataflow.
 
-`Kernel` delivers the events. `Graph` adds operators, connections and mailboxes, and one attribute for each
-further feature: `flow`, `shapes`, `writes`, `payloads`, `access`, `links`. Modules of these features take a
-`Kernel` and do not import `Graph`. They are imported on first use.
+Its base class `Kernel` delivers events. `Graph` adds operators, connections and mailboxes, plus one attribute
+for each additional feature: `flow`, `shapes`, `writes`, `payloads`, `access` and `links`. The modules of
+those features depend only on `Kernel`, never on `Graph`, and are imported on first use.
 """
 
 from __future__ import annotations
@@ -60,9 +60,9 @@ T = TypeVar("T")
 
 
 class Graph(Kernel):
-    """A graph of typed routes, operators and observers in this process.
+    """An in-process dataflow graph of typed routes, operators and observers.
 
-    Use it as a context manager, or call `close()`. A graph that is garbage-collected closes itself.
+    Use it as a context manager, or call `close()`. A graph also closes when it is garbage-collected.
 
     >>> celsius = route("kiln-7", "thermal", "celsius", schema=Schema.float())
     >>> with Graph(name="kiln") as graph:
@@ -70,21 +70,21 @@ class Graph(Kernel):
     ...     graph.latest(celsius).value
     21.5
 
-    :param name: the name in listings. It also identifies the producer: a graph with the same name counts as
-        the same producer after a restart, and its events replace those of the earlier run. None: a random
-        producer id, or one derived from `seed`
-    :param clock: the source of time. None or `SystemClock()`: the clocks of this machine. With any other
-        clock, call `advance()` after you move it, so that operators that wait for time can act. Events are
-        dated by the wall clock. Durations are measured by the monotonic clock, so setting the time of day
-        does not change them
-    :param seed: makes the incarnation reproducible, and with it event ids and traces.
-        With `seed` and `clock`, a run is deterministic
-    :param producer: 8 bytes that identify this graph in event ids. None:
-        derived from `name` or `seed`, else random
-    :param incarnation: 8 bytes that identify this run of the graph. None: random, or derived from `seed`. A
-        forked child gets a new incarnation, and its event numbers begin at 1 again. Fork while no other
-        thread uses the graph: the child has none of the parent's threads
-    :raises ValueError: if `producer` or `incarnation` does not have 8 bytes
+    :param name: the display name, which also identifies the producer. After a restart, a graph with the same
+        name is the same producer, and its events supersede those of the previous run. If None, the producer
+        id is random, or derived from `seed`
+    :param clock: the time source. None or `SystemClock()` uses the system clocks. With any other clock, call
+        `advance()` after moving it, so that time-based operators can fire. Event timestamps come from the
+        wall clock. Durations use the monotonic clock, so changing the system time does not affect them
+    :param seed: makes the incarnation reproducible, and with it the event ids and traces. With both `seed`
+        and `clock`, a run is deterministic
+    :param producer: 8 bytes that identify this graph in event ids. If None, they are derived from `name` or
+        `seed`, or else random
+    :param incarnation: 8 bytes that identify this run of the graph, like a producer epoch in Kafka. If None,
+        they are random, or derived from `seed`. A forked child gets a new incarnation, and its sequence
+        numbers restart at 1. Fork only while no other thread is using the graph, because the child does not
+        inherit the parent's threads
+    :raises ValueError: if `producer` or `incarnation` is not 8 bytes long
     """
 
     _access: Access
@@ -104,8 +104,8 @@ class Graph(Kernel):
         self = super().__new__(
             cls, name=name, clock=clock, seed=seed, producer=producer, incarnation=incarnation
         )
-        # The graph holds the state of its features. The feature objects are made on access:
-        # they refer to the graph, and storing them would make a reference cycle.
+        # The graph owns the state of its features, but the feature objects are created on each access. They
+        # refer back to the graph, so storing them would create a reference cycle.
         self._settings = FlowSettings()
         self._links = {}
         self._states = {}
@@ -124,7 +124,7 @@ class Graph(Kernel):
 
     @property
     def shapes(self) -> Shapes:
-        """Broadcast, scatter, merge and replicate events of several routes; plan joins."""
+        """Multi-route topologies: broadcast, scatter, merge, replicate, and join planning."""
         from meshfold_core.shapes.join_plan import Joins
         from meshfold_core.shapes.shapes import Shapes
 
@@ -139,7 +139,7 @@ class Graph(Kernel):
 
     @property
     def payloads(self) -> Payloads:
-        """Lazy payloads: fetched when a reader opens them."""
+        """Lazy payloads, which are fetched only when a reader opens them."""
         from meshfold_core.payloads.payloads import Payloads, PayloadState
 
         return Payloads(self, self._state_of(PayloadState))
@@ -151,25 +151,24 @@ class Graph(Kernel):
 
     @property
     def links(self) -> Links:
-        """Links, taps and inlets: how events leave this graph and enter it."""
+        """Links, taps and inlets, which carry events out of and into this graph."""
         from meshfold_core.links.links import Links
 
         return Links(self, self._links)
 
-    # Routes from routes
+    # Derived routes
 
     def pipe(self, r: Route[T], *, replay_latest: bool = False) -> Pipeline[T, Operator]:
-        """Begin a pipeline on a route.
+        """Start a pipeline that reads from a route.
 
-        Add stages such as `.map(f)`, and end it with `.into(route)`, `.observe(fn)` or `.stream()`.
+        Add stages such as `.map(f)`, then finish with `.into(route)`, `.observe(fn)` or `.stream()`.
 
         >>> operator = graph.pipe(celsius).map(lambda value: value * 1.8 + 32).into(fahrenheit)
         >>> event = graph.publish(celsius, 100.0)
         >>> graph.latest(fahrenheit).value
         212.0
 
-
-        :param replay_latest: whether the latest event of the route is an input when the pipeline is installed
+        :param replay_latest: whether the pipeline processes the route's latest event when it is installed
         """
         return Pipeline(self, r, replay=replay_latest)
 
@@ -185,25 +184,24 @@ class Graph(Kernel):
         >>> graph.latest(mirror).parents == [event.id]
         True
 
-
-        :param flow: what happens when the reader is slow. Fields that are None come from the policies of the
-            sink, the source, the mailboxes and the graph (`graph.flow.configure`), in this order, and then
-            from the built-in policy
+        :param flow: what happens when the reader is slow. A field that is None is inherited from the policy
+            of the sink, the source, the mailboxes or the graph (`graph.flow.configure`), in that order, and
+            finally from the built-in policy
         :raises SchemaMismatch: if the schemas differ
-        :raises WiringError: if the connection would close a cycle without a mailbox or epoch step, or a
-            mailbox takes no further consumer
+        :raises WiringError: if the connection would create a cycle without a mailbox or epoch step, or a
+            mailbox accepts no more consumers
         """
         from meshfold_core.flow.connections import connect
 
         return connect(self, self._settings, source, sink, flow)
 
     def finish(self) -> None:
-        """Say that the input has ended, as after the last event of a history or of a test.
+        """Signal the end of the input, for example after the last event of a history or a test.
 
-        Open windows fire, timers on event time fire, and values that wait for time are emitted. Their
-        results pass through all later operators before those finish. Interval joins forget their values.
-        States of `scan` and `process` stay. Event time starts again with the next event, which may open a
-        window that has fired.
+        Open windows and event-time timers fire, and values that are waiting for time to pass are emitted.
+        These results flow through all downstream operators before those finish in turn. Interval joins
+        discard their buffered values, while the state of `scan` and `process` is kept. Event time restarts
+        with the next event, which may reopen a window that has already fired.
 
         >>> operator = graph.pipe(celsius).window(width="1d", aggregate=mean()).into(mirror)
         >>> numbers = graph.publish_many(celsius, [20.0, 22.0])
@@ -211,8 +209,7 @@ class Graph(Kernel):
         >>> graph.latest(mirror).value
         21.0
 
-
-        :raises WiringError: inside an observer or a function of a pipeline
+        :raises WiringError: if called from an observer or a pipeline function
         """
         end_input(self)
 
@@ -230,28 +227,28 @@ class Graph(Kernel):
         replay_latest: bool = True,
         name: str | None = None,
     ) -> Operator:
-        """Hold up to `capacity` events of `source`. Each event of `demand` releases the oldest one to `sink`.
+        """Buffer up to `capacity` events of `source`. Each `demand` event releases the oldest to `sink`.
 
-        Demand that arrives while nothing is held is remembered, up to `capacity`. A released event keeps its
-        epoch and trace and has the held event as its parent. After a loss, the next released event is tainted
-        DELIVERY_DROPPED or DELIVERY_COALESCED.
+        Demand that arrives while the buffer is empty accumulates, up to `capacity`. A released event keeps
+        its epoch and trace, and has the buffered event as its parent. After a loss, the next released event
+        is tainted DELIVERY_DROPPED or DELIVERY_COALESCED.
 
         >>> operator = graph.capacitor(celsius, mirror, demand=ask)
         >>> events = graph.publish(celsius, 21.0), graph.publish(celsius, 21.5), graph.publish(ask, True)
         >>> graph.latest(mirror).value
         21.5
 
-
-        :param immediate: release every event at once, without `demand`
+        :param immediate: release every event immediately, without `demand`
         :param overflow: what happens to a new event when the capacitor is full. `latest` replaces the newest
-            held event with it, `drop_oldest` the oldest. `drop_newest` and `reject` lose the new event.
-            `block` is not allowed, because a capacitor never makes publishers wait
-        :param upstream: a route that receives the number of events there is room for, whenever it changes
-        :param rejected: a route that receives the events refused by `reject`, so that the producer can react
-        :param replay_latest: whether the latest event of `source` is an input when the operator is installed
+            buffered event, and `drop_oldest` evicts the oldest. `drop_newest` and `reject` discard the new
+            event. `block` is not allowed, because a capacitor never applies backpressure
+        :param upstream: a route that receives the number of free slots whenever it changes
+        :param rejected: a route that receives the events discarded by `reject`, so that the producer can
+            react
+        :param replay_latest: whether the operator processes the latest event of `source` when it is installed
         :raises SchemaMismatch: if the schemas of `source` and `sink` differ
-        :raises WiringError: with both or neither of `demand` and `immediate`; for an unknown overflow rule;
-            for a capacity outside 1 to 1048576; if it would close a cycle
+        :raises WiringError: if both or neither of `demand` and `immediate` are given, the overflow rule is
+            unknown, the capacity is outside 1 to 1048576, or the operator would create a cycle
         """
         from meshfold_core.operators import elements
 
@@ -273,27 +270,24 @@ class Graph(Kernel):
         replay_latest: bool = True,
         name: str | None = None,
     ) -> Operator:
-        """Forward values of `source` to `sink` if a gate admits them.
+        """Forward values from `source` to `sink` if a gate admits them.
 
-        With `release`, forward only when an event of `release` arrives.
-
-        The operator holds the newest admitted value. Values that it replaces are counted as `sampled`, and
-        the next result is tainted. An event of `release` has no effect while nothing is held. If the gate
-        function raises, the value is discarded and the failure counted.
+        With `release`, a value is forwarded only when an event arrives on `release`. Until then, the operator
+        holds the newest admitted value. Values that it replaces are counted as `sampled`, and the next result
+        is tainted. A `release` event has no effect while no value is held. If the gate function raises, the
+        value is discarded and the failure is counted.
 
         >>> operator = graph.resistor(celsius, mirror, gate=lambda value: value < 100.0)
         >>> events = graph.publish(celsius, 21.0), graph.publish(celsius, 900.0)
         >>> graph.latest(mirror).value
         21.0
 
-
-        :param gate: a function of the value that returns a bool,
-            or a route whose latest bool opens or closes the gate
-        :param repeat: what a further event of `release` does when there is no newer value. `once`: nothing.
-            `hold`: it publishes the same value again, tainted DELIVERY_DUPLICATED
-        :param replay_latest: whether the latest event of `source` is an input when the operator is installed
+        :param gate: a predicate on the value, or a bool route whose latest value opens or closes the gate
+        :param repeat: what another `release` event does when there is no newer value. `once` does nothing.
+            `hold` publishes the same value again, tainted DELIVERY_DUPLICATED
+        :param replay_latest: whether the operator processes the latest event of `source` when it is installed
         :raises SchemaMismatch: if the schemas of `source` and `sink` differ
-        :raises WiringError: for an unknown `repeat`, or if it would close a cycle
+        :raises WiringError: if `repeat` is unknown, or the operator would create a cycle
         """
         from meshfold_core.operators import elements
 
@@ -312,25 +306,26 @@ class Graph(Kernel):
         pulse: T | None = None,
         name: str | None = None,
     ) -> Operator:
-        """Publish `pulse` on `output` once, when `clock` has advanced by `after` since the last event
-        of `reset_by`.
+        """Publish `pulse` on `output` once when `reset_by` has been silent for `after`.
 
-        The wait begins at the first event of `clock`. Each event of `reset_by` starts it again.
-        Without `clock`, `after` is a duration on the graph's clock, and the wait begins now.
+        With `clock`, time is measured by the events of that route, and the timer starts at its first event.
+        Without `clock`, `after` is a duration on the graph's clock, and the timer starts now. Each event on
+        `reset_by` restarts the timer.
 
         >>> operator = graph.watchdog(celsius, alarm, after=3, clock=ticks, progress="value")
         >>> events = [graph.publish(ticks, tick) for tick in range(4)]
         >>> graph.latest(alarm).value
         'timeout'
 
-
-        :param after: in units of the clock's progress, or a duration for device time and without `clock`
-        :param progress: which field of a clock event measures progress: its control epoch, its number,
-            its device time (ns) or its integer value. `auto` is the epoch if the first event has one,
-            else the number
-        :param pulse: a bool, number, text or bytes that fits the schema of `output`. None: `timeout`
-        :raises WiringError: for an unknown `progress`, or if `after` is not above 0
-        :raises EncodeError: if the pulse does not fit the schema of `output`
+        :param after: the timeout, in the units of `progress`. It is a duration if `progress` is device time
+            or there is no `clock`
+        :param progress: the field of a clock event that measures progress: its control epoch, its sequence
+            number, its device time (ns) or its integer value. `auto` uses the epoch if the first event has
+            one, and the sequence number otherwise
+        :param pulse: a bool, number, string or bytes that matches the schema of `output`. The default is
+            `"timeout"`
+        :raises WiringError: if `progress` is unknown, or `after` is not positive
+        :raises EncodeError: if the pulse does not match the schema of `output`
         """
         from meshfold_core.operators import elements
 
@@ -355,8 +350,7 @@ class Graph(Kernel):
         spill: PathLike[str] | str | None = None,
         dead_letter_route: Route[T] | None = None,
     ) -> Mailbox[T]:
-        """Install a mailbox: a bounded queue whose consumers acknowledge each entry after they
-        have processed it.
+        """Create a mailbox: a bounded queue whose consumers acknowledge each entry after processing it.
 
         >>> jobs = graph.mailbox("jobs", schema=Schema.str())
         >>> event = jobs.publish("bake")
@@ -364,34 +358,32 @@ class Graph(Kernel):
         ...     job.value
         'bake'
 
-
-        :param capacity: the number of entries that wait or are not yet acknowledged
-        :param max_bytes: the number of payload bytes of these entries.
-            A larger single event is refused with TooLarge
+        :param capacity: the maximum number of entries that are queued or unacknowledged
+        :param max_bytes: the maximum total payload size of those entries. A single event that is larger is
+            rejected with `TooLarge`
         :param delivery_mode: who receives an entry. `mpsc_serial`: the only consumer. `mpmc_unique`: one
-            consumer of each group. `mpmc_replicated`: every consumer. `key_affine`: the consumer that its key
-            is assigned to
+            consumer in each group. `mpmc_replicated`: every consumer. `key_affine`: the consumer that owns
+            the entry's key
         :param ordering_policy: the order of delivery. `priority_stable` uses the quality-of-service class.
             `keyed_fifo` leases only one entry of a key at a time. `latest_only` has a capacity of 1
-        :param overflow_policy: what happens when the mailbox is full: a rule of `Overflow`. `block` makes
-            producers wait. `reject` raises QueueFull before the event gets a number. The other rules drop an
-            entry and count it. Entries past their `ttl` are removed first
-        :param ttl: how long an entry may wait for delivery. None: without limit
-        :param lease: how long a consumer may take to acknowledge an entry before it is delivered again.
+        :param overflow_policy: the `Overflow` rule that applies when the mailbox is full. `block` makes
+            producers wait. `reject` raises `QueueFull` before the event gets a sequence number. The other
+            rules drop an entry and count it. Entries past their `ttl` are evicted first
+        :param ttl: how long an entry may wait for delivery. None means no limit
+        :param lease: how long a consumer has to acknowledge an entry before it is redelivered
         :param retry: how often an entry is redelivered to a group before it goes to the dead-letter route,
             and the backoff between attempts. Later entries wait during the backoff; with `unordered`, only
             those with the same key do. None: five attempts without backoff
-        :param block_timeout: how long a producer waits before QueueFull. None: without limit
-        :param weights: the number of turns of each partition key in `weighted_fair`
+        :param block_timeout: how long a producer waits before `QueueFull` is raised. None means no limit
+        :param weights: the relative share of each partition key under `weighted_fair`
         :param spill: a directory for entries that exceed the capacity, so that the mailbox is never full.
-            After a restart, delivery continues after the last acknowledged entry, and entries that are
-            delivered again are tainted DELIVERY_DUPLICATED. After a power failure, more entries may be
-            delivered again
-        :param dead_letter_route: the route for entries that no consumer could process. None:
-            a route made for this mailbox
-        :raises WiringError: if a mailbox of that name is installed, a setting is unknown, or the settings
-            contradict each other
-        :raises StoreUnavailable: if its directory cannot be used
+            After a restart, delivery resumes after the last acknowledged entry, and redelivered entries are
+            tainted DELIVERY_DUPLICATED. After a power failure, more entries may be redelivered
+        :param dead_letter_route: the route for entries that no consumer could process. By default the mailbox
+            creates its own
+        :raises WiringError: if a mailbox with this name exists, a setting is unknown, or the settings
+            conflict
+        :raises StoreUnavailable: if the spill directory cannot be used
         """
         from meshfold_core.flow.mailbox import MailboxConfig, install_mailbox
 
@@ -411,16 +403,15 @@ class Graph(Kernel):
         return install_mailbox(self, name, config, schema, dead_letter_route)
 
     def part(self, name: str) -> Part:
-        """Begin a named part.
+        """Start a named part of the graph.
 
-        Everything that is installed inside its `with` block can be listed and closed together.
+        Everything that is installed inside the part's `with` block can be listed and closed as a unit.
 
         >>> with graph.part("alarms") as part:
         ...     operator = graph.pipe(celsius).filter(lambda value: value > 90.0).into(mirror)
         >>> part.input_routes, part.output_routes
         ((<Route kiln-7/thermal/celsius of float>,), (<Route kiln-7/thermal/mirror of float>,))
         >>> part.close()
-
 
         :raises WiringError: if the name is empty or contains `/`
         """
@@ -438,15 +429,14 @@ class Graph(Kernel):
         return operators(self)
 
     def lineage(self, event_id: str) -> Lineage | None:
-        """Return the origin of a retained event: its parents, operator, trace and taints.
+        """Return the lineage of a retained event: its parents, operator, trace and taints.
 
-        None if this graph does not retain the event.
+        Returns None if this graph does not retain the event.
 
         >>> edge = graph.connect(celsius, mirror)
         >>> event = graph.publish(celsius, 21.5)
         >>> graph.lineage(graph.latest(mirror).id).operator
         'connect'
-
 
         :raises WiringError: if `event_id` is not an event id
         """
@@ -462,16 +452,15 @@ class Graph(Kernel):
         trace: bytes | str | None = None,
         correlation: str | None = None,
     ) -> list[Lineage]:
-        """Return the origins of the retained events that fit all that is given, in the order of their times.
+        """Return the lineage of the retained events that match all given filters, in timestamp order.
 
         >>> edge = graph.connect(celsius, mirror)
         >>> event = graph.publish(celsius, 21.5, correlation="batch-7")
         >>> [lineage.route for lineage in graph.find_lineage(correlation="batch-7")]
         ['kiln-7/thermal/celsius', 'kiln-7/thermal/mirror']
 
-
         :param trace: a trace id, as 16 bytes or 32 hex digits
-        :raises WiringError: if nothing is given, or a route or trace id is not valid
+        :raises WiringError: if no filter is given, or a route or trace id is invalid
         """
         from meshfold_core.kernel.lineage_search import EventFilter, retained_events
         from meshfold_core.model.lineage import lineage_of
@@ -479,13 +468,12 @@ class Graph(Kernel):
         return list(map(lineage_of, retained_events(self, EventFilter.of(route, trace, correlation))))
 
     def effects(self, event_id: str) -> list[Lineage]:
-        """Return the retained events that an event has caused, directly or not, the nearest first.
+        """Return the retained events that an event caused, directly or transitively, nearest first.
 
         >>> edge = graph.connect(celsius, mirror)
         >>> event = graph.publish(celsius, 21.5)
         >>> [lineage.route for lineage in graph.effects(event.id)]
         ['kiln-7/thermal/mirror']
-
 
         :raises WiringError: if `event_id` is not an event id
         """
@@ -509,11 +497,11 @@ class Graph(Kernel):
         >>> graph.query("latest", route="kiln-7/thermal/celsius").rows[0].event["value"]
         21.5
 
-        :param command: the name of the query, with its fields as keyword arguments,
-            or what `command_of` returns
-        :param limit: the largest number of rows in the page
-        :param after: `next` of the previous page
-        :param sight: the rights that filter the answer. None: those of the owner
+        :param command: the name of the query, with its fields as keyword arguments, or the result of
+            `command_of`
+        :param limit: the maximum number of rows in the page
+        :param after: the `next` cursor of the previous page
+        :param sight: the permissions that filter the response. The default is the owner's permissions
         :raises WiringError: for an unknown command, field, route or event
         :raises GrantDenied: if `sight` does not allow this query
         """
@@ -522,9 +510,10 @@ class Graph(Kernel):
         return ask(self._features(), sight or OwnerSight(), command, limit, after, fields)
 
     def serve_queries(self, owner: str, *, as_: Principal | None = None) -> QueryService:
-        """Answer queries that are published on the request route of `owner`.
+        """Respond to queries that are published on the request route of `owner`.
 
-        :param as_: the principal whose rights filter the answers. None: the owner's rights
+        :param as_: the principal whose permissions filter the responses. The default is the owner's
+            permissions
         :raises GrantDenied: if `as_` is not a principal of `graph.access`
         :raises WiringError: if `owner` is not a valid route token
         """
@@ -534,24 +523,21 @@ class Graph(Kernel):
         return QueryService(self._features(), owner, sight)
 
     def route_audit(self, r: Route[Any]) -> RouteAudit:
-        """Return who writes and reads a route, its write bindings, taints and repairs,
-        and its entries in the audit log.
-        """
+        """Return a route's writers, readers, write bindings, taints, repairs and audit log entries."""
         from meshfold_core.query.route_audit import audit_of
 
         return audit_of(self._features(), r)
 
     def view(self, principal: Principal) -> GraphView:
-        """Return a view of the graph that is limited to the rights of one principal.
+        """Return a view of the graph that is restricted to the permissions of one principal.
 
-        Pass the view, not the graph, to code of that principal.
+        Pass the view instead of the graph to code that acts for that principal.
 
         >>> dashboard = graph.access.principal("dashboard")
         >>> grant = graph.access.grant(dashboard, celsius, Action.META_READ | Action.PAYLOAD_OPEN)
         >>> event = graph.publish(celsius, 21.5)
         >>> graph.view(dashboard).latest(celsius).value
         21.5
-
 
         :raises GrantDenied: if the object is not a principal of `graph.access`
         """
@@ -564,7 +550,8 @@ class Graph(Kernel):
     def manifest(self) -> Manifest:
         """Return the wiring as a typed document: routes, operators, connections and write bindings.
 
-        Graphs with equal wiring give equal bytes of `manifest().encode()`, in whatever order they were built.
+        Graphs with equal wiring produce the same bytes from `manifest().encode()`, regardless of the order in
+        which they were built.
 
         >>> edge = graph.connect(celsius, mirror)
         >>> graph.manifest().connections[0].sink
@@ -581,7 +568,7 @@ class Graph(Kernel):
         functions: Mapping[str, Callable[..., Any]] | None = None,
         prune: bool = False,
     ) -> Plan:
-        """Compare the graph with a manifest. `print(plan)` shows the changes, `plan.apply()` makes them.
+        """Compare the graph with a manifest. `print(plan)` shows the changes, `plan.apply()` applies them.
 
         >>> wanted = Graph(name="kiln")
         >>> edge = wanted.connect(celsius, mirror)
@@ -590,13 +577,12 @@ class Graph(Kernel):
         connection
         >>> plan.apply()
 
-
-        :param functions: Python functions by the names that the manifest gives them
-        :param prune: also remove what the manifest does not contain.
-            Routes stay, because they may hold events
-        :raises WiringError: if the document is not a manifest, or needs a function that is missing;
-            nothing was changed
-        :raises SchemaMismatch: if the graph has a route with another schema
+        :param functions: the Python functions that the manifest references, by name
+        :param prune: also remove everything that is not in the manifest. Routes are kept, because they may
+            hold events
+        :raises WiringError: if the document is not a manifest, or references a missing function. The graph is
+            unchanged
+        :raises SchemaMismatch: if a route already exists with a different schema
         """
         from meshfold_core.manifest.document import read_manifest
         from meshfold_core.manifest.plan import make_plan
@@ -611,12 +597,12 @@ class Graph(Kernel):
         functions: Mapping[str, Callable[..., Any]] | None = None,
         **options: Any,
     ) -> Self:
-        """Make a graph from a manifest.
+        """Create a graph from a manifest.
 
-        :param functions: Python functions by the names that the manifest gives them
+        :param functions: the Python functions that the manifest references, by name
         :param options: keyword arguments of `Graph`
-        :raises WiringError: if the document is not a manifest, or its wiring is not valid;
-            or if it has actors. Start their network in a new graph, and use `plan` for the rest
+        :raises WiringError: if the document is not a manifest, its wiring is invalid, or it contains actors.
+            For actors, start their network in a new graph and use `plan` for the rest
         """
         from meshfold_core.manifest.document import read_manifest
 
@@ -627,7 +613,7 @@ class Graph(Kernel):
         return graph
 
     def diagram(self) -> str:
-        """Return a diagram of the graph as Mermaid text. Of a large graph, it has the first 500 boxes."""
+        """Return a Mermaid diagram of the graph, limited to the first 500 boxes."""
         from meshfold_core.manifest.diagram import draw
 
         return draw(self._features())

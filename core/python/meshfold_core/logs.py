@@ -1,8 +1,8 @@
-"""Log lines that are safe to show, whichever handler writes them.
+"""Protection against log injection.
 
-Messages and exceptions can contain text of other nodes. Such text must neither command a terminal nor
-pass for a line of the log. So a message is one line without control characters, and every line of a
-traceback is indented.
+Messages and exceptions can contain text from other nodes. Such text must not be able to send escape sequences
+to a terminal or forge a log line. Every message is therefore a single line without control characters, and
+every line of a traceback is indented, regardless of the log handler.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _ESCAPED: Final = {number: ascii(chr(number))[1:-1] for number in _CONTROLS}
 
 
 def printable(line: str) -> str:
-    """Escape control characters, newlines too. Escaping twice changes nothing more."""
+    """Escape control characters, including newlines. Idempotent."""
     return line.translate(_ESCAPED)
 
 
@@ -37,9 +37,9 @@ def printable_traceback(error: BaseException) -> str:
 
 
 def escape_record(record: logging.LogRecord) -> bool:
-    """Escape the message and the traceback of a record.
+    """Escape the message and the traceback of a log record.
 
-    It is a filter for loggers and handlers that lets everything pass.
+    Install it as a filter on a logger or handler. It never drops a record.
     """
     try:
         message = record.getMessage()
@@ -49,13 +49,13 @@ def escape_record(record: logging.LogRecord) -> bool:
         record.msg = escaped
         record.args = ()
     if record.exc_info and (error := record.exc_info[1]) is not None:
-        # Formatters use this text if it is there.
+        # Formatters use `exc_text` if it is set.
         record.exc_text = printable_traceback(error)
     return True
 
 
 def get_logger(name: str) -> logging.Logger:
-    """Return a logger whose records are escaped. All parts of Meshfold get theirs here."""
+    """Return a logger whose records are escaped. All Meshfold modules get their loggers here."""
     logger = logging.getLogger(name)
     logger.addFilter(escape_record)
     return logger

@@ -1,8 +1,8 @@
-"""Middleware: code that runs around every publish and delivery of a `Layer`.
+"""Middleware that wraps every publish and delivery of a `Layer`.
 
-A layer has the methods `publish` and `observe` of its graph. Calls on the graph itself do not pass through
-the layer. The first hook is the outermost. If a hook raises, the call stops and the caller gets the error.
-For a delivery, the error counts as a failure of the observer.
+A layer offers the `publish` and `observe` methods of its graph. Calls on the graph itself bypass the layer.
+The first hook is the outermost. If a hook raises, the call is aborted and the error propagates to the caller.
+During a delivery, the error counts as a failure of the observer.
 """
 
 from __future__ import annotations
@@ -29,32 +29,33 @@ HOOKS_MAX = 32
 
 
 class Middleware:
-    """The base class of hooks. Override one or both methods.
+    """The base class for middleware hooks. Override one or both methods.
 
-    Call `call_next` to continue, or leave it out to stop the event.
-    A hook may change the value and the envelope.
+    Call `call_next` to continue the chain, or omit the call to suppress the event. A hook may modify the
+    value and the envelope.
     """
 
     def publish(
         self, r: Route[Any], value: Any, envelope: dict[str, Any], call_next: Callable[..., Event[Any]]
     ) -> Event[Any]:
-        """Called instead of a publish.
+        """Intercept a publish.
 
         `call_next(value, envelope)` publishes the value and returns its event.
         """
         return call_next(value, envelope)
 
     def deliver(self, event: Event[Any], call_next: Callable[[Event[Any]], Any]) -> Any:
-        """Called instead of an observer. `call_next(event)` calls the observer."""
+        """Intercept a delivery. `call_next(event)` calls the observer."""
         return call_next(event)
 
 
 class Layer:
-    """A graph behind middleware.
+    """A graph wrapped in middleware.
 
-    Events published and observed through it pass every hook; the first hook is the outermost.
+    Events that are published or observed through the layer pass through every hook. The first hook is the
+    outermost.
 
-    :raises WiringError: for no hook, more than 32, or an object that is not a `Middleware`
+    :raises WiringError: if there are no hooks or more than 32, or one is not a `Middleware`
     """
 
     def __init__(self, graph: Kernel, *hooks: object) -> None:
@@ -63,7 +64,7 @@ class Layer:
             if not isinstance(hook, Middleware):
                 raise WiringError(
                     f"{type(hook).__name__} is not a Middleware",
-                    fix="derive it from Middleware",
+                    fix="subclass Middleware",
                     item="middleware",
                 )
             require_plain("a layer", hook.publish, hook.deliver)
@@ -92,7 +93,7 @@ class Layer:
 
         :raises WiringError: if `fn` is async, because hooks cannot await it
         """
-        refuse_async(fn, "middleware", "use a plain function, or give it to `graph.observe`")
+        refuse_async(fn, "middleware", "use a plain function, or pass it to `graph.observe`")
 
         def last(event: Event[T]) -> Any:
             result = fn(event)

@@ -1,4 +1,4 @@
-"""`GraphView`: a graph limited to the rights of one principal, with an audit log."""
+"""A view of a graph that enforces the permissions of one principal and writes an audit log."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ T = TypeVar("T")
 
 
 class GraphView:
-    """A graph limited to the rights of one principal. Made by `Graph.view`.
+    """A graph restricted to the permissions of one principal. Created by `Graph.view`.
 
-    It has the methods of a graph. Each call is checked, and again each delivered event. A principal with
-    META_READ but without PAYLOAD_OPEN receives events without payload. When a grant expires or is revoked,
-    its subscriptions deliver nothing more and close.
+    A view offers the methods of a graph. Permissions are checked on every call, and again for every delivered
+    event. A principal with META_READ but not PAYLOAD_OPEN receives events without their payload. When a grant
+    expires or is revoked, its subscriptions stop delivering and close.
     """
 
     def __init__(self, features: Features, principal: Principal) -> None:
@@ -170,7 +170,7 @@ class GraphView:
     def replay(self, r: Route[T], *, since: int = 1, until: int | None = None) -> Replayed[T]:
         """Return retained events like `Graph.replay`. Needs META_READ and REPLAY_READ.
 
-        :raises GrantDenied: without one of them
+        :raises GrantDenied: if either permission is missing
         """
         self._sight.require(Action.META_READ, r)
         self._sight.require(Action.REPLAY_READ, r)
@@ -199,7 +199,7 @@ class GraphView:
         return retained.payload
 
     def query(self, command: Command | str, *, limit: int = 100, after: str = "", **fields: Any) -> Answer:
-        """Run a query like `Graph.query`. The answer contains only what this principal may see.
+        """Run a query like `Graph.query`. The response contains only what this principal may see.
 
         :raises GrantDenied: if the principal lacks a grant that the command needs
         """
@@ -209,7 +209,7 @@ class GraphView:
 
 
 class GuardedStream(Stream[Event[T]], Generic[T]):
-    """A stream of a view. Shows each event as the principal may see it, and ends when the grant ends."""
+    """A stream of a `GraphView`. It redacts events as permissions require, and ends with the grant."""
 
     def __init__(self, view: GraphView, r: Route[T], inner: EventStream[T]) -> None:
         self._view = view
@@ -222,7 +222,7 @@ class GuardedStream(Stream[Event[T]], Generic[T]):
         return self._inner.dropped
 
     def poll(self) -> tuple[Event[T]] | tuple[()] | None:
-        """Take the next event."""
+        """Return the next event without blocking."""
         event = self._inner.poll()
         if not event:
             return event
@@ -233,7 +233,7 @@ class GuardedStream(Stream[Event[T]], Generic[T]):
         return (shown,)
 
     def wait(self, timeout: float | None) -> bool:
-        """Sleep until an event may be available, or the end."""
+        """Block until an event may be available or the stream ends."""
         return self._inner.wait(timeout)
 
     def close(self) -> None:

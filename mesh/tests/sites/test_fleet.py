@@ -77,7 +77,7 @@ def test_a_route_of_another_site_has_an_address_of_its_own() -> None:
     assert raw.at_site("oslo") != FUEL.at_site("oslo")
     assert [r.at_site("oslo").addr.home_tag for r in (FUEL, raw)] == [FUEL.tag, raw.tag]
     for name in ("", "Oslo", "a.b", "x" * 33):
-        with pytest.raises(WiringError, match="name of a site"):
+        with pytest.raises(WiringError, match="not a valid site name"):
             FUEL.at_site(name)
     graph = Graph()
     of_all: list[Event[int]] = []

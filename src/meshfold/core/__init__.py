@@ -1,7 +1,7 @@
 """The local graph: typed routes, events and operators in one process.
 
-Start with `Graph`, `route` and `Schema`. This package does not import the security,
-consensus and mesh packages.
+Start with `Graph`, `route` and `Schema`. This package works on its own, without a broker, and does not import
+the security, consensus or mesh packages.
 
 >>> celsius = route("kiln-7", "thermal", "celsius", schema=Schema.float())
 >>> fahrenheit = route("kiln-7", "thermal", "fahrenheit", schema=Schema.float())

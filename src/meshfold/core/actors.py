@@ -1,8 +1,7 @@
-"""Actors: components with named, typed ports, connected to a network.
+"""Actors: components with named, typed ports that are connected into a network.
 
-An actor is an operator of the graph, a port is a route, and a connection is an edge. So everything that works
-with routes works with ports: observe, retain, replay, trace and share them. The README of this folder
-explains the terms and the rules.
+An actor is an operator of the graph, a port is a route, and a connection is an edge. Everything that works
+with routes therefore works with ports too: you can observe, retain, replay, trace and share them.
 
 >>> @actor
 ... def to_fahrenheit(celsius: float) -> float:

@@ -1,7 +1,7 @@
-"""All errors that Meshfold raises: one base class for each component, one class for each cause.
+"""The exceptions that Meshfold raises, with a base class for each component and a subclass for each cause.
 
-Each error has a stable `code`, tells whether a retry can help (`retryable`), has its facts as attributes, and
-builds a message that says what happened, where, and what to do next. Tests raise every error of this list.
+Every error has a stable `code`, a `retryable` flag that says whether a retry can help, and its details as
+attributes. Its message says what happened, where, and what to do next.
 """
 
 from meshfold_core.errors import (

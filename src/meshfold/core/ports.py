@@ -1,6 +1,6 @@
-"""The protocols between the components of Meshfold. Each can have another implementation.
+"""The interfaces between Meshfold's components, which allow alternative implementations.
 
-Only bytes and plain values pass through them.
+Only bytes and plain values cross these interfaces.
 """
 
 from meshfold_core.ports.access import AccessDecider as AccessDecider

@@ -1,7 +1,7 @@
 """Helpers for sensor code: polling and retries, message framing, filters, health checks and device profiles.
 
 To poll a device, use `LocalSensorSource.poll`, with `ManagedRunLoop` for a fixed period.
-For a device that sends by itself, use `ReactiveSensorSource` or `PeripheralAdapter`.
+For a device that pushes its data, use `ReactiveSensorSource` or `PeripheralAdapter`.
 """
 
 from meshfold_core.sensors.buffers import BoundedRingBuffer, DoubleBuffer, SequenceCounter

@@ -1,12 +1,12 @@
-"""Access control inside one process: who may do what on which route, and an audit log.
+"""In-process access control, with an audit log.
 
-Terms: a **principal** is an object that only `Access` can make, not a name that a caller passes. A **local
-grant** allows actions on a pattern of routes; it can expire and be revoked. A **view** (`meshfold_core.view`)
-is the graph limited to the rights of one principal.
+A **principal** is an unforgeable object that only `Access` can create, rather than a name that a caller
+passes. A **local grant** allows actions on a pattern of routes, and can expire or be revoked. A **view**
+(`meshfold_core.view`) is the graph restricted to the permissions of one principal.
 
-Rules: everything is denied by default. An explicit denial takes precedence over every grant and export. A
-delegated grant never allows more than the grant it comes from, and ends with it. The graph object itself has
-all rights, so pass views, not the graph, to other code.
+Everything is denied by default, and an explicit denial takes precedence over every grant and export. A
+delegated grant never allows more than its parent, and ends when its parent does. The graph object itself has
+all permissions, so pass views to other code instead of the graph.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ _MAKE: Final = object()
 
 
 class Principal:
-    """The identity of some code in this process. Whoever holds the object has its rights.
+    """The identity of some code in this process. Any holder of the object has its permissions.
 
-    It cannot be copied, pickled or made by name. Use `graph.access.principal`.
+    It cannot be copied, pickled or constructed from a name. Create one with `graph.access.principal`.
     """
 
     __slots__ = ("name", "tag")
@@ -49,7 +49,7 @@ class Principal:
     def __init__(self, key: object, name: str, tag: bytes) -> None:
         if key is not _MAKE:
             raise WiringError(
-                "a principal cannot be made directly", fix="use graph.access.principal(name)", item=name
+                "a principal cannot be created directly", fix="use graph.access.principal(name)", item=name
             )
         self.name = name
         self.tag = tag
@@ -69,7 +69,7 @@ class Principal:
 
 @dataclass(eq=False)
 class LocalGrant:
-    """Allows a principal some actions on a pattern of routes. Made by `Access.grant`."""
+    """Allows a principal some actions on a pattern of routes. Created by `Access.grant`."""
 
     holder: Principal
     pattern: str
@@ -79,13 +79,11 @@ class LocalGrant:
     revoked: bool = False
 
     def revoke(self) -> None:
-        """End the grant, and all grants delegated from it, at once. Idempotent."""
+        """Revoke the grant and all grants delegated from it, with immediate effect. Idempotent."""
         self.revoked = True
 
     def holds(self, now: int) -> bool:
-        """Return whether this grant and every grant above it are valid at `now`,
-        in ns of the graph's monotonic clock.
-        """
+        """Return whether this grant and all its ancestors are valid at `now` (monotonic ns)."""
         if self.revoked or (self.not_after is not None and now > self.not_after):
             return False
         return self.parent is None or self.parent.holds(now)
@@ -129,20 +127,19 @@ class Access:
     _callback: Callable[[AuditEntry], object] | None = None
 
     def principal(self, name: str) -> Principal:
-        """Make a principal. Code that holds the returned object has its rights.
+        """Create a principal. Code that holds the returned object has its permissions.
 
         >>> dashboard = graph.access.principal("dashboard")
         >>> grant = graph.access.grant(dashboard, "read.logical.kiln-7.>", Action.META_READ)
         >>> graph.view(dashboard).latest(celsius) is None
         True
 
-
         :raises WiringError: if the name is in use, or there are 4096 principals
         """
         tag = hashlib.sha256(f"principal {name}".encode()).digest()[:8]
         if tag in self._principals or len(self._principals) >= PRINCIPALS_MAX:
             raise WiringError(
-                f"principal {name!r} exists already, or there are {PRINCIPALS_MAX} principals",
+                f"principal {name!r} already exists, or there are {PRINCIPALS_MAX} principals",
                 fix="use the object that principal() returned before, or another name",
                 item=name,
             )
@@ -158,7 +155,7 @@ class Access:
         if known is None or known is not principal:
             raise GrantDenied(
                 f"{principal!r} is not a principal of this graph",
-                fix="make one with graph.access.principal(name)",
+                fix="create one with graph.access.principal(name)",
                 principal=repr(principal),
                 action="",
                 route="",
@@ -177,9 +174,9 @@ class Access:
         """Allow a principal some actions on routes.
 
         :param pattern: a route, its address, or `prefix.>` for all addresses that begin with `prefix.`
-        :param duration: how long the grant is valid. None: it is valid until revoked
-        :param by: the principal that delegates the grant.
-            It needs DELEGATE and all of `actions` on all routes of the pattern. None: the owner
+        :param duration: how long the grant is valid. By default it is valid until revoked
+        :param by: the principal that delegates the grant. It needs DELEGATE and all of `actions` on all
+            routes of the pattern. The default is the graph's owner
         :raises WiringError: for an invalid pattern, no action, or more than 16,384 grants
         :raises GrantDenied: if `by` may not delegate this, or a principal is unknown
         """
@@ -278,9 +275,7 @@ class Access:
             self._callback(entry)
 
     def audit_to(self, callback: Callable[[AuditEntry], object] | None) -> None:
-        """Set a function that receives every new audit entry,
-        for instance to publish it or write it to an event log.
-        """
+        """Set a callback that receives every new audit entry, for example to publish or log it."""
         require_plain("the audit", callback)
         self._callback = callback
 

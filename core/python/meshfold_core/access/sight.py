@@ -1,4 +1,4 @@
-"""Sights: the rights with which queries and views read a graph."""
+"""The permissions with which queries and views read a graph."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ("OwnerSight", "PrincipalSight", "Sight")
 
 
 class Sight(Protocol):
-    """The rights of a reader, as queries and views need them."""
+    """The permissions of a reader, as queries and views need them."""
 
     def sees(self, action: Action, address: Address) -> bool:
         """Return whether the action is allowed on the route now."""
@@ -43,7 +43,7 @@ class Sight(Protocol):
 
 
 class OwnerSight:
-    """The rights of the graph's owner: everything is allowed."""
+    """The permissions of the graph's owner: everything is allowed."""
 
     def sees(self, action: Action, address: Address) -> bool:
         """Always True."""
@@ -61,7 +61,7 @@ class OwnerSight:
 
 
 class PrincipalSight:
-    """The present rights of one principal."""
+    """The current permissions of one principal."""
 
     def __init__(self, access: Access, principal: Principal) -> None:
         access.require_known(principal)
@@ -77,7 +77,7 @@ class PrincipalSight:
         return True
 
     def require(self, action: Action, r: Route[Any]) -> None:
-        """Check that the action is allowed on the route. A refusal is written to the audit log.
+        """Check that the action is allowed on the route. A denial is written to the audit log.
 
         :raises GrantDenied: naming the action and the route
         """
@@ -98,7 +98,7 @@ class PrincipalSight:
 
 
 def denied(name: str, action: Action, text: str, because: str) -> GrantDenied:
-    """Return the error for a refused action."""
+    """Return the error for a denied action."""
     return GrantDenied(
         f"{name} may not {action.name} {text or 'here'}: {because}",
         fix="ask the owner of the graph for a grant",

@@ -1,6 +1,6 @@
-"""Actors: components with named, typed ports, connected to a network.
+"""Actors: components with named, typed ports that are connected into a network.
 
-The public names are in `meshfold.core.actors`.
+The public API is `meshfold.core.actors`.
 """
 
 __all__ = ()

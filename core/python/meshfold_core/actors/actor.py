@@ -1,4 +1,4 @@
-"""Actors: classes with ports and a `run` method, and functions."""
+"""The `Actor` base class, and the `actor` decorator for functions."""
 
 from __future__ import annotations
 
@@ -55,13 +55,13 @@ HOOKS: Final = ("run", "start", "stop", "on_timer", "on_drain")
 
 @dataclass(frozen=True, slots=True)
 class Wiring:
-    """Where an actor is installed.
+    """The wiring of an installed actor.
 
     :param routes: the route of each port
     :param connected: the ports that are connected, are exposed, or have initial events
     :param shared: objects that the actors of a network share in this process
-    :param by_cause: `zip` takes events with the same first cause,
-        because its inputs are branches of one source
+    :param by_cause: whether `zip` pairs events by their root cause, because its inputs are branches of one
+        source
     :param reports_ticks: whether the network reports each tick
     """
 
@@ -73,11 +73,11 @@ class Wiring:
 
 
 class Actor:
-    """A component with typed ports. Subclass it, declare the ports, and write `run`.
+    """A component with typed ports. Subclass it, declare the ports, and implement `run`.
 
-    `run` is called for each tick: once for the events that `wait` selects. It reads the inputs, emits any
-    number of values, and ends with `tick.done` or `tick.fail`. If it raises, the tick fails. A tick that
-    fails emits nothing and changes no state.
+    `run` is called once for each tick, with the events that `wait` selects. It reads the inputs, emits any
+    number of values, and finishes with `tick.done` or `tick.fail`. If it raises, the tick fails. A failed
+    tick emits nothing and changes no state.
 
     >>> class Split(Actor):
     ...     number = In(int)
@@ -94,27 +94,26 @@ class Actor:
     >>> graph.latest(net.route("split.odd")).value
     7
 
-    Two nested dataclasses have a meaning. `State` is the type of `tick.state`: it needs defaults for all
-    fields, and belongs to the operator's checkpoint. `Config` is the type of `config`.
+    Two nested dataclasses are special. `State` is the type of `tick.state`. All its fields need defaults, and
+    it is part of the operator's checkpoint. `Config` is the type of `config`.
 
-    :raises WiringError: when a subclass is defined with ports or a `wait` that are not valid, or the source
-        of one of its methods names a port that it does not declare
+    :raises WiringError: when a subclass is defined with invalid ports or an invalid `wait`, or one of its
+        methods refers to an undeclared port
     """
 
-    #: When the actor has a tick. `any`: for each event. `zip`: when every input has an event, with the
-    #: oldest of each. `latest`: for each event, with the newest of every input. `by_key(...)`: for events
-    #: with the same key.
+    #: What triggers a tick. `any`: each event. `zip`: an event on every input, taking the oldest of each.
+    #: `latest`: each event, together with the newest of every input. `by_key(...)`: events with the same key.
     wait: Wait = "any"
     #: Where its ticks run, unless `Network.add` says otherwise.
     runs: Run = "inline"
-    #: Inputs that it works without, so that `Network.check` does not warn about them.
+    #: Inputs that may be left unconnected without a warning from `Network.check`.
     optional_inputs: tuple[str, ...] = ()
-    #: Taints that all its results get, such as DET_EXTERNAL_LOOKUP.
+    #: Taints that are added to all its results, such as DET_EXTERNAL_LOOKUP.
     taints: tuple[str, ...] = ()
-    #: The fields of `Config` that its state depends on. A state that a node or a checkpoint has saved with
-    #: another value of one is refused. All other fields may change, and the state is kept.
+    #: The `Config` fields that its state depends on. Saved state is rejected if one of them has changed. All
+    #: other fields may change without losing the state.
     state_settings: tuple[str, ...] = ()
-    #: What the network may do outside the graph. None: nothing.
+    #: The side effects that the network is allowed to have. None allows none.
     effects: Effects | None = None
     #: Its routes. Set before `start`.
     wiring: Wiring
@@ -131,7 +130,7 @@ class Actor:
             if name in (*vars(Actor), "wiring", "Config", "State") or name.startswith("_"):
                 raise WiringError(
                     f"a port of {cls.__name__} cannot have the name {name}",
-                    fix=f"call the attribute {name.strip('_')}_",
+                    fix=f"rename the attribute to {name.strip('_')}_",
                     item=name,
                 )
             if port.name != name.removesuffix("_"):
@@ -152,29 +151,29 @@ class Actor:
             check_port_uses(cls, HOOKS)
 
     def run(self, tick: Tick[Any]) -> Awaitable[None] | None:
-        """Process one tick. This and the next four methods may be coroutines."""
+        """Process one tick. This method, `start`, `stop`, `on_timer` and `on_drain` may be async."""
 
     def start(self, tick: Tick[Any]) -> Awaitable[None] | None:
-        """Open what the actor needs.
+        """Acquire the resources that the actor needs.
 
-        Called before its first tick and after each restart, where its ticks run.
-
-        The tick has no inputs and needs no `done`. If this raises, the network does not start.
+        This is called before the first tick and after each restart, in the thread or process that runs the
+        ticks. The tick has no inputs and does not need `done`. If this method raises, the network does not
+        start.
         """
 
     def stop(self) -> Awaitable[None] | None:
-        """Close what `start` has opened.
+        """Release the resources that `start` acquired.
 
-        Called once for each `start`, also after a failure, unless its process was killed.
+        This is called once for each `start`, even after a failure, unless the actor's process was killed.
         """
 
     def on_timer(self, tick: Tick[Any]) -> Awaitable[None] | None:
-        """Act at the time that `Tick.wake_after` has set. The tick has no inputs and needs no `done`."""
+        """Handle the timer set by `Tick.wake_after`. The tick has no inputs and does not need `done`."""
 
     def on_drain(self, tick: Tick[Any]) -> Awaitable[None] | None:
-        """Emit what the actor has collected, because the network drains.
+        """Flush any buffered results when the network drains.
 
-        The tick has no inputs and needs no `done`.
+        The tick has no inputs and does not need `done`.
         """
 
     def check_effects(self) -> None:
@@ -184,34 +183,33 @@ class Actor:
         """
 
     def state_fits(self, setting: str, saved: Any, present: Any) -> bool:
-        """Return whether a state stays right although one of `state_settings` has changed.
+        """Return whether saved state remains valid after a change to one of `state_settings`.
 
         Both values are plain data.
         """
         return bool(saved == present)
 
     def ports(self) -> Mapping[str, In[Any] | Out[Any]]:
-        """Return the ports by name: those of the class.
+        """Return the actor's ports by name. By default these are the ports declared on the class.
 
-        Override it if they depend on `config`, which is set by now.
+        Override this if the ports depend on `config`, which is already set when it is called.
         """
         return {**ports_of(type(self), In), **ports_of(type(self), Out)}
 
     def infer(self, known: Mapping[str, Schema[Any]]) -> Mapping[str, Schema[Any] | Var]:
-        """Return the schemas of generic outputs that follow from those of the inputs.
+        """Infer the schemas of generic outputs from those of the inputs.
 
-        A `Var` only proposes its default, for the case that the connections allow it.
+        Returning a `Var` only proposes its default, which applies if the connections allow it.
 
         :param known: the schemas of all inputs, and of the outputs that have one already
         """
         return {}
 
     def always_emits(self) -> Sequence[str]:
-        """Return the outputs that get exactly one event in each tick that does not fail,
-        except ticks of optional inputs.
+        """Return the outputs that receive exactly one event in every successful tick.
 
-        Where such branches meet again at an actor that waits with `zip`,
-        a failed tick does not shift the later pairs.
+        Ticks for optional inputs are excluded. Where such branches rejoin at an actor that waits with `zip`,
+        a failed tick does not misalign later pairs.
         """
         return ()
 
@@ -223,7 +221,7 @@ class Actor:
 
 @dataclass(frozen=True, slots=True)
 class Native:
-    """The operator of a `NativeActor`. Its stages name the routes of further inputs and outputs.
+    """The operator of a `NativeActor`. Its stages name the routes of additional inputs and outputs.
 
     :param source: the input that enters the first stage
     :param sink: the output that gets the results of the last stage
@@ -239,7 +237,7 @@ class NativeActor(Actor, ABC):
 
     #: Whether its results start turns of their own.
     cuts_cycles: bool = False
-    #: Whether it has a state apart from the events that wait in it.
+    #: Whether it has state besides its queued events.
     remembers: bool = True
 
     @abstractmethod
@@ -251,7 +249,7 @@ class NativeActor(Actor, ABC):
 class Blueprint:
     """A class of actors with settings. It can be added any number of times.
 
-    :param use: what a file calls it
+    :param use: its name in network files
     """
 
     kind: type[Actor]
@@ -269,7 +267,7 @@ class _Calling(Actor):
 
 
 def function_of(made: Actor) -> Callable[..., Any] | None:
-    """Return the function that an actor was made from, if any."""
+    """Return the function that an actor was created from, if any."""
     return (
         getattr(getattr(made, "_source", None), "__wrapped__", None) if isinstance(made, _Calling) else None
     )
@@ -282,7 +280,7 @@ def _instance_of(function: FunctionActor[..., Any]) -> Actor:
 class FunctionActor(Generic[P, R]):
     """A function that can be added to networks, any number of times.
 
-    Made by `actor`. It can still be called.
+    Created by `actor`. It can still be called.
     """
 
     def __init__(self, function: Callable[P, R], wait: Wait) -> None:
@@ -307,10 +305,9 @@ def actor(*, wait: Wait) -> Callable[[Callable[P, R]], FunctionActor[P, R]]: ...
 
 
 def actor(function: Callable[..., Any] | None = None, /, *, wait: Wait = "zip") -> Any:
-    """Make an actor from a function. Its parameters are the inputs, and its result goes to the output `out`.
+    """Turn a function into an actor. Its parameters are the inputs, and its result goes to the output `out`.
 
-    A function that is annotated to return None has no output.
-    The types of the ports are those of the annotations.
+    A function that is annotated to return None has no output. The port types come from the annotations.
 
     >>> @actor
     ... def total(price: float, tax: float) -> float:
@@ -318,8 +315,7 @@ def actor(function: Callable[..., Any] | None = None, /, *, wait: Wait = "zip") 
     >>> total(100.0, 19.0)
     119.0
 
-
-    :param wait: when the function is called; see `Actor.wait`. `any` is possible with one parameter
+    :param wait: when the function is called; see `Actor.wait`. `any` requires a single parameter
     :raises WiringError: if the function has no parameters, a parameter or the result has no type, or a
         parameter has a default
     :raises SchemaMismatch: if a type is not supported

@@ -1,4 +1,4 @@
-"""Effects: what the actors of a network may do outside of the graph."""
+"""The allowlist for the side effects of actors."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ _SERVER: Final = re.compile(r"(\[[^\[\]@]+\]|[^\[\]@:]+)(:[0-9]*)?")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Effects:
-    """What the actors of a network may do outside of the graph. Whatever is not listed is denied.
+    """The side effects that the actors of a network may have. Anything that is not listed is denied.
 
-    Templates ask before each effect, so a network from a file can do only what is listed here. Your
-    own actors can ask, too, with `tick.effects`. This is not a sandbox: Python code that does not ask
+    Templates check before each effect, so a network loaded from a file can do only what is listed here. Your
+    own actors can check too, through `tick.effects`. This is not a sandbox: Python code that skips the check
     is not stopped.
 
     >>> Effects(http=["api.local:8080"]).check_url("http://api.local/orders")
@@ -37,16 +37,16 @@ class Effects:
     add it to Effects(http=[...])
 
     :param files: files and folders that may be read and written, with everything in them except `secrets`
-    :param http: servers that may get requests, as `host:port`. The port `*` stands for all.
-        Hosts are compared by name
+    :param http: servers that may receive requests, as `host:port`. The port `*` matches any port. Hosts are
+        compared by name
     :param listen: addresses on which a server may listen, in the same form
     :param programs: programs that may be started, by the name or path with which they are started
     :param connect: servers that may be reached by other protocols than HTTP, as `host:port`
     :param devices: devices that may be opened, such as `/dev/video0`, or folders of them
-    :param secrets: files and folders with passwords and keys, and variables of the environment as `$NAME`.
-        Templates use them only to log in. A network can still send each of them to each allowed server, also
-        to one that it runs itself
-    :raises WiringError: if one of these is a single text, or an address is not valid
+    :param secrets: files and folders with passwords and keys, and environment variables as `$NAME`. Templates
+        use them only for authentication. A network can still send any of them to any allowed server,
+        including one that it runs itself
+    :raises WiringError: if one of these is a single string, or an address is not valid
     """
 
     files: Sequence[str | os.PathLike[str]] = ()
@@ -74,9 +74,9 @@ class Effects:
             split_address(address)
 
     def check_path(self, path: str | os.PathLike[str]) -> Path:
-        """Return the absolute path without links.
+        """Return the absolute path, with symbolic links resolved.
 
-        To open it, use `open_file` or `open_folder`: a link may appear after this check.
+        To open the path, use `open_file` or `open_folder`, because a link could be created after this check.
 
         :raises EffectDenied: if that is not within `files`, or is within `secrets`
         """
@@ -100,16 +100,16 @@ class Effects:
         return open_to_read(self.check_path(path))
 
     def read_config(self, path: str | os.PathLike[str]) -> bytes:
-        """Return the content of a file that is a part of an actor's settings. Raises as `open_file`.
+        """Return the contents of a file that is part of an actor's settings. Raises like `open_file`.
 
-        A gateway restarts its actors when such a file changes, and saves it with the version of its own file
-        that it has accepted.
+        A gateway restarts its actors when such a file changes, and saves the file together with the accepted
+        version of its own configuration.
         """
         with self.open_file(path) as file:
             return file.read()
 
     def open_folder(self, path: str | os.PathLike[str], *, make: bool = False) -> Folder:
-        """Return the handle of a folder, which reaches only the files in it. Close it after use.
+        """Return the handle of a folder, which gives access only to the files in it. Close it after use.
 
         :param make: create it and its parents if they are missing
         :raises EffectDenied: as `check_path`, and if it has secrets in it
@@ -155,7 +155,7 @@ class Effects:
                     text = file.read()
         except (KeyError, OSError, UnicodeError) as error:
             what = f"the secret {name:.300} cannot be read ({type(error).__name__})"
-            raise WiringError(what, fix="provide it as a text", item="secret") from None
+            raise WiringError(what, fix="provide it as text", item="secret") from None
         return text.rstrip("\r\n")
 
     def check_connect(self, address: str) -> tuple[str, int]:
@@ -217,12 +217,12 @@ class Effects:
             checks[effect](target)
 
     def _check_whole(self, path: str | os.PathLike[str]) -> Path:
-        """Check a file, or a folder for somebody who does not ask again for each file in it."""
+        """Check a file, or a whole folder for a caller that does not check each file in it."""
         real = self.check_path(path)
         if any(Path(secret).is_relative_to(real) for secret in self._secret_paths()):
             raise EffectDenied(
-                f"{real!s:.300} has secrets in it",
-                fix="keep them in a folder beside it",
+                f"{real!s:.300} contains secrets",
+                fix="keep secrets in a separate folder",
                 effect="secrets",
                 target=str(real),
             )

@@ -1,4 +1,4 @@
-"""Networks: actors and the connections of their ports, as operators, routes and edges of one graph."""
+"""Networks of actors, which run as the operators, routes and edges of one graph."""
 
 from __future__ import annotations
 
@@ -74,10 +74,10 @@ class LoadOptions(TypedDict, total=False):
 
 
 class Network(Closing):
-    """Actors and the connections between their ports. A context manager. Any thread may use it.
+    """A set of actors and the connections between their ports. It is a thread-safe context manager.
 
-    Add and connect the actors, then call `start`. Each port is a route of the graph: its owner is the
-    network, its family the actor, and its stream the port. All edits also work while the network runs, but
+    Add and connect the actors, then call `start`. Each port is a route of the graph, whose owner is the
+    network, whose family is the actor, and whose stream is the port. You can also edit a running network, but
     not from its own actors or from observers.
 
     >>> @actor
@@ -93,12 +93,13 @@ class Network(Closing):
     20
 
     :param name: the name in addresses and listings
-    :param store: keeps states and waiting events, so that a network of this name continues with them after a
-        crash. A tick runs when its inputs are on disk, and its results are sent when they are on disk
+    :param store: persists state and queued events, so that a network with the same name resumes after a
+        crash. A tick runs once its inputs are on disk, and its results are sent once they are on disk
         together with its state
-    :param effects: the files and hosts that templates may use. None: none
-    :param placement: decides which actors run here. None: all
-    :param report_ticks: `events` also has each tick, with the ids of its events. This makes ticks slower
+    :param effects: the files and hosts that templates may use. By default, none
+    :param placement: decides which actors run in this process. By default, all
+    :param report_ticks: whether `events` also reports each tick, with the ids of its events. This slows ticks
+        down
     :raises WiringError: if the name is empty, too long or contains `/`, or an argument has another type
     """
 
@@ -118,7 +119,7 @@ class Network(Closing):
                 f"a network cannot have the name {name!r}", fix="use a name without '/'", item="name"
             )
         self.name = name
-        #: what `from_reflow` has changed or left out, a sentence for each
+        #: what `from_reflow` changed or omitted, one sentence for each item
         self.import_report: list[str] = []
         self._graph = graph
         self._effects = effects
@@ -141,13 +142,13 @@ class Network(Closing):
         effects: Effects | None = None,
         placement: Placement | None = None,
     ) -> Self:
-        """Return a new network on the graph of the first one.
+        """Combine networks into a new network on the graph of the first.
 
-        It has a copy of each network as a subgraph with its name.
+        Each network is copied as a subgraph under its own name.
 
-        :param connections: pairs of ports with these names in front, such as
+        :param connections: pairs of ports, prefixed with those names, such as
             `("left.scale.out", "right.numbers")`
-        :param name: the name of the result. None: the names of the networks, joined by `-`
+        :param name: the name of the result. The default is the names of the networks, joined by `-`
         :raises WiringError: if two networks have the same name,
             or a connection names a port that does not exist
         :raises SchemaMismatch: if the types of two connected ports differ
@@ -164,17 +165,17 @@ class Network(Closing):
 
     @classmethod
     def load(cls, path: str | Path, **options: Unpack[LoadOptions]) -> Self:
-        """Return the network of a file, not yet started.
+        """Load a network from a file, without starting it.
 
-        The file is JSON if its name ends with `.json`, else TOML.
+        The file is parsed as JSON if its name ends with `.json`, and as TOML otherwise. It contains no code
+        and imports none. If loading fails, nothing is installed, and the error names the line or path in the
+        file.
 
-        A file contains no code and imports none. Errors name the line or the path in the file,
-        and nothing is installed.
-
-        :param graph: the graph to run in. None: a new one
-        :param actors: your own actors, by the names that `use` has in the file. They win over templates
+        :param graph: the graph to run in. By default a new graph is created
+        :param actors: your own actors, keyed by their `use` names in the file. They take precedence over
+            templates
         :param packs: where templates such as `vision@2/resize` are found
-        :param store: as for `Network`, like `effects` and `placement`
+        :param store: see `Network`, which also describes `effects` and `placement`
         :raises WiringError: if the file cannot be read, has more than 64 MiB or 64 levels, or has an unknown
             version, key or name
         :raises SchemaMismatch, EncodeError: if the types of a connection differ,
@@ -188,14 +189,15 @@ class Network(Closing):
 
     @classmethod
     def from_reflow(cls, text: str | bytes, *, partial: bool = False, **options: Unpack[LoadOptions]) -> Self:
-        """Return the network for a graph that reflow has exported as JSON.
-        `import_report` lists every change.
+        """Import a network from a reflow JSON export.
 
-        :param partial: use placeholders for components without an equivalent,
-            and leave out what else has none
-        :param options: as for `load`, with the same errors. The keys of `actors` are ids of components
-        :raises WiringError: if the text is not an export, or something has no equivalent.
-            The field `refused` lists all of that
+        `import_report` lists every change that the import made.
+
+        :param partial: use placeholders for components that have no equivalent, and omit anything else that
+            has none
+        :param options: the same as for `load`, with the same errors. The keys of `actors` are component ids
+        :raises WiringError: if the text is not an export, or something has no equivalent. The field `refused`
+            lists all such items
         """
         from meshfold_core.actors.reflow.importer import Importer
 
@@ -205,11 +207,10 @@ class Network(Closing):
         return net
 
     def save(self, path: str | Path) -> None:
-        """Write what was declared to a file for `load`.
+        """Write the network's definition to a file that `load` can read.
 
-        The file is replaced atomically, and is on disk on return.
-
-        Of your own actors it has the names and settings. It has no states.
+        The file is replaced atomically and synced to disk. For your own actors, it records only names and
+        settings. It contains no state.
 
         :raises WiringError: if a setting is not plain data, different actors have the same `use`,
             or the file cannot be written
@@ -256,22 +257,24 @@ class Network(Closing):
     def add(self, name: str, actor: Addable, **options: Unpack[ActorOptions]) -> None:
         """Add an actor.
 
-        :param actor: an instance, which must not be part of a network yet; or a class, function or
-            template, which can be used many times; or a network, which is copied as a subgraph with actors
-            and states of its own
+        :param actor: an actor instance that is not part of a network yet; a class, function or template,
+            which can be added many times; or a network, which is copied as a subgraph with its own actors and
+            state
         :param config: the settings of the actor, checked against its class `Config`;
             or the parameters of a subgraph
-        :param run: where its ticks run. `inline` (the default): in the thread that publishes.
-            `thread`, `process`, or `loop` (the default for coroutines): elsewhere, with a queue at each input
+        :param run: where its ticks run. `inline` (the default) runs them in the publishing thread. `thread`,
+            `process` and `loop` (the default for coroutines) run them elsewhere, with a queue at each input
         :param workers: the number of threads or processes. Emitted values keep the order of the inputs
-        :param parallel: how many ticks run at once in a loop. Emitted values keep the order of the inputs
-        :param deadline: the time after which a tick has failed, including waits for credit.
-            Its process is killed, its task cancelled, or its thread abandoned
-        :param on_failure: what happens after a tick has failed. For a subgraph:
-            for its actors that have no policy
+        :param parallel: how many ticks run concurrently in a loop. Emitted values keep the order of the
+            inputs
+        :param deadline: the timeout of a tick, including any wait for credit. When it expires, the tick fails
+            and its process is killed, its task cancelled, or its thread abandoned
+        :param on_failure: the failure policy. For a subgraph, it applies to the actors that have no policy of
+            their own
         :param on: the node that runs it, if the network has a placement
         :param types: a type or schema for generic ports, by their names
-        :param use: what a file calls the actor. None: the name of its template, class or function
+        :param use: the actor's name in network files. The default is the name of its template, class or
+            function
         :raises WiringError: if the name is taken or not valid, the instance was already added, or an option,
             a setting or the state is not valid; nothing was added
         :raises SchemaMismatch: if one of `types` does not fit its port
@@ -283,24 +286,26 @@ class Network(Closing):
     ) -> None:
         """Connect an output to an input, such as `first.out` to `second.value`.
 
-        Every connection gets all events, in order.
+        Every connection receives all events, in order. By default nothing is lost: when the input is full,
+        the sender blocks.
 
-        By default nothing is lost: when the input is full, the sender waits.
-
-        :param flow: makes the connection lossy. With `backpressure="isolate"`, events that find the input
-            full are dropped. With an `overflow` rule that drops, it has a queue of its own. Drops are counted
-        :param durable: events wait in the store of the network, so the sender waits only for the disk.
-            Between nodes, they wait at the broker
+        :param flow: makes the connection lossy. With `backpressure="isolate"`, events are dropped while the
+            input is full. With an `overflow` rule that drops events, the connection has its own queue. Drops
+            are counted
+        :param durable: queue events in the network's store, so that the sender waits only for the disk.
+            Between nodes, they are queued at the broker
         :raises WiringError: if there is no such output or input, if the two are already connected, or if the
-            connection would close a cycle in which all actors run inline or no connection is lossy or durable
+            connection would create a cycle in which all actors run inline or no connection is
+            lossy or durable
         :raises SchemaMismatch: if the types of the two ports differ
         """
         self._declare(Design.connect, ConnectionSpec(source=source, sink=sink, flow=flow, durable=durable))
 
     def expose(self, name: str, port: str) -> None:
-        """Give a port a name of its own.
+        """Expose a port under an alias.
 
-        `publish`, `connect` and `route` accept it, and a subgraph `x` has it as `x.name`.
+        `publish`, `connect` and `route` accept the alias. If the network is added as the subgraph `x`, the
+        port is available as `x.name`.
 
         :raises WiringError: if there is no such port, or the name is taken or contains `.` or `/`
         """
@@ -309,7 +314,7 @@ class Network(Closing):
     def parameter(self, name: str, *settings: str) -> None:
         """Declare a parameter, which `config` can set when this network is added to another one.
 
-        :param settings: the settings that get its value, such as `match.fee`
+        :param settings: the settings that receive its value, such as `match.fee`
         :raises WiringError: if the name is taken or not valid, or there is no such setting
         """
         self._declare(Design.parameter, name, settings)
@@ -322,9 +327,9 @@ class Network(Closing):
         self._declare(Design.group, name, tuple(actors))
 
     def note(self, about: str, text: str) -> None:
-        """Set the note that diagrams show for an actor, a group, or with `""` the network.
+        """Set the note that diagrams show for an actor, a group or (with `""`) the network.
 
-        An empty text removes it.
+        An empty string removes the note.
 
         :raises WiringError: if there is no such actor or group
         """
@@ -332,13 +337,13 @@ class Network(Closing):
 
     @property
     def properties(self) -> dict[str, Any]:
-        """Free data that is saved with the network."""
+        """Arbitrary data that is saved with the network."""
         return self._design.properties
 
     def disconnect(self, source: str, sink: str) -> None:
         """Remove a connection. Events that have reached the input are still processed.
 
-        :raises WiringError: if there is no such connection, or it is durable and events wait in it
+        :raises WiringError: if there is no such connection, or it is durable and has queued events
         """
         with self.edit():
             self._design.disconnect(source, sink)
@@ -346,9 +351,9 @@ class Network(Closing):
     def remove(self, name: str) -> None:
         """Remove an actor with its state, connections and exposed names.
 
-        Events that wait in it are reported as `dropped`.
+        Its queued events are reported as `dropped`.
 
-        :raises WiringError: if there is no such actor, or events wait in one of its durable connections
+        :raises WiringError: if there is no such actor, or one of its durable connections has queued events
         """
         with self.edit():
             self._design.remove(name)
@@ -356,22 +361,22 @@ class Network(Closing):
     def rename(self, name: str, to: str) -> None:
         """Rename an actor. It keeps its state, its events and its connections. Its ports get new routes.
 
-        :raises WiringError: if there is no such actor, the new name is taken or not valid, or events wait in
-            one of its durable connections
+        :raises WiringError: if there is no such actor, the new name is taken or not valid, or one of its
+            durable connections has queued events
         """
         with self.edit():
             self._design.rename(name, to)
 
     def replace(self, name: str, actor: Addable, **options: Unpack[ActorOptions]) -> None:
-        """Put another actor in the place of one, between two ticks. No event is lost or repeated.
+        """Replace an actor between two ticks, without losing or duplicating events.
 
-        It gets the connections, the events that wait, the pools,
-        and the fields of the state that have the same name.
+        The new actor takes over the connections, queued events and pools, and the state fields with matching
+        names.
 
-        :param options: as for `add`. Where and how the actor runs stays as it was, unless it is given.
-            `config` does not
-        :raises WiringError: as for `add`; if it lacks a port that is in use;
-            or if events wait, and it has other inputs or another rule of waiting. The old actor continues
+        :param options: the same as for `add`. Options for where and how the actor runs are inherited unless
+            you pass them. `config` is not inherited
+        :raises WiringError: as for `add`; if the new actor lacks a port that is in use; or if events are
+            queued and it has different inputs or a different `wait` rule. The old actor keeps running
         :raises SchemaMismatch: if a port has another type than before
         """
         with self.edit():
@@ -391,11 +396,10 @@ class Network(Closing):
 
     @contextlib.contextmanager
     def edit(self) -> Generator[None]:
-        """Apply the changes of a `with` block together at its end,
-        or not at all if one of them or the block raises.
+        """Apply the changes in a `with` block atomically when the block ends.
 
-        No event sees only some of them. Ticks of actors that leave get 30 s to end,
-        and are repeated after that.
+        If a change or the block raises, nothing is applied. No event sees only some of the changes. Running
+        ticks of outgoing actors get 30 s to finish, after which they are retried.
 
         :raises WiringError: in an observer or an actor of this network
         :raises Exception: at the end of the block, the errors of `start`; the network runs as before.
@@ -424,11 +428,10 @@ class Network(Closing):
     # Run
 
     def start(self) -> None:
-        """Start all actors or none, then deliver the events that wait.
+        """Start all actors, or none if one fails, and then deliver the queued events.
 
-        Does nothing if the network is running.
-
-        An actor that ran before continues with its state and its events.
+        Does nothing if the network is already running. An actor that has run before resumes with its state
+        and queued events.
 
         :raises WiringError: if the actors are part of a cycle through other operators, another network has
             the same name, a durable connection has no store, or a process cannot start
@@ -447,20 +450,21 @@ class Network(Closing):
                     raise
 
     def publish(self, port: str, value: Any) -> None:
-        """Publish a value on an input.
+        """Publish a value to an input.
 
-        While the network is stopped, the value is kept. Each input gets its values in order.
+        Each input receives its values in order. While the network is stopped, values are buffered. The call
+        blocks while the input is full, except in observers and in this network's actors, whose values are
+        buffered instead.
 
-        Waits while the input is full, except in observers and in actors of this network, whose values are
-        kept instead. Values that are published before an actor first runs are its initial events. With a
-        store, or in a consumer, they are left out if the last run had the same ones for this input. Other
+        Values that are published before an actor first runs are its initial events. With a store, or in a
+        consumer, they are skipped if the previous run had the same initial events for this input. Other
         values are on disk after `sync`.
 
         :param port: the actor and its input, such as `first.value`, or an exposed name
-        :raises EncodeError: if the value does not fit the type of the input; nothing was published
+        :raises EncodeError: if the value does not match the type of the input; nothing was published
         :raises WiringError: if there is no such input, it runs on another node,
             or an actor calls this while the input starts
-        :raises QueueFull: if 1,048,576 values are kept
+        :raises QueueFull: if 1,048,576 values are already buffered
         """
         slot = (self._slots.get(port) if type(port) is str else None) or self._slot(port)
         if slot is None:
@@ -487,12 +491,10 @@ class Network(Closing):
             self._runtime.store.commit()
 
     def drain(self, timeout: Duration = TIMEOUT_S) -> bool:
-        """Wait until all events that can be processed are, and let actors emit what they have collected.
+        """Process all queued events that can be processed, and let actors flush their buffered results.
 
-        The network runs on.
-
-        Return False after `timeout` seconds, or if a failure has stopped an actor.
-        Events without a partner stay.
+        The network keeps running. Events that are still waiting for a match on another input stay queued.
+        Returns False if `timeout` expires, or if a failure has stopped an actor.
 
         :raises WiringError: in an observer or an actor of this network
         :raises StoreUnavailable: if the store cannot be written
@@ -503,11 +505,11 @@ class Network(Closing):
             return not self._runtime.running or self._runtime.drain(timeout, closing=False)
 
     def close(self, *, drain: bool = False, timeout: Duration = TIMEOUT_S) -> None:
-        """Stop the network. `start` continues with all states and all events that wait. Idempotent.
+        """Stop the network. `start` resumes it with all state and queued events. Idempotent.
 
-        :param drain: first stop the sources and `drain`
-        :param timeout: seconds for that and for the ticks that run.
-            Those that take longer are repeated after the next start
+        :param drain: stop the sources and call `drain` first
+        :param timeout: how long to wait for the drain and for running ticks. Ticks that take longer are
+            retried after the next start
         :raises WiringError: in an observer or an actor of this network
         :raises StoreUnavailable: if the store cannot be written; the network has stopped
         """
@@ -523,12 +525,12 @@ class Network(Closing):
                     self._runtime.stop(max(end - time.monotonic(), min(timeout, 1.0)))
 
     def serve(self, *, timeout: Duration = TIMEOUT_S) -> None:
-        """Start the network, and wait for SIGTERM, Ctrl-C or `close`.
+        """Start the network and block until SIGTERM, Ctrl-C or `close`, then drain and stop it.
 
-        Then drain and stop. Raises the errors of both.
+        Raises the errors of `start` and `close`.
 
-        :param timeout: as for `close`. A second signal does what it did before this call
-        :raises WiringError: outside of the main thread, which alone gets signals
+        :param timeout: see `close`. A second signal goes to the handler that was installed before this call
+        :raises WiringError: if called outside the main thread, which is the only one that receives signals
         """
         timeout = to_seconds(timeout, "timeout")
         if threading.current_thread() is not threading.main_thread():
@@ -545,9 +547,9 @@ class Network(Closing):
         self.close(drain=True, timeout=timeout)
 
     def redrive(self, name: str, *, discard: bool = False) -> int:
-        """Repeat the dead letters of an actor or a subgraph, oldest first and with the same tick ids.
+        """Retry the dead letters of an actor or subgraph, and return their count.
 
-        Return their number.
+        They are retried oldest first, with their original tick ids.
 
         :param discard: delete them instead
         :raises WiringError: if no such actor runs here
@@ -555,17 +557,17 @@ class Network(Closing):
         return sum(actor.redrive(discard=discard) for actor in self._installed(name))
 
     def resume(self, name: str) -> None:
-        """Let an actor that a failure has stopped continue, with the tick that failed. Also takes a subgraph.
+        """Resume an actor or subgraph that was stopped by a failure, starting with the failed tick.
 
         :raises WiringError: if no such actor runs here
         """
         for actor in self._installed(name):
             actor.resume()
 
-    # Look
+    # Inspection
 
     def route(self, port: str) -> Route[Any]:
-        """Return the route of a port. A generic port keeps its type from now on, so connect it first.
+        """Return the route of a port. This fixes the type of a generic port, so connect it first.
 
         :param port: the actor and its port, such as `first.out`, or an exposed name
         :raises WiringError: if there is no such port
@@ -574,10 +576,10 @@ class Network(Closing):
         return topology.route(topology.find(port))
 
     def check(self) -> list[str]:
-        """Return warnings: inputs that get no events, orphans, states that can grow without a bound,
-        half-placed connections.
+        """Return warnings about the design of the network.
 
-        Cycles and wrong types are not among them, because `connect` refuses those.
+        These cover inputs that receive no events, orphans, state that can grow without bound, and half-placed
+        connections. Cycles and type mismatches are not included, because `connect` rejects them.
 
         :raises SchemaMismatch: if a type that follows from others does not fit, such as the shape of a tensor
         """
@@ -587,7 +589,7 @@ class Network(Closing):
     def diagram(self, kind: Literal["mermaid", "text"] = "mermaid", *, expand: bool = False) -> str:
         """Return the actors with their connections, nodes, groups and notes, as Mermaid or plain text.
 
-        Of a large network, the first 500.
+        A large network is truncated to its first 500 actors.
 
         :param expand: show the actors inside subgraphs, instead of one box for each subgraph
         :raises WiringError: for an unknown `kind`
@@ -612,7 +614,7 @@ class Network(Closing):
         return self._graph
 
     def describe(self) -> NetworkSpec:
-        """Return what was declared, as plain data."""
+        """Return the network's definition as plain data."""
         return self._design.describe()
 
     def actors(self) -> list[ActorInfo]:
@@ -640,18 +642,15 @@ class Network(Closing):
         return [*self._design.topology.connections.values()]
 
     def events(self, timeout: Duration | None = None) -> Iterator[NetworkEvent]:
-        """Iterate over what the network reports: that it started or stopped, each failure,
-        and what followed from it.
+        """Iterate over the network's reports: starts, stops, failures, and the actions that followed.
 
-        With `report_ticks`, it also reports each tick.
-
-        The last 1,024 reports wait for the reader; `missed` counts the others. Each report is returned once.
+        With `report_ticks`, each tick is reported too. Each report is returned once. The last 1,024 reports
+        are buffered, and `missed` counts those that were dropped.
 
         >>> net = Network(graph, "desk")
         >>> net.start()
         >>> [event.kind for event in net.events(timeout=0)]
         ['started']
-
 
         :param timeout: end after this many seconds without a report. None: end when the network stops
         """
@@ -668,7 +667,7 @@ class Network(Closing):
         """The number of reports that `events` has lost because the reader was too slow."""
         return self._runtime.reports.missed
 
-    # Inner parts
+    # Internals
 
     @property
     def _design(self) -> Design:

@@ -1,6 +1,6 @@
-"""Finds undeclared ports in the source of an actor when its class is defined.
+"""A static check for undeclared ports, which runs when an actor class is defined.
 
-Ticks check what is not certain here.
+Anything that cannot be decided from the source is checked during ticks.
 """
 
 from __future__ import annotations

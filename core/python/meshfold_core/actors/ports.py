@@ -75,7 +75,7 @@ def schema_of(of: Any) -> Schema[Any]:
 class In(Generic[T]):
     """An input of an actor.
 
-    Declare it in the class of the actor. It has the name of the attribute, without a final `_`.
+    Declare it in the class of the actor. The port is named after the attribute, without any trailing `_`.
 
     :param of: the type of the values: any type that `Schema.of` accepts, a `Schema`, or a `Var`
     :param capacity: how many events may wait here, for other inputs or for the actor. Then producers wait.
@@ -108,7 +108,7 @@ class In(Generic[T]):
 class Out(Generic[T]):
     """An output of an actor.
 
-    Declare it in the class of the actor. It has the name of the attribute, without a final `_`.
+    Declare it in the class of the actor. The port is named after the attribute, without any trailing `_`.
 
     :param of: the type of the values: any type that `Schema.of` accepts, a `Schema`, or a `Var`
     :param collapse: send only the last value that a tick emits here
@@ -132,15 +132,15 @@ class Out(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class ByKey:
-    """Wait for one event of each input with the same key. Made by `by_key`."""
+    """Wait for one event of each input with the same key. Created by `by_key`."""
 
     key: Expr
 
 
 def by_key(key: Expr) -> ByKey:
-    """Return the rule to wait for one event of each input with the same key.
+    """Return a `wait` rule that triggers a tick once every input has an event with the same key.
 
-    When more events of an input wait than its capacity, the oldest is dropped and counted as `expired`.
+    When an input exceeds its capacity, its oldest event is dropped and counted as `expired`.
 
     >>> class Match(Actor):
     ...     wait = by_key(value["article"])

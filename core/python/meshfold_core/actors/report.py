@@ -1,4 +1,4 @@
-"""What a network reports about itself."""
+"""The lifecycle and failure reports of a network."""
 
 from __future__ import annotations
 
@@ -39,16 +39,16 @@ _RETRYING: Final = "retrying"
 
 
 class NetworkEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that happened in a network. Read them with `Network.events`.
+    """A report from a network. Read reports with `Network.events`.
 
     :param kind: `started` or `stopped` for the network. `tick` for each attempt to run one, if the network
         has `report_ticks`. `failed` for a tick, and then what its policy did: `retried`, `restarted`,
-        `dead_letter` or `stopped`. `abandoned`: a thread did not end its tick in time. `full`: somebody waits
-        for credit. `dropped`: an edit has removed events that waited
+        `dead_letter` or `stopped`. `abandoned`: a thread did not finish its tick in time. `full`: a sender is
+        waiting for credit. `dropped`: an edit has removed queued events
     :param actor: the actor. Empty if it is about the whole network
     :param port: the port that is full
     :param tick: the id of the tick
-    :param attempt: how often the tick was tried, from 1
+    :param attempt: the number of the attempt, starting at 1
     :param error: the type and message of the exception, or what was lost
     :param inputs: the ids of the events that the tick had
     """
@@ -78,7 +78,7 @@ REPORT: Final = Schema.json(NetworkEvent)
 
 
 def reason_of(error: BaseException) -> str:
-    """Return an exception as a text of bounded length that can be encoded."""
+    """Return an exception as a string of bounded length that can be encoded."""
     try:
         text = f"{type(error).__name__}: {error}"
     except Exception:  # noqa: BLE001 - its `__str__` is the actor's code
@@ -87,18 +87,18 @@ def reason_of(error: BaseException) -> str:
 
 
 def report_stop(problems: Problems, reason: str) -> None:
-    """Note among the problems of an actor that a failure stops it."""
+    """Report the problem that a failure has stopped the actor."""
     fix = "remove the cause, then resume or replace the actor, or restart its network"
     problems.report(_STOPPED, f"the actor has stopped: {reason}", fix=fix)
 
 
 def clear_stop(problems: Problems) -> None:
-    """Note among the problems of an actor that it goes on."""
+    """Clear the problem that the actor has stopped."""
     problems.clear(_STOPPED)
 
 
 def report_retry(problems: Problems, failure: NetworkEvent) -> None:
-    """Note among the problems of an actor that it waits to repeat a tick."""
+    """Report the problem that the actor is waiting to retry a tick."""
     what = f"the event {failure.inputs[-1]}" if failure.inputs else "a tick"
     problems.report(
         _RETRYING, f"it has failed for {what} (attempt {failure.attempt}), and tries again: {failure.error}"
@@ -106,7 +106,7 @@ def report_retry(problems: Problems, failure: NetworkEvent) -> None:
 
 
 def clear_retry(problems: Problems) -> None:
-    """Note among the problems of an actor that no tick waits to be repeated."""
+    """Clear the problem that the actor is retrying."""
     problems.clear(_RETRYING)
 
 

@@ -1,4 +1,4 @@
-"""Networks as plain data: what was declared, and what came of it."""
+"""Plain-data descriptions of networks: their definitions, and the actors that result from them."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class ConnectionSpec(_Spec, frozen=True, kw_only=True):
 
     @property
     def lossy(self) -> bool:
-        """Whether it drops events instead of holding the sender up."""
+        """Whether it drops events instead of blocking the sender."""
         return self.drops or (self.flow is not None and self.flow.backpressure == "isolate")
 
     @property
@@ -84,7 +84,7 @@ class InitialSpec(_Spec, frozen=True, kw_only=True):
 
 
 class NetworkSpec(_Spec, frozen=True, kw_only=True):
-    """Everything that was declared for a network. Made by `Network.describe`."""
+    """Everything that was declared for a network. Created by `Network.describe`."""
 
     name: str
     actors: dict[str, ActorSpec] = msgspec.field(default_factory=dict)
@@ -99,7 +99,7 @@ class NetworkSpec(_Spec, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class ActorInfo:
-    """An actor with the types of its ports. Made by `Network.actors`.
+    """An actor with the types of its ports. Created by `Network.actors`.
 
     :param name: its name; `outer.inner` in a subgraph
     :param on: the node that it is placed on
@@ -132,7 +132,7 @@ class Crossing:
 
 
 class Placement(Protocol):
-    """Says which actors of a network run in this process, and carries events to and from the others."""
+    """Decides which actors of a network run in this process, and transports events to and from the rest."""
 
     def runs_here(self, on: str | None) -> bool:
         """Return whether an actor that was added with this `on` runs here."""
@@ -146,11 +146,11 @@ class Placement(Protocol):
         ...
 
     def prepare(self, crossings: Sequence[Crossing]) -> None:
-        """Begin to send on new crossings, and stop receiving on those that go. The old actors still run."""
+        """Start sending on new crossings and stop receiving on removed ones. The old actors still run."""
         ...
 
     def open(self) -> None:
-        """Begin to receive on new crossings, and stop sending on those that go. The change is complete."""
+        """Start receiving on new crossings and stop sending on removed ones. The change is complete."""
         ...
 
 
@@ -158,7 +158,7 @@ class Placement(Protocol):
 class NetworkTemplate:
     """A subgraph of a pack, with its parameters. It can be added any number of times.
 
-    :param use: what a file calls it
+    :param use: its name in network files
     """
 
     spec: NetworkSpec

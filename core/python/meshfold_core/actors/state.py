@@ -1,6 +1,6 @@
-"""What an actor remembers: its state and its pools.
+"""The state and pools of an actor.
 
-A tick changes a copy, so a committed `Memory` never changes.
+A tick modifies a copy, so a committed `Memory` is never changed.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from meshfold_core.operators.saved_state import load_state, save_state
 
 __all__ = ("POOLS_MAX", "POOL_ITEMS", "Memory", "Pool", "copy_of")
 
-#: The most pools of one actor.
+#: The maximum number of pools of one actor.
 POOLS_MAX: Final = 64
-#: The most entries of a pool, unless it is given another limit.
+#: The maximum number of entries of a pool, unless it is given another limit.
 POOL_ITEMS: Final = 4096
 
 _ABSENT: Final = object()
@@ -25,7 +25,7 @@ _IMMUTABLE: Final = frozenset({type(None), bool, int, float, str, bytes})
 
 
 def copy_of(value: Any) -> Any:
-    """Return a deep copy. It is quick for a dataclass of numbers and texts."""
+    """Return a deep copy. It is quick for a dataclass of numbers and strings."""
     kind: Any = type(value)
     if kind in _IMMUTABLE:
         return value
@@ -61,7 +61,8 @@ class Memory:
         except (TypeError, UnicodeError) as error:
             raise WiringError(
                 f"the state of {actor} cannot be saved: {error}",
-                fix="keep numbers, texts, times, arrays, dataclasses, and lists, dicts or sets of them",
+                fix="store only numbers, strings, times, arrays, dataclasses, and lists,"
+                " dicts or sets of them",
                 item=actor,
             ) from None
 
@@ -78,9 +79,7 @@ class Memory:
             ) from None
 
     def taking(self, earlier: Memory) -> Memory:
-        """Return the pools of an earlier actor, and this state with the values of its fields of
-        the same name.
-        """
+        """Merge in an earlier actor's memory: its pools, and its state fields with matching names."""
         if type(earlier.state) is type(self.state):
             return earlier
         state = copy_of(self.state)
@@ -93,7 +92,7 @@ class Memory:
 class Pool(MutableMapping[Any, Any]):
     """A bounded mapping that is part of the state of an actor.
 
-    Made by `Tick.pool`. Keys keep the order they were added in.
+    Created by `Tick.pool`. Keys keep the order they were added in.
 
     :raises QueueFull: when a key is added to a pool that is full
     """

@@ -1,4 +1,4 @@
-"""Ticks: one call of an actor, with its inputs, its state and what it emits."""
+"""Ticks: single invocations of an actor, with their inputs, state and outputs."""
 
 from __future__ import annotations
 
@@ -31,11 +31,12 @@ _WAIT_S: Final = 0.05
 
 @dataclass(slots=True)
 class Ending:
-    """How a tick has ended, if there is more to say than that it is done.
+    """The outcome of a tick, if it is more than a plain success.
 
     :param failure: why it failed
     :param late: an exception after `done`. The result stands
-    :param timer: ns until `on_timer`. Negative: never. None: as before
+    :param timer: the delay until `on_timer` in ns. A negative value cancels the timer, and None leaves it
+        unchanged
     :param is_rejected: whether the failure is a `Rejected`
     """
 
@@ -46,11 +47,11 @@ class Ending:
 
 
 class Tick(TickBase, Generic[S]):
-    """One call of an actor. It is passed to `Actor.run`. `tick[port]` is the value of an input.
+    """One invocation of an actor, as passed to `Actor.run`. `tick[port]` is the value of an input.
 
-    What a tick does takes effect together when `run` returns: the emitted values are sent in order, the
-    state is kept, and the inputs are acknowledged. If the tick fails, nothing is emitted and the state is
-    that of before.
+    The effects of a tick are committed atomically when `run` returns: the emitted values are sent in order,
+    the state is saved, and the inputs are acknowledged. If the tick fails, nothing is emitted and the state
+    is rolled back.
     """
 
     __slots__ = ()
@@ -83,11 +84,11 @@ class Tick(TickBase, Generic[S]):
         return state
 
     def pool(self, name: str, *, items_max: int = POOL_ITEMS) -> Pool:
-        """Return a mapping that is part of the state. The first use of a name makes an empty one.
+        """Return a bounded mapping that is part of the state. It is created on first use.
 
-        :param items_max: the most entries. Adding another one raises `QueueFull`
-        :raises WiringError: if the tick has ended, the actor has 64 other pools,
-            or several of its ticks run at once
+        :param items_max: the maximum number of entries. Adding more raises `QueueFull`
+        :raises WiringError: if the tick has ended, the actor has 64 other pools, or several of its ticks run
+            concurrently
         """
         step = self._step
         if self._over:
@@ -112,21 +113,20 @@ class Tick(TickBase, Generic[S]):
         self._memory = memory = Memory(copy_of(committed.state), committed.pools)
         return memory
 
-    # Surroundings
+    # Environment
 
     @property
     def effects(self) -> Effects | None:
-        """What the network may do outside the graph. None: nothing."""
+        """The side effects that the network is allowed to have, or None if none are allowed."""
         return self._step.actor.effects
 
     @property
     def problems(self) -> Problems:
-        """Where the actor reports what is wrong with it, for `meshfold status`.
+        """Where the actor reports its problems, which `meshfold status` shows.
 
-        The object may be kept beyond the tick.
-
-        A report holds even if the tick fails, and is cleared when the actor is removed or replaced.
-        Reports in a process take effect when a tick ends.
+        You may keep this object beyond the tick. A report persists even if the tick fails, and is cleared
+        when the actor is removed or replaced. For an actor in a separate process, reports take effect when a
+        tick ends.
         """
         return self._step.problems
 
@@ -144,29 +144,30 @@ class Tick(TickBase, Generic[S]):
         return self._step.is_stopping()
 
     def wake_after(self, seconds: Duration | None) -> None:
-        """Let `Actor.on_timer` be called, so long after this tick is complete.
+        """Schedule `Actor.on_timer` to be called `seconds` after this tick completes.
 
-        An actor has one timer, which this replaces.
+        An actor has only one timer, which this call replaces.
 
-        :param seconds: by the graph's clock. None: clear the timer
+        :param seconds: the delay on the graph's clock. None cancels the timer
         :raises WiringError: if the actor has no `on_timer`, the time is negative, or the tick has ended
         """
         seconds = None if seconds is None else to_seconds(seconds, "seconds")
         self._step.require_timer()
         self._ending().timer = -1 if seconds is None else positive_ns(seconds or 1e-9, "seconds")
 
-    # Sending at once
+    # Immediate sends
 
     def send(
         self, port: Out[T] | str, value: T, *, key: str | None = None, timeout: Duration | None = None
     ) -> None:
-        """Send a value now, before those that the tick emits. Without credit, wait while other threads run.
+        """Send a value immediately, ahead of the values that the tick emits.
 
-        The value stays sent if the tick fails. If the tick is repeated, the values that it had already sent
-        get the taint DELIVERY_DUPLICATED. Inline actors and `start` cannot wait, so there this is `emit`. It
-        raises the same errors.
+        If there is no credit, the call blocks while other threads run. The send is not undone if the tick
+        fails. If the tick is retried, the values that it had already sent are tainted DELIVERY_DUPLICATED.
+        Inline actors and `start` cannot block, so there this behaves like `emit`. It raises the same errors
+        as `emit`.
 
-        :param timeout: the longest wait, in seconds. None: no limit
+        :param timeout: the longest wait, in seconds. None means no limit
         :raises WouldBlock: if there was no credit in that time; nothing was sent
         """
         timeout = None if timeout is None else to_seconds(timeout, "timeout")
@@ -216,9 +217,9 @@ class Tick(TickBase, Generic[S]):
     def open(
         self, port: Out[ByteStream] | str, *, content_type: str | None = None, timeout: Duration = TIMEOUT_S
     ) -> StreamWriter:
-        """Begin a byte stream on an output.
+        """Open a byte stream on an output.
 
-        End it during this tick, best with `with`. A repeated tick writes a new stream.
+        Close it during this tick, preferably by using `with`. A retried tick writes a new stream.
 
         :param content_type: a media type for the readers, such as `image/png`
         :param timeout: how long each frame waits for credit, in seconds
@@ -232,20 +233,20 @@ class Tick(TickBase, Generic[S]):
         return writer
 
     def sender(self, port: Out[T] | str) -> Sender[T]:
-        """Return an object that sends on an output after this tick, from any thread, until the actor stops.
+        """Return a thread-safe object that sends on an output outside of ticks, until the actor stops.
 
-        It is for sources that have a thread or a callback of their own. Ask for it in `start`.
-        That method itself should use `emit`, because no credit comes back until it has returned.
+        Use it for sources that have their own thread or callback, and obtain it in `start`. `start` itself
+        should use `emit`, because no credit is returned until it has finished.
 
         :raises WiringError: if there is no such output, or the actor has no `start` or runs in a process
         """
         self._step.require_queue()
         return Sender(self, port)
 
-    # The end
+    # Completion
 
     def fail(self, reason: str) -> None:
-        """End the tick as a failure. Nothing is emitted, and the state is that of before.
+        """Fail the tick. Nothing is emitted, and the state is rolled back.
 
         :raises WiringError: if the tick has already ended
         """
@@ -288,9 +289,9 @@ class Failed(Exception):
 
 
 class Sender(Generic[T]):
-    """Sends on one output outside of ticks. Made by `Tick.sender`. Its events have no parents.
+    """Sends on one output outside of ticks. Created by `Tick.sender`. Its events have no parents.
 
-    It has no credit while the network drains in order to stop.
+    It has no credit while the network is draining for shutdown.
     """
 
     def __init__(self, tick: Tick[Any], port: Out[T] | str) -> None:
@@ -303,7 +304,7 @@ class Sender(Generic[T]):
     def send(self, value: T, *, key: str | None = None, timeout: Duration | None = None) -> None:
         """Send a value. Without credit, wait for at most `timeout` seconds (None: no limit).
 
-        :raises EncodeError: if the value does not fit the type of the output
+        :raises EncodeError: if the value does not match the type of the output
         :raises WouldBlock: if there was no credit in that time, or at once inside an observer;
             nothing was sent
         :raises WiringError: if the actor has stopped

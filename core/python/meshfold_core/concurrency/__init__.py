@@ -1,3 +1,3 @@
-"""Helpers for closing, waiting and iterating that are safe for several threads and tasks."""
+"""Structured concurrency, cancellation and iteration helpers for threads and asyncio tasks."""
 
 __all__ = ()

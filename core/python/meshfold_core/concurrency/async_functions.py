@@ -1,4 +1,4 @@
-"""Recognises async functions, so that none is called and then thrown away."""
+"""Detection of async functions, so that no coroutine is created and then never awaited."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from meshfold_core.errors import WiringError
 __all__ = ("is_async", "refuse_async", "require_plain")
 
 _OBSERVE_A_ROUTE: Final = (
-    "use a plain function, or end the pipeline with `into(route)` and give the async one to `graph.observe`"
+    "use a plain function, or end the pipeline with `into(route)` and pass the async function to"
+    " `graph.observe`"
 )
 
 
@@ -38,7 +39,7 @@ def refuse_async(function: Callable[..., Any], user: str = "a pipeline", fix: st
 def require_plain(user: str, *functions: object) -> None:
     """Raise `WiringError` if one of the arguments is an async function.
 
-    Those that are no functions are left out.
+    Arguments that are not callable are ignored.
 
     :param user: what would call them, for the error message
     """

@@ -1,4 +1,4 @@
-"""`Closing`: the context manager methods of objects that have a `close` method."""
+"""A mixin that turns any object with a `close` method into a context manager."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""`ExceptionLog`: the last exceptions that a program has survived, each with its traceback.
+"""A bounded log of recent non-fatal exceptions and their tracebacks.
 
-Only text is kept, because the frames of an exception would keep their values alive.
+Only strings are stored, because an exception's frames would keep their local variables alive.
 """
 
 from __future__ import annotations
@@ -12,28 +12,28 @@ from typing import Final
 
 __all__ = ("KINDS_MAX", "ExceptionLog", "NotedException", "Redact", "clipped")
 
-#: Kinds of exceptions that are kept. One more replaces the kind that was not raised for the longest time.
+#: The maximum number of exception kinds. A new kind evicts the least recently raised one.
 KINDS_MAX: Final = 16
 #: Characters of a message or of one frame, and of a whole traceback.
 PART_CHARS_MAX: Final = 600
 TRACEBACK_CHARS_MAX: Final = 6000
-#: Seconds after which a kind gets the text of a newer exception.
-#: Formatting each one would slow a failing program down.
+#: The minimum interval between two samples of a kind's message and traceback, in seconds. Formatting every
+#: exception would slow down a failing program.
 SAMPLE_S: Final = 1.0
 
-#: Returns a text without secrets.
+#: Removes secrets from a string.
 Redact = Callable[[str], str]
 
 
 @dataclass(slots=True)
 class NotedException:
-    """Exceptions of one class that one source has raised at one line. The texts are those of a recent one."""
+    """The exceptions of one class, source and line. The message and traceback are a recent sample."""
 
     source: str
     text: str = ""
     traceback: str = ""
     count: int = 0
-    #: when the last one was raised, and the one of the texts
+    #: when the last one was raised, and when the sample was taken
     raised_s: float = 0.0
     sampled_s: float = float("-inf")
 
@@ -43,7 +43,7 @@ class ExceptionLog:
 
     def __init__(self) -> None:
         self._kinds: dict[tuple[str, str, str], NotedException] = {}
-        #: all that were noted, also those of kinds that were replaced
+        #: the total number recorded, including evicted kinds
         self.count = 0
 
     def record(self, source: str, error: BaseException, now_s: float, redact: Redact = str) -> None:
@@ -70,7 +70,7 @@ class ExceptionLog:
 
 
 def clipped(text: str) -> str:
-    """Return the beginning of a text, in characters that can be encoded."""
+    """Return the beginning of a string, in characters that can be encoded."""
     short = text if len(text) <= PART_CHARS_MAX else text[:PART_CHARS_MAX] + "…"
     return short.encode(errors="replace").decode()
 
@@ -81,6 +81,6 @@ def _place_of(error: BaseException) -> str:
 
 
 def _traceback_of(error: BaseException, redact: Redact) -> str:
-    """Secrets are removed before anything is cut, because a part of one would not be found."""
+    """Redact before truncating, because a partial secret would no longer be recognized."""
     text = "\n".join(clipped(redact(part).removesuffix("\n")) for part in traceback.format_exception(error))
     return text if len(text) <= TRACEBACK_CHARS_MAX else "…" + text[-TRACEBACK_CHARS_MAX:]

@@ -1,7 +1,7 @@
-"""Iterators over items that other threads produce, for `async for` and `for`.
+"""Sync and async iterators over items that other threads produce.
 
-Leaving a loop, a timeout or a cancellation ends only the wait.
-No item is lost, and a later loop or call continues.
+Breaking out of a loop, a timeout or a cancellation only ends the wait. No item is lost, and a later loop or
+call resumes at the next item.
 """
 
 from __future__ import annotations
@@ -43,11 +43,9 @@ class Wake:
                     loop.call_soon_threadsafe(event.set)
 
     async def until(self, look: Callable[[], T | None]) -> T:
-        """Call `look` until it returns something other than None, each time after this object was called.
+        """Call `look` after each wake-up until it returns something other than None, and return that.
 
-        Return the result.
-
-        If the call is cancelled, nothing was taken.
+        If the call is cancelled, no item is consumed.
         """
         import asyncio
 
@@ -55,7 +53,7 @@ class Wake:
             event = asyncio.Event()
             self._waiting[event] = asyncio.get_running_loop()
             try:
-                # The event is registered already, so an item that arrives after this call sets it.
+                # The event is already registered, so an item that arrives after this call sets it.
                 if (result := look()) is not None:
                     return result
                 await event.wait()
@@ -71,7 +69,7 @@ class Blocking(Iterator[T]):
     :param poll: takes the next item
     :param wait: sleeps until an item may be available, at most the given number of seconds (None:
         without limit)
-    :param timeout: seconds without an item. None: no limit
+    :param timeout: seconds without an item. None means no limit
     """
 
     def __init__(
@@ -101,10 +99,10 @@ class Blocking(Iterator[T]):
 
 
 class Stream(Closing, Generic[T]):
-    """The events of a route or the results of a pipeline, in order. Made by the methods `stream`.
+    """The events of a route or the results of a pipeline, in order. Returned by the `stream` methods.
 
-    Read it with `async for`, or outside an event loop with `for`. It is closed when nothing refers to it any
-    more. Any number of loops, tasks and threads may read it at the same time. Each item goes to one of them.
+    Read it with `async for`, or with `for` outside an event loop. It closes when it is garbage-collected. Any
+    number of loops, tasks and threads may read it concurrently, and each item goes to exactly one of them.
     """
 
     wake: Wake
@@ -112,15 +110,15 @@ class Stream(Closing, Generic[T]):
     @property
     @abstractmethod
     def dropped(self) -> int:
-        """The number of items that were dropped, as when the reader was too slow."""
+        """The number of items that were dropped, for example because the reader was too slow."""
 
     @abstractmethod
     def poll(self) -> Found[T]:
-        """Take the next item."""
+        """Return `(item,)` without blocking, None if no item is available, or `()` at the end."""
 
     @abstractmethod
     def wait(self, timeout: float | None) -> object:
-        """Sleep until an item may be available, or the end."""
+        """Block until an item may be available or the stream ends."""
 
     async def aclose(self) -> None:
         """Call `close`. For `contextlib.aclosing`."""
@@ -150,7 +148,7 @@ class Stream(Closing, Generic[T]):
     def blocking(self, timeout: Duration | None = None) -> Iterator[T]:
         """Return a blocking iterator, for code without asyncio.
 
-        :param timeout: end after this many seconds without an item. None: wait without limit
+        :param timeout: end after this many seconds without an item. None waits indefinitely
         :raises KeyboardInterrupt: if the wait is interrupted; the iterator can still be used
         """
         timeout = None if timeout is None else to_seconds(timeout, "timeout")

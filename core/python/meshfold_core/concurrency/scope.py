@@ -1,28 +1,28 @@
-"""`Scope`: the owner of tasks, callbacks and cleanups.
+"""Structured concurrency, similar to trio's nurseries.
 
-It is structured concurrency, as in the nurseries of trio.
+Concepts:
 
-Nouns
-- A **scope** belongs to one part of a program. It holds tasks, cleanups and child scopes, in the order in
+- A **scope** belongs to one component of a program. It owns tasks, cleanups and child scopes, in the order in
   which they were added.
-- An **expected error** is a `MeshfoldError` or an `OSError`. Its cause is outside the program, and can pass.
-- A **problem** is a line that says what is wrong now. A scope reports it to a `ProblemSink`.
-- A **failure** is an error that nothing has handled. It goes to the **supervisor**:
-  the nearest scope with `on_failure`.
+- An **expected error** is a `MeshfoldError` or an `OSError`. Its cause is external and may be transient.
+- A **problem** is a one-line description of what is currently wrong. A scope reports it to a `ProblemSink`.
+- A **failure** is an unhandled error. It goes to the **supervisor**, which is the nearest scope with
+  `on_failure`.
 
-Verbs
-- `spawn` runs a task, and `call_soon` and its relatives run a callback. Each of their errors is a failure.
-- `attempt` does something once, `retrying` until it succeeds, `every` regularly, and `when` each time an
+Operations:
+
+- `spawn` runs a task, and `call_soon` and related methods run a callback. Any error in them is a failure.
+- `attempt` runs a step once, `retrying` until it succeeds, `every` periodically, and `when` each time an
   event is set. An expected error is a problem until the next success. Any other error is a failure.
-- `isolate` runs a task on what another process has sent. None of its errors is a failure.
-- `defer` adds a cleanup, and `child` a scope. `close` ends everything.
+- `isolate` runs a task that handles input from another process. None of its errors is a failure.
+- `defer` adds a cleanup, `child` adds a scope, and `close` stops everything.
 
-Invariants
-- No error is lost. It is raised to a caller, reported as a problem, or logged. A failure is always logged.
-- Everything ends in the reverse order in which it was added.
-  Tasks that follow each other are cancelled together.
-- Each cleanup runs exactly once, also if another one raises, or if the caller of `close` is cancelled.
-- A closed scope has no task, runs no callback, and has no problem.
+Invariants:
+
+- No error is lost: it is raised to a caller, reported as a problem, or logged. A failure is always logged.
+- Teardown runs in reverse order of registration. Consecutive tasks are cancelled together.
+- Each cleanup runs exactly once, even if another one raises or the caller of `close` is cancelled.
+- A closed scope has no tasks, runs no callbacks, and has no open problems.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ __all__ = ("OnFailure", "ProblemSink", "Scope", "error_text")
 T = TypeVar("T")
 
 EXPECTED: Final = (MeshfoldError, OSError)
-#: The pauses between two attempts, unless a part needs others.
+#: The default backoff between attempts.
 BACKOFF: Final = Backoff(0.25, 1.0)
 
 #: A function or a coroutine function without arguments.
@@ -63,7 +63,7 @@ class ProblemSink(Protocol):
         ...
 
     def clear(self, subject: str, /) -> None:
-        """Record that nothing is wrong with a subject."""
+        """Clear the problem of a subject."""
         ...
 
 
@@ -73,9 +73,9 @@ class _Cleanup:
 
 
 def error_text(error: BaseException) -> str:
-    """Describe an error in one line, for people.
+    """Describe an error in one human-readable line.
 
-    What UTF-8 cannot hold, as in some file names, is escaped.
+    Characters that UTF-8 cannot encode, as found in some file names, are escaped.
     """
     if isinstance(error, MeshfoldError):
         text = str(error)
@@ -87,11 +87,10 @@ def error_text(error: BaseException) -> str:
 
 
 class Scope:
-    """Owns the tasks, callbacks and cleanups of one part.
+    """Owns the tasks, callbacks and cleanups of one component.
 
-    Create it in its event loop, and close it, or use `async with`.
-
-    Only `child`, `defer` and the methods named `threadsafe` may be called from other threads.
+    Create it inside its event loop, and either close it or use `async with`. Only `child`, `defer` and the
+    `*_threadsafe` methods may be called from other threads.
 
     :param problems: gets the problems of this scope and its children. Without it they are logged
     :param exceptions: gets what this scope and its children pass to `record_exception`
@@ -152,8 +151,7 @@ class Scope:
         return child
 
     def defer(self, cleanup: Step) -> None:
-        """Call a function or coroutine function at the close:
-        after what is added later has ended, before what was added earlier.
+        """Register a sync or async cleanup. Cleanups run at close, in reverse order of registration.
 
         :raises WiringError: if the scope is closed
         """
@@ -164,21 +162,22 @@ class Scope:
     # Tasks
 
     def spawn(self, name: str, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
-        """Run a task.
+        """Run a task. Any error that it raises is a failure.
 
-        Each error of it is a failure. It may be cancelled; a closed scope does that before it begins.
+        The task may be cancelled. A closed scope cancels it before it starts.
         """
         return self._start(name, work, self._spawned_ended)
 
     def spawn_threadsafe(self, name: str, work: Callable[[], Coroutine[Any, Any, object]]) -> None:
-        """As `spawn`, soon, and from any thread."""
+        """Like `spawn`, but callable from any thread. The task starts soon afterwards."""
         self.call_soon_threadsafe(lambda: self.spawn(name, work()))
 
     def isolate(self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run a task on what another process has sent, so that this process survives whatever it is.
+        """Run a task that handles input from another process, so that no input can crash this one.
 
-        An expected error is only logged. Any other one is a problem until a task with this name succeeds.
-        Its traceback is logged once for each class, so that the sender cannot fill the log.
+        An expected error is only logged. Any other error is a problem until a task with the same name
+        succeeds. Its traceback is logged once for each exception class, so that the sender cannot flood the
+        log.
         """
         return self._start(name, work, self._isolated_ended)
 
@@ -221,12 +220,12 @@ class Scope:
     async def attempt(
         self, name: str, step: Step, *, problem: str = "", quiet: Errors = ()
     ) -> MeshfoldError | OSError | None:
-        """Do something once.
+        """Run a step once, and return its expected error, if any.
 
-        Return its expected error, which is the problem `name` until the next success. Others are raised.
+        An expected error is reported as the problem `name` until the next success. Other errors are raised.
 
-        :param problem: the text of the problem before that of the error; by default the name
-        :param quiet: expected errors that pass too quickly to be a problem, such as those during an election
+        :param problem: the prefix of the problem's text. The default is `name`
+        :param quiet: expected errors that are too short-lived to report, such as those during an election
         """
         try:
             await _do(step)
@@ -240,7 +239,7 @@ class Scope:
     def retrying(
         self, name: str, step: Step, backoff: Backoff = BACKOFF, *, problem: str = ""
     ) -> asyncio.Task[object]:
-        """Run a task that repeats an `attempt` until it succeeds."""
+        """Spawn a task that retries an `attempt` until it succeeds."""
         return self.spawn(name, self._retry(name, step, backoff, problem, quiet=()))
 
     async def _retry(self, name: str, step: Step, backoff: Backoff, problem: str, quiet: Errors) -> None:
@@ -259,9 +258,9 @@ class Scope:
         problem: str = "",
         quiet: Errors = (),
     ) -> asyncio.Task[object]:
-        """Run a task that makes an `attempt` again and again, with a pause of `seconds` after each.
+        """Spawn a task that runs an `attempt` periodically, sleeping for `seconds` after each.
 
-        :param at_once: False begins with a pause
+        :param at_once: if False, sleep before the first attempt
         """
 
         async def repeat() -> None:
@@ -283,10 +282,9 @@ class Scope:
         problem: str = "",
         quiet: Errors = (),
     ) -> asyncio.Task[object]:
-        """Run a task that clears an event each time it is set,
-        and then repeats an `attempt` until it succeeds.
+        """Spawn a task that, whenever `event` is set, clears it and retries an `attempt` until it succeeds.
 
-        :param backoff: None makes only one attempt each time
+        :param backoff: None disables retries
         """
 
         async def repeat() -> None:
@@ -303,22 +301,19 @@ class Scope:
     # Callbacks
 
     def call_soon(self, callback: Step) -> asyncio.Handle:
-        """As the method of the event loop.
-
-        An error of the callback is a failure. A closed scope does not call it.
-        """
+        """Like `loop.call_soon`, except that an error is a failure and a closed scope skips the callback."""
         return self.loop.call_soon(self._call, callback)
 
     def call_later(self, seconds: float, callback: Step) -> asyncio.TimerHandle:
-        """As `call_soon`, after some time."""
+        """Like `call_soon`, after a delay."""
         return self.loop.call_later(seconds, self._call, callback)
 
     def call_at(self, when_s: float, callback: Step) -> asyncio.TimerHandle:
-        """As `call_soon`, at a time of the event loop."""
+        """Like `call_soon`, at a given loop time."""
         return self.loop.call_at(when_s, self._call, callback)
 
     def call_soon_threadsafe(self, callback: Step) -> None:
-        """As `call_soon`, from any thread. It does nothing if the event loop is closed."""
+        """Like `call_soon`, from any thread. It does nothing if the event loop is closed."""
         try:
             self.loop.call_soon_threadsafe(self._call, callback)
         except RuntimeError:
@@ -345,26 +340,26 @@ class Scope:
         self._reported.add(name)
 
     def clear(self, name: str) -> None:
-        """End a problem, if there is one with this name."""
+        """Clear the problem with this name, if there is one."""
         if name in self._reported:
             self._reported.remove(name)
             if self._problems is not None:
                 self._problems.clear(f"{self._path}: {name}")
 
     def record_exception(self, source: str, error: BaseException, redact: Redact = str) -> None:
-        """Keep the traceback of an exception that the program survives. See `ExceptionLog.record`."""
+        """Record the traceback of a non-fatal exception. See `ExceptionLog.record`."""
         if self._exceptions is not None:
             self._exceptions.record(source, error, self.loop.time(), redact)
 
     def fail(self, name: str, error: BaseException) -> None:
-        """Log that something has failed, and tell the supervisor.
+        """Log a failure and notify the supervisor.
 
-        During a close, an expected error is only logged.
+        While the scope is closing, an expected error is only logged.
         """
         if isinstance(error, EXPECTED) and self._is_ending():
             _log.info("%s: %s: %s", self._path, name, error)
             return
-        # The message of our own errors says all that a reader needs.
+        # The message of a Meshfold error is self-explanatory, so it needs no traceback.
         traceback = None if isinstance(error, MeshfoldError) else error
         _log.error("%s: %s has failed: %s", self._path, name, error_text(error), exc_info=traceback)
         scope = self
@@ -378,7 +373,7 @@ class Scope:
     def _is_ending(self) -> bool:
         return self.closing or (self._parent is not None and self._parent._is_ending())
 
-    # The end
+    # Shutdown
 
     def close_soon(self) -> None:
         """Begin to close, without waiting. Errors are logged, and a later `close` raises the first."""
@@ -386,13 +381,13 @@ class Scope:
             self._unwinding = self.loop.create_task(self._unwind(), name=f"{self._path}: closing")
 
     async def close(self) -> None:
-        """End everything, in reverse order. Idempotent.
+        """Stop all tasks and run all cleanups, in reverse order. Idempotent.
 
-        A caller that is cancelled still waits for the end.
-        If it is cancelled again, the scope goes on closing without it.
+        A caller that is cancelled still waits for completion. If it is cancelled a second time, the scope
+        continues closing in the background.
 
-        :raises Exception: the first error of a cleanup, or a failure without a supervisor; once.
-            All of them are logged
+        :raises Exception: the first cleanup error or unsupervised failure, raised only once. All of them are
+            logged
         """
         self.close_soon()
         if self._unwinding is not None:

@@ -35,9 +35,9 @@ class Observable(Protocol[T_co]):
 
 @contextlib.asynccontextmanager
 async def values_of(source: AsyncIterable[T] | Observable[T], route: str) -> AsyncGenerator[AsyncIterable[T]]:
-    """Give the values of a source. An observable is subscribed to during the block.
+    """Provide the values of a source. An observable stays subscribed for the duration of the block.
 
-    :raises WiringError: if it is no such source
+    :raises WiringError: if the source is neither an async iterable nor an observable
     """
     if isinstance(source, AsyncIterable):
         yield source

@@ -1,6 +1,6 @@
-"""Tasks that end with the call that starts them, and reliable cancellation.
+"""Call-scoped tasks and reliable cancellation.
 
-Tasks that live longer belong to a `Scope`.
+Tasks that outlive a call belong to a `Scope`.
 """
 
 from __future__ import annotations
@@ -36,16 +36,13 @@ AGAIN_S: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """The pauses between the attempts of something internal, in seconds.
-
-    They double from the first to the longest.
-    """
+    """An exponential backoff for internal retries, in seconds. It doubles from `first_s` to `max_s`."""
 
     first_s: float
     max_s: float
 
     def pauses(self) -> Iterator[float]:
-        """Yield the pauses, without end."""
+        """Yield the delays indefinitely."""
         pause_s = self.first_s
         while True:
             yield pause_s
@@ -53,7 +50,7 @@ class Backoff:
 
 
 async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:
-    """Wait until an event is set, for at most so many seconds. Return whether it was set in time."""
+    """Wait up to `seconds` for an event to be set, and return whether it was."""
     try:
         async with asyncio.timeout(seconds):
             return await event.wait()
@@ -142,10 +139,7 @@ def _log_lost_error(task: asyncio.Task[Any], raised: BaseException | None = None
 
 
 async def first_of(*works: Awaitable[T]) -> T:
-    """Run coroutines until one of them ends.
-
-    End the others, then return its result or raise its exception.
-    """
+    """Run coroutines until the first completes, cancel the rest, and return or raise its outcome."""
     async with Subtasks() as subtasks:
         tasks = [subtasks.start(work) for work in works]
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -165,7 +159,7 @@ async def all_of(works: Iterable[Awaitable[T]]) -> list[T]:
 
 
 async def uninterrupted(work: Awaitable[T]) -> T:
-    """Run something that must not stop half-way, such as a write to the disk.
+    """Run an operation that must not be interrupted, such as a disk write.
 
     See `wait_despite_cancellation`.
     """
@@ -179,9 +173,9 @@ async def uninterrupted(work: Awaitable[T]) -> T:
 
 
 async def wait_despite_cancellation(task: asyncio.Task[Any]) -> None:
-    """Wait until a task has ended.
+    """Wait for a task to finish, shielding it from cancellation.
 
-    A cancellation is raised only after that, and a second one at once. The task gets neither.
+    A first cancellation of the caller is raised after the task has finished, and a second one immediately.
     """
     try:
         if not task.done():
@@ -192,7 +186,7 @@ async def wait_despite_cancellation(task: asyncio.Task[Any]) -> None:
 
 
 def settle(future: asyncio.Future[T], result: T, failure: Exception | None) -> None:
-    """Give a future its failure, or else its result, unless it was cancelled. Call it in its event loop."""
+    """Resolve a future with a failure or result, unless it was cancelled. Call it in the future's loop."""
     if future.cancelled():
         return
     if failure is None:

@@ -94,7 +94,7 @@ def _queued(graph: Kernel, source: Route[T], sink: Route[T], policy: FlowPolicy)
 
 
 def connections(graph: Kernel) -> dict[int, Connection]:
-    """Return the connections of a graph by the number of their edge, in the order they were made."""
+    """Return the connections of a graph by the number of their edge, in the order they were created."""
     return notes_of(graph, Connection)
 
 
@@ -107,4 +107,4 @@ def disconnect(graph: Kernel, source: str, sink: str) -> FlowPolicy | None:
         if (connection.source.address, connection.sink.address) == (source, sink):
             Edge(graph, number).close()
             return connection.given
-    raise WiringError(f"there is no connection {source} -> {sink}", fix="make a new plan", item=source)
+    raise WiringError(f"there is no connection {source} -> {sink}", fix="create a new plan", item=source)

@@ -1,4 +1,4 @@
-"""Credit: how many events an edge accepts without waiting, who returns credit, and what limits a route."""
+"""Credit-based flow control: how many events each edge accepts without blocking, and what limits a route."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _AUTHORITIES: Final = {"mailbox": "mailbox", "tap": "bridge"}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CreditInfo:
-    """The present credit of one edge.
+    """The current credit of one edge.
 
     :param authority: who returns credit: a `consumer` when it takes an event, a `mailbox` when an entry
         is acknowledged, a `window` when it fires, a `bridge` when it sends, a `reader` on another node
@@ -77,10 +77,10 @@ class EdgeDescription:
 
 @dataclass(frozen=True, slots=True)
 class FlowSnapshot:
-    """The present backpressure of a route.
+    """The current backpressure of a route.
 
     :param available: events that can be published now without waiting
-    :param blocked_senders: producers that wait for room
+    :param blocked_senders: producers that are blocked
     :param largest_queue_depth: events in the deepest queue
     :param leaving: events that readers on other nodes accept now; None: no such reader limits the route
     """
@@ -201,7 +201,7 @@ def flow_snapshot(graph: GraphBase, settings: FlowSettings, r: Route[Any]) -> Fl
 
 
 def _as_built(overflow: str | None) -> FlowPolicy | None:
-    """Return the policy of a queue that was made with an overflow rule only."""
+    """Return the policy of a queue that was created with an overflow rule only."""
     if not overflow:
         return None
     rule = Overflow(overflow)

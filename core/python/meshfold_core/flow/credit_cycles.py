@@ -1,4 +1,4 @@
-"""Finds cycles in which every queue makes its producers wait. If all of them are full, nothing moves."""
+"""Detection of backpressure cycles, which deadlock once all their queues are full."""
 
 from __future__ import annotations
 
@@ -22,13 +22,11 @@ _BOUNDARIES = ("await_ack", "next_epoch")
 def credit_cycles(graph: Kernel) -> list[tuple[str, ...]]:
     """Return the cycles that can deadlock.
 
-    Each is a tuple of its routes in order, beginning with the first by name.
+    Each cycle is a tuple of its routes in order, starting with the alphabetically first. A thread that reads
+    from one queue and publishes on another route becomes part of a cycle once it has had to block.
 
-    A thread that takes events from one queue and publishes on another route is part of a cycle as soon as it
-    had to wait for room once.
-
-    Cycles may share routes, so there may be too many to list. The result contains one cycle for each step of
-    the search that returns to its own path. It is empty if and only if there is no cycle.
+    Cycles may share routes, so there can be too many to list. The result contains one cycle for each back
+    edge of a depth-first search. It is empty if and only if there is no cycle.
     """
     ahead: dict[str, set[str]] = {}
     for source, sink in _blocking_steps(graph):

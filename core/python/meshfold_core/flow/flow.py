@@ -1,4 +1,4 @@
-"""`graph.flow`: flow policies, credit, retention and taint bounds of a graph."""
+"""The `graph.flow` API: flow policies, credit, retention and taint bounds."""
 
 from __future__ import annotations
 
@@ -59,10 +59,10 @@ class Flow:
     def configure(
         self, policy: FlowPolicy, *, source: Route[Any] | None = None, sink: Route[Any] | None = None
     ) -> None:
-        """Set the flow policy of edges that are made later:
-        of all edges, or of those from `source` or to `sink`.
+        """Set the flow policy for future edges: all edges, those from `source`, or those to `sink`.
 
-        A policy for a sink takes precedence over one for a source, and both over the policy for all edges.
+        A sink's policy takes precedence over a source's, and both take precedence over the default for all
+        edges.
         """
         if source is not None:
             self._settings.sources = {**self._settings.sources, source: policy}
@@ -81,8 +81,9 @@ class Flow:
         return policy_between(self._settings, source, sink, edge)
 
     def edges(self) -> list[EdgeInfo]:
-        """Return every observer, stream, connection, tap and operator input with its counters,
-        in the order of attachment.
+        """Return every observer, stream, connection, tap and operator input, with its counters.
+
+        The edges are listed in the order in which they were attached.
         """
         return edges(self._graph)
 
@@ -94,10 +95,10 @@ class Flow:
         return credit.describe_edge(self._graph, edge if isinstance(edge, int) else edge.number)
 
     def credit(self) -> list[CreditInfo]:
-        """Return the credit of everything that has a window.
+        """Return the credit of everything that has a credit window.
 
-        These are the streams, queued observers, taps, mailboxes and queued connections of this graph, the
-        readers on other nodes that limit a route, and windows on event time.
+        This covers the streams, queued observers, taps, mailboxes and queued connections of this graph, the
+        remote readers that limit a route, and event-time windows.
         """
         return credit.credit_of_graph(self._graph)
 
@@ -106,9 +107,7 @@ class Flow:
         return room_for(self._graph, r)
 
     def snapshot(self, r: Route[Any]) -> FlowSnapshot:
-        """Return the present backpressure of a route:
-        its room, waiting producers, losses and the deepest queue.
-        """
+        """Return the current backpressure of a route: free capacity, blocked producers, drops and depth."""
         return credit.flow_snapshot(self._graph, self._settings, r)
 
     def mailboxes(self) -> list[str]:
@@ -116,7 +115,7 @@ class Flow:
         return sorted(installed_mailboxes(self._graph))
 
     def mailbox(self, name: str) -> MailboxSnapshot:
-        """Return the present state of a mailbox: its entries, consumers and losses.
+        """Return the current state of a mailbox: its entries, consumers and losses.
 
         :raises WiringError: if no mailbox has this name
         """
@@ -131,9 +130,9 @@ class Flow:
         remove_mailbox(self._graph, name)
 
     def published(self, r: Route[Any]) -> int:
-        """Return how many events this graph has published on a route.
+        """Return the number of events that this graph has published on a route.
 
-        This is also the number of the last one.
+        This is also the last sequence number.
         """
         return published(self._graph, r)
 
@@ -147,12 +146,12 @@ class Flow:
     ) -> None:
         """Set how much a route retains in memory.
 
-        In addition, a route retains the newest event of each of the 16,384 keys that were published last.
-        The payloads of these events have their own limit: also `max_bytes`, but at most 64 MiB.
+        In addition, a route retains the newest event of each of the 16,384 most recently published keys. The
+        payloads of those events have a separate limit of `max_bytes`, capped at 64 MiB.
 
-        :param history: number of events; 0: none
-        :param max_bytes: bytes of their payloads. None: 128 MiB
-        :param max_age: seconds. None: no limit
+        :param history: the maximum number of events. 0 retains none
+        :param max_bytes: the maximum total payload size. The default is 128 MiB
+        :param max_age: the maximum age of an event. None means no limit
         """
         max_age = None if max_age is None else to_seconds(max_age, "max_age")
         retain(self._graph, r, history, max_bytes, None if max_age is None else int(max_age * 1e9))
@@ -177,11 +176,11 @@ class Flow:
     def bound_taints(self, r: Route[Any], taints: Iterable[Taint | str]) -> None:
         """Declare which taints the events of a route may have.
 
-        Taints that stand for a perfect value are always allowed.
+        Taints that denote a perfect value are always allowed.
 
-        From now on, an event with another taint is refused before it gets a number: `publish` raises
-        TaintExceeded, an operator or connection counts a failure, and a batch from another node is refused as
-        a whole. A bound can only be extended.
+        From now on, an event with another taint is rejected before it gets a sequence number: `publish`
+        raises TaintExceeded, an operator or connection counts a failure, and a batch from another node is
+        rejected as a whole. A bound can only be extended.
 
         :param taints: the allowed taints; empty: none
         :raises WiringError: for an unknown taint
@@ -204,7 +203,7 @@ class Flow:
         ttl: Duration,
         seed: int | None = None,
     ) -> Ephemeral[T]:
-        """Make a private route that is removed with all its state after `ttl` on the graph's clock.
+        """Create a private route that is removed with all its state after `ttl` on the graph's clock.
 
         :param ttl: more than 0, at most a year
         :param seed: the seed from which its values are computed. Its events record the seed and are tainted

@@ -1,4 +1,4 @@
-"""Mailboxes: bounded queues between producers and consumers, with leases, acknowledgements and redelivery."""
+"""Mailboxes: bounded in-process queues with leases, acknowledgements and redelivery."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ _AT_ONCE = Retry(4, backoff=0.0)
 class MailboxConfig:
     """The settings of a mailbox. `Graph.mailbox` describes each of them.
 
-    :raises WiringError: if a setting is unknown or does not fit the others
+    :raises WiringError: if a setting is unknown or conflicts with the others
     """
 
     capacity: int = 128
@@ -103,15 +103,14 @@ class MailboxConfig:
             raise WiringError(
                 f"a mailbox with spill is never full, so the overflow policy {self.overflow_policy}"
                 " has no effect",
-                fix="leave out overflow_policy or spill",
+                fix="omit overflow_policy or spill",
                 item="spill",
             )
 
     def policy(self, *, pauses_by_key: bool = False) -> str:
         """Return the settings as JSON for the engine.
 
-        :param pauses_by_key: whether an entry in its pause holds up only its own key,
-            whatever the ordering is
+        :param pauses_by_key: whether an entry in backoff blocks only its own key, regardless of the ordering
         """
         retry = self.retry or _AT_ONCE
         # `latest_only` is a mailbox with one entry that newer events replace.
@@ -139,9 +138,7 @@ class MailboxConfig:
 
 @dataclass(frozen=True, slots=True)
 class GroupSnapshot:
-    """The present state of a consumer group: its members, its waiting and leased entries,
-    and its counters.
-    """
+    """The current state of a consumer group: its members, queued and leased entries, and counters."""
 
     name: str
     members: tuple[str, ...]
@@ -156,7 +153,7 @@ class GroupSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class MailboxSnapshot:
-    """The present state of a mailbox.
+    """The current state of a mailbox.
 
     `credit` is the number of further entries it accepts. `oldest_age` is in seconds.
     `producers` counts entries by (producer, incarnation).
@@ -179,10 +176,10 @@ class MailboxSnapshot:
 
 
 class Delivery(Generic[T]):
-    """An entry that is leased to one consumer.
+    """A mailbox entry that is leased to one consumer.
 
-    Use it as a context manager: the end of the block acknowledges the entry,
-    an exception returns it for another attempt.
+    Use it as a context manager. Leaving the block normally acknowledges the entry, and an exception returns
+    it for redelivery.
     """
 
     def __init__(self, base: MailboxBase, event: Event[T], ticket: int, attempt: int, deadline: int) -> None:
@@ -203,12 +200,12 @@ class Delivery(Generic[T]):
     def ack(self) -> None:
         """Acknowledge the entry. Its group does not receive it again. Idempotent.
 
-        :raises LeaseExpired: if the lease has expired. `current` is the ticket of the present lease, or None
+        :raises LeaseExpired: if the lease has expired. `current` is the ticket of the current lease, or None
         """
         self._settled(*self._base.ack(self.ticket))
 
     def nack(self, *, retryable: bool = True, reason: str = "") -> None:
-        """Return the entry for another attempt, after the backoff and before later entries. Idempotent.
+        """Return the entry for redelivery, after the backoff and before later entries. Idempotent.
 
         :param retryable: False sends the entry to the dead-letter route at once
         :param reason: the reason that the dead-letter route shows
@@ -242,7 +239,7 @@ class Delivery(Generic[T]):
 
 
 class Consumer(Closing, Generic[T]):
-    """A member of a consumer group. Made by `Mailbox.consumer`.
+    """A member of a consumer group. Created by `Mailbox.consumer`.
 
     Closing it returns its unacknowledged entries to the mailbox and ends its loops.
     """
@@ -261,16 +258,16 @@ class Consumer(Closing, Generic[T]):
         :raises WiringError: if the mailbox or the consumer is closed
         """
         if self._closed:
-            raise WiringError("this consumer was closed", fix="make a new consumer", item=self.member)
+            raise WiringError("this consumer was closed", fix="create a new consumer", item=self.member)
         leased = self._base.receive(self.group, self.member)
         return None if leased is None else Delivery(self._base, *leased)
 
     def receive(self, timeout: Duration | None = None) -> Delivery[T] | None:
         """Lease the next entry to this consumer, and wait for one if necessary.
 
-        None after `timeout` seconds without an entry.
+        Returns None after `timeout` seconds without an entry.
 
-        :param timeout: seconds. None: wait without limit
+        :param timeout: seconds. None waits indefinitely
         :raises WiringError: if the mailbox or the consumer is closed
         :raises KeyboardInterrupt: if the wait is interrupted; no entry was leased
         """
@@ -322,11 +319,11 @@ class Consumer(Closing, Generic[T]):
 
 
 class Mailbox(Edge, Generic[T]):
-    """A bounded queue whose consumers acknowledge entries. Made by `Graph.mailbox`.
+    """A bounded queue whose consumers acknowledge entries. Created by `Graph.mailbox`.
 
     Publish with `publish` or on the route `ingress`. Read with a `consumer`, or `connect` the mailbox to a
-    route. Entries that fail too often go to the route `dead_letter_route`;
-    the `operator` of these events is the reason.
+    route. Entries that exhaust their retries go to `dead_letter_route`, with the reason in the event's
+    `operator` field.
     """
 
     _numbers: Final = itertools.count(1)
@@ -372,9 +369,9 @@ class Mailbox(Edge, Generic[T]):
     def publish(self, value: T, **envelope: Unpack[Envelope]) -> Event[T]:
         """Publish a value on the route `ingress` and return its event.
 
-        :raises EncodeError: if the value does not fit the schema; nothing was published
-        :raises QueueFull: if the mailbox is full and rejects events, or the block timeout has passed;
-            the event has no number
+        :raises EncodeError: if the value does not match the schema; nothing was published
+        :raises QueueFull: if the mailbox is full and rejects events, or the block timeout has passed; the
+            event has no sequence number
         :raises WouldBlock: inside an observer, if the call would have to wait
         :raises TooLarge: if the payload alone exceeds `max_bytes`
         """
@@ -392,10 +389,9 @@ class Mailbox(Edge, Generic[T]):
         bake
         cool
 
-
-        :param group: the name of the group. None:
-            a group of its own in the mode `mpmc_replicated`, else the common group `consumers`
-        :param name: the name of the member. None: made from a number
+        :param group: the name of the group. By default, each consumer has its own group in `mpmc_replicated`
+            mode, and otherwise joins the shared group `consumers`
+        :param name: the name of the member. By default a name is generated
         :raises WiringError: if the delivery mode allows no further consumer,
             or the group has a member with this name
         """
@@ -415,7 +411,7 @@ class Mailbox(Edge, Generic[T]):
         return MailboxSink(self._graph, self._base, self.sinks, member)
 
     def snapshot(self) -> MailboxSnapshot:
-        """Return the present state of the mailbox.
+        """Return the current state of the mailbox.
 
         :raises WiringError: if it is closed
         """
@@ -424,7 +420,7 @@ class Mailbox(Edge, Generic[T]):
     def close(self) -> None:
         """Remove the mailbox.
 
-        Waiting entries are counted as `closed`; entries on the disk stay there. Idempotent.
+        Waiting entries are counted as `closed`; entries on disk stay there. Idempotent.
         """
         self._base.keep()
         super().close()
@@ -478,7 +474,7 @@ def install_mailbox(
 ) -> Mailbox[T]:
     """Install a mailbox; see `Graph.mailbox`."""
     if name in installed_mailboxes(graph):
-        raise WiringError(f"a mailbox named {name} exists already", fix="use another name", item=name)
+        raise WiringError(f"a mailbox named {name} already exists", fix="use another name", item=name)
     box = Mailbox(graph, name, config, schema, dead_letter_route=dead_letter_route)
     note = MailboxNote(
         name=name,
@@ -504,7 +500,7 @@ def mailbox_note(graph: GraphBase, name: str) -> tuple[int, MailboxNote]:
     """
     installed = installed_mailboxes(graph).get(name)
     if installed is None:
-        raise WiringError(f"no mailbox is named {name}", fix="make it with graph.mailbox", item=name)
+        raise WiringError(f"no mailbox is named {name}", fix="create it with graph.mailbox", item=name)
     return installed
 
 
@@ -518,12 +514,12 @@ def remove_mailbox(graph: GraphBase, name: str) -> None:
 def snapshot_of(
     graph: GraphBase, name: str, config: MailboxConfig, base: MailboxBase | None
 ) -> MailboxSnapshot:
-    """Return the figures of a mailbox.
+    """Return the metrics of a mailbox.
 
-    Raises WiringError if `base` is None, because it was removed meanwhile.
+    Raises `WiringError` if `base` is None, which means that the mailbox has been removed.
     """
     if base is None:
-        raise WiringError(f"no mailbox is named {name}", fix="make it with graph.mailbox", item=name)
+        raise WiringError(f"no mailbox is named {name}", fix="create it with graph.mailbox", item=name)
     metrics = base.metrics()
     credit = next(row for row in credit_of_edges(graph) if row.edge == base.edge)
     groups = tuple(

@@ -1,4 +1,4 @@
-"""Data that a graph stores with its edges, in addition to what the engine knows."""
+"""Python-side metadata that a graph stores with its edges."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ N = TypeVar("N")
 
 @dataclass(slots=True)
 class FlowNote(EdgeNote):
-    """The flow policy of an edge. None: the policy follows from how the edge was made."""
+    """The flow policy of an edge. None: the policy follows from how the edge was created."""
 
     policy: FlowPolicy | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class RemoteReader:
-    """A reader on another node, according to its last report.
+    """A remote reader, as of its last report.
 
-    :param window: events it had room for when it reported
-    :param granted: the event number up to which events may be sent
+    :param window: the number of events that it could accept when it reported
+    :param granted: the sequence number up to which events may be sent
     :param on_the_way: events that were sent but not reported yet
     :param waits: how often a sender had to wait for this reader
     """
@@ -52,5 +52,5 @@ class TapNote(FlowNote):
 
 
 def notes_of(graph: GraphBase, kind: type[N]) -> dict[int, N]:
-    """Return the notes of one type by the number of their edge, in the order the edges were made."""
+    """Return the notes of one type by the number of their edge, in the order the edges were created."""
     return {number: note for number, note in notes(graph).items() if isinstance(note, kind)}

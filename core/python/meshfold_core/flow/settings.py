@@ -18,7 +18,7 @@ __all__ = ("FlowSettings",)
 class FlowSettings:
     """The flow policies of a graph: for all edges, for edges from a route, and for edges to a route.
 
-    They apply to edges that are made later.
+    They apply to edges that are created later.
     """
 
     default: FlowPolicy | None = None

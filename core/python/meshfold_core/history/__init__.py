@@ -1,6 +1,6 @@
-"""Past events of a route: as a table, in a file, and as the input of a pipeline.
+"""Past events of a route, as a table, as a file, or as the input of a pipeline.
 
-`history.py` has the terms.
+`history.py` defines the terms.
 """
 
 __all__ = ()

@@ -1,7 +1,8 @@
-"""Writes events as Parquet or as an Arrow file, and reads the Arrow file again.
+"""Parquet and Arrow files of events.
 
-Both have the columns of `table_of`. The Arrow file has two more, with the address and the whole event in the
-first row of each event. Its schema has the route, and its last batch, which is empty, has the gaps.
+Both formats have the columns of `table_of`, but only the Arrow file can be read back. It has two extra
+columns, with the address and the whole event in the first row of each event. Its schema metadata holds the
+route, and its final, empty batch holds the gaps.
 """
 
 from __future__ import annotations
@@ -92,7 +93,7 @@ class ArrowFile:
 
 
 def read_arrow_file(path: Path, route: Route[T]) -> tuple[list[Event[T]], list[Gap]]:
-    """Return the events and the gaps of a file. Raises as `History.load`."""
+    """Return the events and the gaps of a file. Raises like `History.load`."""
     try:
         file = path.open("rb")
     except OSError as error:

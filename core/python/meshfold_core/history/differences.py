@@ -47,10 +47,7 @@ def _pair(
     likeness: Callable[[Event[Any]], Hashable],
     tolerance_ns: int,
 ) -> _Pairing:
-    """Give each event the earliest partner that is like it, and near enough.
-
-    Both sides are in the order of their times.
-    """
+    """Pair each event with the earliest matching event within the tolerance. Both inputs are time-sorted."""
     waiting: dict[Hashable, deque[int]] = {}
     for place, event in enumerate(before):
         waiting.setdefault(likeness(event), deque()).append(place)

@@ -1,4 +1,4 @@
-"""`Gap`: events that a history lacks."""
+"""Gaps, which describe the events that are missing from a history."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ GapReason = Literal["expired", "lost", "no_key", "schema"]
 _WHY: Final[dict[GapReason, str]] = {
     "expired": "have expired",
     "lost": "are missing in the store",
-    "no_key": "are from before this node's right (see `reads_since`), or their key was shredded",
+    "no_key": "are from before this node's permission (see `reads_since`), or their key was shredded",
     "schema": "do not fit the schema",
 }
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -27,14 +27,14 @@ def time_text(time_ns: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """Events that are missing.
+    """A run of missing events.
 
-    Their own times are unknown, so `since` and `until` are usually those of their neighbours.
+    Their own timestamps are unknown, so `since` and `until` are usually those of the neighbouring events.
     """
 
     route: str
     reason: GapReason
-    #: how many; None if that is not known. Some of them may be from outside the time that was asked for
+    #: the number of events, or None if unknown. Some of them may lie outside the requested time range
     events: int | None
     #: ns since 1970; None if there is no bound on that side
     since: int | None

@@ -1,18 +1,13 @@
-"""`History`: past events of one route, which need no mesh any more.
+"""The `History` class: past events of one route, usable without a mesh.
 
-Nouns
-- A **history** has events and **gaps**, which say what is missing.
-  A **difference** is a result that two histories do not share.
+A history consists of events and **gaps**, which describe what is missing. `Node.history` reads one from a
+durable route, and `load` from a file written by `save`. `to_arrow` converts it to a table, `through` runs it
+through operators, and `differences` compares it with another history.
 
-Verbs
-- `Node.history` reads one from the store, and `load` from the file of `save`.
-- `to_arrow` makes a table of it, `through` runs it through operators,
-  and `differences` compares it with another one.
+Invariants:
 
-Invariants
-- A history does not change. Its events keep their ids, keys, parents and taints, also in a file.
-- Events are shown in the order of their times. Operators get them in the order in which they were stored,
-  as production did.
+- A history is immutable. Its events keep their ids, keys, parents and taints, even in a file.
+- Events are presented in timestamp order. Operators receive them in storage order, as they did in production.
 """
 
 from __future__ import annotations
@@ -39,20 +34,21 @@ __all__ = ("History",)
 T = TypeVar("T")
 U = TypeVar("U")
 
-#: Events that are written to a file at once.
+#: The number of events in each write to a file.
 WRITTEN_MAX: Final = 65_536
 
 
 class History(Generic[T]):
-    """Past events of a route, in the order of their times. `Node.history` and `History.load` return one.
+    """The past events of a route, in timestamp order. Returned by `Node.history` and `History.load`.
 
-    Libraries that take Arrow take it as it is: `polars.DataFrame(history)`, `pyarrow.table(history)`.
+    Libraries that accept Arrow data accept it directly: `polars.DataFrame(history)`,
+    `pyarrow.table(history)`.
 
     >>> events = [graph.publish(celsius, value, time=time) for time, value in ((2, 21.0), (1, 20.0))]
     >>> History(celsius, events).values
     [20.0, 21.0]
 
-    :param events: in the order in which they have arrived
+    :param events: the events, in order of arrival
     """
 
     def __init__(self, route: Route[T], events: Iterable[Event[T]], gaps: Iterable[Gap] = ()) -> None:
@@ -81,13 +77,12 @@ class History(Generic[T]):
         return [event.value for event in self._events]
 
     def to_arrow(self) -> Any:
-        """Return a `pyarrow.Table` with the columns `time` and `key`, and one for each field.
+        """Return a `pyarrow.Table` with the columns `time` and `key`, plus one column for each field.
 
-        A value that is no record is in `value`.
-
-        Dates and times get their Arrow types, and a time without a zone counts as UTC. Decimals are rounded
-        to 18 places. A field that can have values of several types is JSON text. If a record has a field
-        `time`, the time of the event is `event_time`.
+        A value that is not a record goes in the column `value`. Dates and times get their Arrow types, and a
+        time without a zone is treated as UTC. Decimals are rounded to 18 places. A field that can hold
+        several types becomes a JSON string. If a record has its own `time` field, the event's timestamp goes
+        in `event_time`.
 
         :raises SchemaMismatch: if pyarrow is not installed
         :raises DecodeError: if a value does not fit its column,
@@ -101,14 +96,14 @@ class History(Generic[T]):
         return self.to_arrow().__arrow_c_stream__(requested_schema)
 
     def save(self, path: str | Path) -> None:
-        """Write the events to a file, **not encrypted**, in the order in which they were stored.
+        """Write the events to a file, **unencrypted**, in storage order.
 
-        It is complete on return.
+        The file is complete when the call returns.
 
-        :param path: its ending chooses the format. `load` reads `.arrow`, which has whole events and
-            the gaps. `.parquet`, `.csv` and `.jsonl` have only the columns of `to_arrow`. An earlier
-            file is replaced
-        :raises ConfigError: if the ending is unknown, or the file cannot be written
+        :param path: the file, which is replaced if it exists. Its extension selects the format. `.arrow`
+            contains whole events and the gaps, and can be read by `load`. `.parquet`, `.csv` and `.jsonl`
+            contain only the columns of `to_arrow`
+        :raises ConfigError: if the extension is unknown, or the file cannot be written
         :raises SchemaMismatch, DecodeError: as `to_arrow`, for `.arrow` and `.parquet`
         """
         with HistoryWriter(Path(path), self.route) as writer:
@@ -118,7 +113,7 @@ class History(Generic[T]):
 
     @staticmethod
     def load(path: str | Path, route: Route[U]) -> History[U]:
-        """Read an `.arrow` file of `save` or `meshfold route export`. It needs no mesh and no key.
+        """Read an `.arrow` file written by `save` or `meshfold route export`. No mesh or key is needed.
 
         :param route: the route that was saved. Its schema may have changed, as for any reader
         :raises ConfigError: if the file cannot be read, is damaged, or is not a history of this route
@@ -130,13 +125,13 @@ class History(Generic[T]):
         return History(route, *read_arrow_file(Path(path), route))
 
     def through(self, build: Callable[[Graph], object], *others: History[Any]) -> Outputs:
-        """Run the events through operators, and return the history of each route that those write.
+        """Replay the events through operators, and return the history of each output route.
 
-        The graph's clock shows when each event was published, so timers fire without any waiting.
-        At the end all windows close.
+        The graph's clock follows the publish time of each event, so timers fire without real waiting. All
+        windows close at the end.
 
-        :param build: installs operators in an empty graph, like the function of `Node.pipeline`
-        :param others: further inputs. They are merged in the order in which their events were published
+        :param build: a function that installs operators in an empty graph, as for `Node.pipeline`
+        :param others: additional inputs, which are merged in publish order
         :raises WiringError: if no operator reads one of the routes, or one has failed for an event
         """
         histories = (self, *others)
@@ -147,14 +142,14 @@ class History(Generic[T]):
     def differences(
         self, before: History[Any], *, tolerance: EventDuration = "0s"
     ) -> list[ResultDifference[T]]:
-        """Return how this history differs from another one, such as the outputs of production,
-        in the order of time.
+        """Compare this history with another, such as the output of production.
 
-        Events with the same key and time are compared by their values. Each difference has `time`, `key`,
-        the events `before` and `after`, and its `kind`: `changed`, `added` if only this history has the
-        event, or `removed`.
+        Events with the same key and time are compared by value. The differences are returned in time order.
+        Each has a `time`, a `key`, the events `before` and `after`, and a `kind`: `changed`, `added` if only
+        this history has the event, or `removed`.
 
-        :param tolerance: how far the times of two such events may be apart. The results of timers need some
+        :param tolerance: how far apart the times of two matching events may be. Results of timers need some
+            tolerance
         """
         return differences_of(before._events, self._events, event_ns(tolerance, "tolerance"))
 

@@ -1,7 +1,8 @@
-"""`Layout`: the columns of a route's events, and the rows of each event. It needs no Arrow.
+"""The table layout of a route's events. This module does not require Arrow.
 
-The columns are `time`, `key`, and one for each field of a record. A value that is no record is in the column
-`value`. A field keeps its name, so if a record has its own `time`, that of the event is `event_time`.
+The columns are `time`, `key`, and one for each field of a record. A value that is not a record goes in the
+column `value`. Fields keep their names, so if a record has its own `time`, the event's timestamp goes in
+`event_time`.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ def choices(shape: Shape, root: Shape) -> list[Shape]:
 
 
 def record_fields(members: Sequence[Shape], root: Shape) -> dict[str, Shape]:
-    """Return the fields of all members of a union of records. Empty if one of them is no record."""
+    """Return the fields of all members of a union of records. Empty if one of them is not a record."""
     if not all("properties" in member for member in members):
         return {}
     fields: dict[str, list[Shape]] = {}
@@ -77,7 +78,7 @@ class Layout:
         self.key = self.free_name("key")
 
     def free_name(self, name: str) -> str:
-        """Return the name for a column that is no field."""
+        """Return the name for a column that is not a field."""
         while name in self.fields:
             name = f"event_{name}"
         return name
@@ -131,7 +132,7 @@ class Layout:
     def _protobuf_row(self, message: Any) -> dict[str, Any]:
         plain = self.schema.plain(message)
         row: dict[str, Any] = plain if isinstance(plain, dict) else {}
-        # JSON leaves out defaults, and has large integers as text.
+        # JSON omits defaults, and has large integers as text.
         for field in message.DESCRIPTOR.fields:
             if field.is_repeated or (field.has_presence and not message.HasField(field.name)):
                 continue

@@ -1,6 +1,6 @@
-"""Makes Arrow tables of events.
+"""Conversion of events to Arrow tables.
 
-The types of the columns follow from the schema alone, so all tables of a route fit together.
+The column types depend only on the schema, so all tables of a route can be concatenated.
 """
 
 from __future__ import annotations

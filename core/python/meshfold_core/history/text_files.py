@@ -1,4 +1,4 @@
-"""Writes events as CSV or JSON lines. Times are ISO 8601, and values are as JSON has them."""
+"""CSV and JSON Lines files of events. Times are ISO 8601, and values use their JSON form."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Runs past events through operators, in a graph of its own whose clock shows when each event
-was published.
+"""Backtesting: replay of past events through operators.
+
+The replay runs in a separate graph, whose clock follows the publish time of each event.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ def _require_read(route: Route[Any], read: Sequence[Route[Any]]) -> None:
         reads = ", ".join(other.text for other in read) or "nothing"
         raise WiringError(
             f"the pipeline does not read {route.text}, but {reads}",
-            fix="install the operators on the graph that the function gets",
+            fix="install the operators on the graph that the function receives",
             item=route.text,
         )
 

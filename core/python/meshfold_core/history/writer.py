@@ -1,6 +1,6 @@
-"""`HistoryWriter`: writes events to a file, in the format that its name says.
+"""Export of events to a file, in the format that its extension selects.
 
-Invariant: the file has its name only when it is complete.
+The file gets its final name only once it is complete.
 """
 
 from __future__ import annotations
@@ -58,9 +58,9 @@ def _format_of(path: Path, route: Route[Any]) -> Callable[[IO[bytes], Layout], R
 
 
 class HistoryWriter:
-    """Use it in a `with` block, which removes all that was written unless `finish` was called.
+    """A context manager that writes a history file, and deletes it unless `finish` was called.
 
-    Only its owner can read the file.
+    The file is readable only by its owner.
 
     :raises ConfigError: from every method, if the format is unknown or the file cannot be written
     :raises SchemaMismatch: if the format needs pyarrow, and that is not installed
@@ -100,7 +100,7 @@ class HistoryWriter:
                 self._begin(events[0]).write(events)
 
     def finish(self, gaps: Sequence[Gap]) -> None:
-        """Complete the file, and give it its name. That replaces an earlier one."""
+        """Complete the file and rename it into place, replacing any existing file."""
         with self._writing():
             rows = self._begin(None)
             self._rows = None
@@ -116,7 +116,7 @@ class HistoryWriter:
     def __exit__(self, *_: object) -> None:
         with contextlib.suppress(OSError), self._file:
             if self._rows is not None:
-                # Or Arrow would try that later, when the file is closed.
+                # Otherwise Arrow would try to finish the file later, after it has been closed.
                 self._rows.finish(())
         if not self._is_finished:
             Path(self._temporary).unlink(missing_ok=True)

@@ -1,8 +1,8 @@
-"""The thread that runs operators whose deadline has come.
+"""The timer thread, which runs operators whose deadline has passed.
 
-It starts when the first operator waits for time, sleeps until the earliest deadline, and ends with its graph.
-It does not poll. A graph with a clock other than `SystemClock` has no such thread: the code that moves the
-clock calls `graph.advance()`.
+The thread starts when the first operator sets a timer, sleeps until the earliest deadline without polling,
+and stops with its graph. A graph with a clock other than `SystemClock` has no such thread, so the code that
+moves the clock must call `graph.advance()`.
 """
 
 from __future__ import annotations

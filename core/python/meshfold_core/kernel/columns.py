@@ -1,4 +1,4 @@
-"""`Columns`: many events as arrays, without a Python object for each."""
+"""Columnar access to events, without a Python object for each event."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 __all__ = ("Columns",)
 
-#: Largest number of events in one `Columns`.
+#: Maximum number of events in one `Columns`.
 COLUMN_EVENTS_MAX: Final = 65_536
 #: Schema kind -> (memoryview format of its column, bytes of one value).
 _SCALARS: Final[dict[str, tuple[Literal["d", "q", "?"], int]]] = {
@@ -27,7 +27,7 @@ _SCALARS: Final[dict[str, tuple[Literal["d", "q", "?"], int]]] = {
 class Columns:
     """Consecutive events of one producer on one route, with the same taints, as read-only arrays.
 
-    `numpy.asarray(columns.values)` makes a NumPy array without copying.
+    `numpy.asarray(columns.values)` creates a NumPy array without copying.
     """
 
     __slots__ = ("_data", "incarnation", "keys", "producer", "route", "seqs", "taints", "times")
@@ -35,7 +35,7 @@ class Columns:
     def __init__(self, r: Route[Any], row: tuple[Any, ...]) -> None:
         seqs, times, data, keys, taints, producer, incarnation = row
         self.route = r
-        #: event numbers, unsigned 64-bit; not consecutive if events were lost
+        #: sequence numbers, unsigned 64-bit; not consecutive if events were lost
         self.seqs = memoryview(seqs).cast("Q")
         #: device times in ns, 64-bit
         self.times = memoryview(times).cast("q")
@@ -53,7 +53,7 @@ class Columns:
     def values(self) -> Any:
         """The values as a memoryview of doubles, 64-bit ints or bools.
 
-        For a NumPy schema, an array with one further axis in front.
+        For a NumPy schema, an array with an additional leading axis.
 
         :raises PayloadGone: if only the metadata of the events was received
         :raises DecodeError: if the bytes of a remote producer are not valid values

@@ -1,7 +1,7 @@
-"""`ConsumerHooks`: what the networks of actors in a graph leave to the consumer that runs it.
+"""The hooks through which actor networks delegate to the consumer that runs their graph.
 
-The consumer owns the checkpoint, the default retry policy and the dead letters. It starts the actors after it
-has restored their states. So a graph that is only inspected starts no thread and no process.
+The consumer owns the checkpoint, the default retry policy and the dead letters. It starts the actors only
+after it has restored their state, so a graph that is merely inspected starts no threads or processes.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ __all__ = ("ConsumerHooks", "FailedTick", "RemotePort")
 
 
 class FailedTick(NamedTuple):
-    """A tick that its actor has given up."""
+    """A tick that has failed permanently."""
 
     #: the number of the actor's operator
     actor: int
-    #: its events, in the order of the ports. Empty if it cannot be repeated
+    #: its events, in the order of the ports. Empty if it cannot be retried
     events: tuple[Event[Any], ...]
     reason: str
     attempts: int
@@ -32,15 +32,15 @@ class FailedTick(NamedTuple):
 class RemotePort(NamedTuple):
     """The route of a port that is connected to another node. It is an input or an output of the consumer."""
 
-    #: with the options of its storage
+    #: includes the route's storage options
     route: Route[Any]
     is_output: bool
-    #: of an output: the node that it waits for, and how many events that node may lack
+    #: for an output: the node that it waits for, and the maximum lag of that node in events
     window: tuple[str, int] | None = None
 
 
 class ConsumerHooks:
-    """Those of one graph. Set them before anything is installed.
+    """The hooks of one graph. Set them before installing anything.
 
     :param retry: the policy of actors that have none
     """
@@ -57,12 +57,12 @@ class ConsumerHooks:
         self.stream_queues: set[int] = set()
         #: added by the placements of the networks
         self.remote_ports: list[RemotePort] = []
-        #: the dead letters that the consumer has not taken yet. They are added between turns, or in one
+        #: the dead letters that the consumer has not collected yet. They may be added during or between turns
         self.failed_ticks = deque[FailedTick]()
-        #: the operators of the actors that wait to repeat a tick
+        #: the operators of the actors that wait to retry a tick
         self.retrying: dict[int, Callable[[], None]] = {}
-        #: of the present step: the exception of each tick that has failed in it, by its message,
-        #: and what a rollback must call
+        #: for the current step: the exception of each failed tick, keyed by its message, and the rollback
+        #: callbacks
         self.raised: dict[str, BaseException | None] = {}
         self.undo: list[Callable[[], object]] = []
         #: called in any thread: with the source of an exception,

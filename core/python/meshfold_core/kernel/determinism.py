@@ -1,6 +1,4 @@
-"""Tools that check whether a graph is deterministic:
-a transcript to compare two runs, and a rerun of logged inputs.
-"""
+"""Determinism checks: transcripts for comparing two runs, and reruns of logged inputs."""
 
 from __future__ import annotations
 

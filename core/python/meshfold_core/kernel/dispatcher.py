@@ -23,10 +23,10 @@ TAKE_MAX = 1024
 
 
 class Dispatcher:
-    """Calls an observer with the events that wait in its queue.
+    """Calls an observer with the events in its queue.
 
-    The graph refers to the dispatcher. The thread refers to it only while it works, so a graph that is
-    garbage-collected takes its observers and their threads with it.
+    The graph holds a reference to the dispatcher. The thread holds one only while it is delivering, so
+    garbage-collecting a graph also releases its observers and their threads.
 
     :param batch: call the observer with a list of the waiting events
     :param columns_of: call the observer with the columns of this route
@@ -86,10 +86,9 @@ def _run(signal: SimpleQueue[None], held: weakref.ref[Dispatcher]) -> None:
 
 
 def in_loop(graph: GraphBase, fn: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Return a function that runs an async observer in the event loop that is running now,
-    one event at a time.
+    """Wrap an async observer so that it runs in the current event loop, one event at a time.
 
-    The dispatcher's thread calls the returned function.
+    The dispatcher's thread calls the wrapper.
 
     :raises WiringError: if no event loop is running
     """

@@ -37,9 +37,9 @@ building: ContextVar[Owner | None] = ContextVar("meshfold part", default=None)
 
 
 class Edge(Closing):
-    """Something attached to a route. A context manager.
+    """An attachment to a route, usable as a context manager.
 
-    Closing it is idempotent. Events that were still waiting are counted as `closed`.
+    Closing is idempotent. Events that are still queued are counted as dropped with the reason `closed`.
     """
 
     def __init__(self, graph: GraphBase, edge: int, *, sink: Route[Any] | None = None) -> None:
@@ -62,7 +62,7 @@ class Edge(Closing):
 
 
 class Subscription(Edge):
-    """An attached observer. Made by `Kernel.observe`; closing it detaches the observer."""
+    """An attached observer. Created by `Kernel.observe`; closing it detaches the observer."""
 
     def __init__(self, graph: GraphBase, edge: int, note: EdgeNote | None = None) -> None:
         super().__init__(graph, edge)

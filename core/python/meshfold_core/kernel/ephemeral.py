@@ -21,12 +21,12 @@ T = TypeVar("T")
 
 
 class Ephemeral(Closing, Generic[T]):
-    """An ephemeral route and its owner's access to it. Made by `Flow.ephemeral`.
+    """An ephemeral route, together with its owner's access to it. Created by `Flow.ephemeral`.
 
     Its events are tainted DET_NONREPLAYABLE, or DET_SEEDED_ENTROPY if they record a seed. The graph does not
-    retain them: `graph.latest` returns None, and a new observer receives only new events. Only `latest` of
-    this object returns the last event. At the end of the lifetime, everything attached to the route is
-    detached. The engine enforces the lifetime and the taints for every publisher.
+    retain them, so `graph.latest` returns None and a new observer receives only new events. Only the `latest`
+    property of this object returns the last event. When the lifetime expires, everything attached to the
+    route is detached. The engine enforces the lifetime and the taints for every publisher.
     """
 
     def __init__(self, graph: Kernel, r: Route[T], seed: int | None) -> None:
@@ -44,12 +44,12 @@ class Ephemeral(Closing, Generic[T]):
         """Publish a value. With a seed, the event's `correlation` is the seed unless another one is given.
 
         :raises WiringError: after the end of the lifetime
-        :raises EncodeError: if the value does not fit the schema
+        :raises EncodeError: if the value does not match the schema
         """
         if not self.open:
             raise WiringError(
                 f"the lifetime of {self.route.text} has ended",
-                fix="make a new ephemeral route",
+                fix="create a new ephemeral route",
                 item=self.route.text,
             )
         if self.seed is not None:
@@ -88,7 +88,7 @@ class Ephemeral(Closing, Generic[T]):
 def make_ephemeral(
     graph: Kernel, owner: str, family: str, stream: str, schema: Schema[T], ttl_s: float, seed: int | None
 ) -> Ephemeral[T]:
-    """Make an ephemeral route; see `Flow.ephemeral`."""
+    """Create an ephemeral route; see `Flow.ephemeral`."""
     if not 0 < ttl_s <= 31_536_000:
         raise WiringError(
             f"an ephemeral route cannot live {ttl_s} s",

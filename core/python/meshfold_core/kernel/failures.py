@@ -1,4 +1,4 @@
-"""Counts failures that happen outside the engine."""
+"""Accounting of failures that occur outside the engine."""
 
 from meshfold_native import GraphBase, note_failure
 
@@ -6,7 +6,7 @@ __all__ = ("failure_text", "report_failure")
 
 
 def failure_text(error: BaseException) -> str:
-    """Return an error as `failures()` shows it. What UTF-8 cannot hold is escaped."""
+    """Format an error for `failures()`. Characters that UTF-8 cannot encode are escaped."""
     return f"{type(error).__name__}: {error}".encode(errors="backslashreplace").decode()
 
 

@@ -1,10 +1,15 @@
-"""The kernel of a graph: numbers, retains and delivers events. All other features build on it.
+"""The kernel of a graph, which numbers, retains and delivers events.
 
-The engine in Rust does the work for each event. This class adds what needs Python: waiting in an event loop,
-observers with a queue, streams. It does not import operators, mailboxes or manifests: those take a `Kernel`.
+The Rust engine does the per-event work. This class adds what requires Python: waiting in an event loop,
+queued observers and streams. All other features build on it, so it does not import operators, mailboxes or
+manifests.
 
-Invariants: events of a route have consecutive numbers from 1; all readers of a route see them in that order;
-an observer that fails does not stop the others; every edge accounts for every event.
+Invariants:
+
+- The events of a route have consecutive sequence numbers, starting at 1.
+- All readers of a route see its events in that order.
+- A failing observer does not affect the others.
+- Every edge accounts for every event.
 """
 
 from __future__ import annotations
@@ -68,7 +73,7 @@ QUEUE_EVENTS = 1024
 
 
 class SeqRange(NamedTuple):
-    """The event numbers that `publish_many` assigned, from `first` to `last` inclusive."""
+    """The sequence numbers that `publish_many` assigned, from `first` to `last` inclusive."""
 
     first: int
     last: int
@@ -77,14 +82,13 @@ class SeqRange(NamedTuple):
 class Kernel(GraphBase, Closing):
     """A running graph without the features of `meshfold.core.Graph`.
 
-    Applications make a `Graph`, which is a `Kernel`.
+    Applications create a `Graph`, which is a `Kernel`.
 
     Functions and classes that need only events, readers and edges take a `Kernel`.
     """
 
     name: str
-    #: Where the application reports what is wrong with it.
-    #: `meshfold status` shows that for the graph of a node.
+    #: Where the application reports its problems. For the graph of a node, `meshfold status` shows them.
     problems: Problems
     _consumer_hooks: ConsumerHooks | None = None
 
@@ -111,15 +115,15 @@ class Kernel(GraphBase, Closing):
         return self
 
     async def apublish(self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
-        """Publish a value like `publish`, and wait for room without blocking the event loop.
+        """Publish a value like `publish`, but wait for capacity without blocking the event loop.
 
-        If the call is cancelled, nothing was published.
+        If the call is cancelled, nothing is published.
 
-        :raises EncodeError: if the value does not fit the schema; nothing was published
-        :raises QueueFull: inside an observer, which may not wait,
-            or if a full queue does not let publishers wait this long
-        :raises Deadlock: if the wait could never end,
-            because the code that would make room waits for room, too
+        :raises EncodeError: if the value does not match the schema; nothing was published
+        :raises QueueFull: if a queue is full and the caller is an observer, which must not wait, or the wait
+            exceeds the queue's timeout
+        :raises Deadlock: if the wait could never end, because the code that would drain the queue is blocked
+            too
         """
         since = time.monotonic()
         while True:
@@ -138,36 +142,34 @@ class Kernel(GraphBase, Closing):
         times: Sequence[Instant] | Any | None = None,
         keys: Sequence[str] | None = None,
     ) -> SeqRange:
-        """Publish values in order and return their numbers. Faster than `publish` in a loop.
+        """Publish values in order and return their sequence numbers. Faster than `publish` in a loop.
 
-        Where the result is the same, operators process whole columns. Functions and observers are still
-        called in the order of the values, but other routes may already hold later results than the value they
-        are called with.
+        Operators process whole columns wherever that gives the same result. Functions and observers are still
+        called in the order of the values, but during such a call other routes may already hold the results of
+        later values.
 
         >>> graph.publish_many(celsius, [20.5, 21.0, 21.5])
         SeqRange(first=1, last=3)
 
-
         :param values: a list, or a buffer (array, NumPy) of doubles or 64-bit integers
-        :param times: device times, as `datetime` or in ns, one for each value
+        :param times: the event times, as `datetime` or in ns, one for each value
         :param keys: partition keys, one for each value
-        :raises EncodeError: if a value does not fit the schema; nothing was published
+        :raises EncodeError: if a value does not match the schema; nothing was published
         :raises ValueError: if the number of times or keys differs from the number of values
         """
         first, last = publish_all(self, r, values, times, list(keys) if keys else None)
         return SeqRange(first, last)
 
     def feed(self, r: Route[T], values: Iterable[T]) -> int:
-        """Publish the values of an iterable one at a time, as it produces them. Return their number.
+        """Publish the values of an iterable as it produces them, and return their count.
 
-        If all values are available already, use `publish_many`.
-        For an async iterator or an observable, use `afeed`.
+        If all values are already available, use `publish_many`. For an async iterator or an observable, use
+        `afeed`.
 
         >>> graph.feed(celsius, (20.0 + number for number in range(4)))
         4
 
-
-        :raises EncodeError: for a value that does not fit the schema; the values before it were published
+        :raises EncodeError: for a value that does not match the schema; the values before it were published
         :raises Exception: any exception of the iterable; the values before it were published
         """
         count = 0
@@ -177,11 +179,11 @@ class Kernel(GraphBase, Closing):
         return count
 
     async def afeed(self, r: Route[T], source: AsyncIterable[T] | Observable[T]) -> int:
-        """Publish the values of an async iterator or a ReactiveX observable until it ends,
-        and return their number.
+        """Publish the values of an async iterator or ReactiveX observable, and return their count.
 
-        It waits for credit, as `apublish` does. An observable cannot wait, so up to 65,536 of its values are
-        queued. It is disposed when the call ends or is cancelled.
+        The call returns when the source ends. Like `apublish`, it waits for credit. An observable does not
+        support backpressure, so up to 65,536 of its values are buffered. Its subscription is disposed when
+        the call returns or is cancelled.
 
         >>> import asyncio
         >>> async def readings():
@@ -189,8 +191,7 @@ class Kernel(GraphBase, Closing):
         >>> asyncio.run(graph.afeed(celsius, readings()))
         1
 
-
-        :raises QueueFull: if an observable is further ahead; the values before that were published
+        :raises QueueFull: if an observable overflows that buffer; the earlier values were published
         :raises Exception: the error of the source, or that of `publish`; the values before it were published
         """
         count = 0
@@ -203,10 +204,8 @@ class Kernel(GraphBase, Closing):
     def latest_by_key(self, r: Route[T]) -> dict[str | None, Event[T]]:
         """Return the newest retained event of every key, oldest first.
 
-        Events without a key are under the key None.
-
-        A route keeps these events for the 16,384 keys that were published last.
-        `graph.flow.keys_evicted` counts the evicted ones.
+        Events without a key appear under the key None. A route retains these events for the 16,384 most
+        recently published keys. `graph.flow.keys_evicted` counts the keys that were evicted.
 
         >>> for sensor, value in (("north", 20.0), ("south", 24.0), ("north", 21.0)):
         ...     event = graph.publish(celsius, value, key=sensor)
@@ -216,17 +215,17 @@ class Kernel(GraphBase, Closing):
         return EventsByKey((event.key, event) for event in newest(self, r))
 
     def replay(self, r: Route[T], *, since: int = 1, until: int | None = None) -> Replayed[T]:
-        """Return the retained events of a route, oldest first, and the ranges of numbers that are missing.
+        """Return the retained events of a route, oldest first, and the missing sequence number ranges.
 
-        Other readers receive nothing. Events of remote producers are included, with their own numbers.
+        Other readers are not affected. Events of remote producers are included, with their own sequence
+        numbers.
 
         >>> numbers = graph.publish_many(celsius, [20.5, 21.0, 21.5])
         >>> [event.value for event in graph.replay(celsius, since=2).events]
         [21.0, 21.5]
 
-
-        :param since: the first event number
-        :param until: the last event number, included. None: no upper limit
+        :param since: the first sequence number
+        :param until: the last sequence number, inclusive. None means no upper limit
         """
         return replay(self, r, since, until)
 
@@ -243,17 +242,15 @@ class Kernel(GraphBase, Closing):
     ) -> Subscription:
         """Call `fn` with each event of a route.
 
-        By default `fn` is called while the event is published, in the thread of the publisher. With
-        `capacity`, `batch` or `columns`, and for an `async def`, events wait in a queue, and `fn` is called
-        in order on another thread or in the running event loop. An object with an `async def __call__` and a
-        `partial` of an `async def` count as one.
+        By default, `fn` runs synchronously in the publisher's thread. With `capacity`, `batch` or `columns`,
+        events are queued and `fn` is called in order on a separate thread. An `async def` is also queued, and
+        runs in the current event loop. An object with an `async def __call__`, and a `partial` of an
+        `async def`, count as async. A plain function that returns a coroutine, such as
+        `lambda event: save(event)`, does not: the coroutine never runs, and the call counts as a failure.
 
-        A plain function that returns a coroutine, such as `lambda event: save(event)`, does not:
-        the coroutine never runs. That counts as a failure.
-
-        An `fn` that raises does not stop the publisher or other observers. Its error is counted in
-        `failures()`. A consumer of the store saves no offset behind that event, so its next run
-        delivers it again. `Node.on` tries again at once.
+        If `fn` raises, the publisher and other observers are not affected, and the error is counted in
+        `failures()`. A consumer of a durable route does not commit an offset past that event, so its next run
+        redelivers it. `Node.on` retries immediately.
 
         >>> seen = []
         >>> with graph.observe(celsius, lambda event: seen.append(event.value)):
@@ -261,16 +258,15 @@ class Kernel(GraphBase, Closing):
         >>> seen
         [21.5]
 
-
         :param replay_latest: first call `fn` with the newest retained event of every key, oldest first
-        :param capacity: how many events the queue holds
-        :param overflow: what happens when the queue is full: a rule of `Overflow`. None:
-            a reader of the store waits, and other events replace the oldest
-        :param batch: call `fn` with a list of the waiting events
-        :param columns: call `fn` with the waiting events as `Columns`, up to 65,536 at a time, without an
-            object for each event
-        :raises WiringError: for an unknown overflow rule, a capacity below 1, `columns` of a route whose
-            values have none, or an `async def` outside a running event loop
+        :param capacity: the maximum number of queued events
+        :param overflow: the `Overflow` rule that applies when the queue is full. By default, the reader of a
+            durable route waits, and other events evict the oldest
+        :param batch: call `fn` with a list of the queued events
+        :param columns: call `fn` with up to 65,536 queued events as `Columns`, without creating an object for
+            each event
+        :raises WiringError: for an unknown overflow rule, a capacity below 1, `columns` on a route whose
+            values are not columnar, or an `async def` outside a running event loop
         """
         name = getattr(fn, "__qualname__", repr(fn))
         if is_async(fn):
@@ -310,7 +306,7 @@ class Kernel(GraphBase, Closing):
     ) -> Callable[[Callable[[Event[T]], Any]], Callable[[Event[T]], Any]]:
         """Return a decorator that observes a route with the decorated function.
 
-        Takes the options of `observe`.
+        It accepts the options of `observe`.
 
         An `async def` is called in the event loop that is running when the decorator is applied.
 
@@ -335,20 +331,20 @@ class Kernel(GraphBase, Closing):
         capacity: int = QUEUE_EVENTS,
         overflow: OverflowRule | None = None,
     ) -> EventStream[T]:
-        """Return a stream of the events of a route, for `async for` or for
-        `for event in stream.blocking(timeout)`.
+        """Return a stream of the events of a route.
+
+        Read it with `async for`, or with `for event in stream.blocking(timeout)`.
 
         >>> with graph.stream(celsius) as stream:
         ...     numbers = graph.publish_many(celsius, [20.5, 21.0])
         ...     [event.value for event in stream.blocking(timeout=0)]
         [20.5, 21.0]
 
-
-        :param replay_latest: begin with the newest retained event of every key, oldest first,
-            whatever the capacity
-        :param capacity: how many events the queue holds
-        :param overflow: what happens when the queue is full: a rule of `Overflow`. None:
-            a reader of the store waits, and other events replace the oldest. Lost events are counted
+        :param replay_latest: start with the newest retained event of every key, oldest first, regardless of
+            the capacity
+        :param capacity: the maximum number of queued events
+        :param overflow: the `Overflow` rule that applies when the queue is full. By default, the reader of a
+            durable route waits, and other events evict the oldest. Dropped events are counted
         :raises WiringError: for an unknown overflow rule or a capacity below 1
         """
         wake = Wake()
@@ -366,17 +362,15 @@ class Kernel(GraphBase, Closing):
         return sorted(known_routes(self), key=lambda r: r.address)
 
     def failures(self) -> tuple[int, list[tuple[str, str]]]:
-        """Return the number of failures of observers and operators,
-        and the last 256 of them as (name, error).
-        """
+        """Return the total number of observer and operator failures, and the last 256 as (name, error)."""
         return failure_rows(self)
 
     def close(self) -> None:
-        """Close the graph: loops over streams end, observers and operators are not called again,
-        and their threads end.
+        """Close the graph. Idempotent.
 
-        Events that were still waiting are counted as `closed`.
-        The graph takes no new events, but retained events can still be read. Idempotent.
+        Loops over streams end, observers and operators are no longer called, and their threads stop. Events
+        that are still queued are counted as `closed`. The graph accepts no new events, but retained events
+        can still be read.
         """
         for note in notes(self).values():
             if isinstance(note, EdgeNote):
@@ -386,11 +380,11 @@ class Kernel(GraphBase, Closing):
 
 def hooks_of(graph: Kernel) -> ConsumerHooks | None:
     """Return the hooks of the consumer that runs a graph, if one does."""
-    return graph._consumer_hooks  # pyright: ignore[reportPrivateUsage] # it is no part of a graph's interface
+    return graph._consumer_hooks  # pyright: ignore[reportPrivateUsage] # it is not part of a graph's interface
 
 
 def set_hooks(graph: Kernel, hooks: ConsumerHooks) -> None:
-    """Make a graph that of a consumer."""
+    """Attach the hooks of the consumer that runs the graph."""
     graph._consumer_hooks = hooks  # pyright: ignore[reportPrivateUsage] # as above
 
 

@@ -1,6 +1,4 @@
-"""Searches the retained events of a graph: by route, trace or correlation id,
-and for what some events have caused.
-"""
+"""Search of a graph's retained events by route, trace id, correlation id or cause."""
 
 from __future__ import annotations
 
@@ -25,7 +23,7 @@ __all__ = ("Causes", "EventFilter", "effects_of", "retained_events")
 
 @dataclass(frozen=True, slots=True)
 class EventFilter:
-    """What the events that are searched have in common. None is anything."""
+    """The search criteria. A field that is None matches everything."""
 
     route: Address | None = None
     trace: bytes | None = None
@@ -33,10 +31,12 @@ class EventFilter:
 
     @classmethod
     def of(cls, route: Route[Any] | str | None, trace: bytes | str | None, correlation: str | None) -> Self:
-        """Return the filter for the arguments of `Graph.find_lineage`. Raises as that does."""
+        """Build a filter from the arguments of `Graph.find_lineage`, and raise the same errors."""
         if route is None and trace is None and correlation is None:
             raise WiringError(
-                "which events are meant?", fix="give a route, a trace id or a correlation id", item="lineage"
+                "the lineage search has no filter",
+                fix="give a route, a trace id or a correlation id",
+                item="lineage",
             )
         digits = trace.hex() if isinstance(trace, bytes) else trace
         if digits is not None and not re.fullmatch("[0-9a-fA-F]{32}", digits):
@@ -63,9 +63,9 @@ def retained_events(graph: GraphBase, wanted: EventFilter) -> list[Event[Any]]:
 
 
 class Causes:
-    """Some events, whose effects are searched.
+    """A set of events whose effects are being searched.
 
-    :raises WiringError: if one of the texts is not an event id
+    :raises WiringError: if a string is not an event id
     """
 
     def __init__(self, event_ids: Iterable[str]) -> None:
@@ -85,15 +85,15 @@ class Causes:
         ]
 
     def began(self, event: Event[Any]) -> bool:
-        """Return whether the chain of an event's causes began at one of them.
+        """Return whether one of these events is the root cause of `event`.
 
-        That is known without the events in between.
+        This is known even if the intermediate events are no longer retained.
         """
         return event.causality in self.ids and event.causality != event.id
 
 
 def effects_of(events: Sequence[Event[Any]], event_id: str) -> list[Event[Any]]:
-    """Return those of some events that one has caused, directly or not, the nearest first."""
+    """Return the events that `event_id` caused, directly or transitively, nearest first."""
     root = causes = Causes([event_id])
     effects: dict[str, Event[Any]] = {}
     while causes.ids:

@@ -21,7 +21,7 @@ __all__ = ("Part",)
 class Part:
     """A named part of a graph.
 
-    Made by `Graph.part`. A part inside another one has a name such as `outer/inner`.
+    Created by `Graph.part`. A part inside another one has a name such as `outer/inner`.
 
     At the end of the `with` block, everything in the part keeps running. `close` detaches it in reverse
     order, including inner parts. If the block raises, everything that was installed in it is closed.

@@ -1,4 +1,4 @@
-"""`QueueNote`: how full a queue is. A source that can wait, such as a store, looks at it."""
+"""Queue occupancy, which sources that support backpressure, such as a durable log, use to pace themselves."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ __all__ = ("EdgeQueueNote", "Levels", "QueueNote")
 
 
 class Levels(NamedTuple):
-    """The events of a queue.
+    """The occupancy of a queue.
 
-    :param taken: events that have left it for its reader so far
-    :param waiting: events that are in it
-    :param kept: the waiting events up to the last one that arrived during `keep_arrivals`
+    :param taken: the number of events that the reader has dequeued so far
+    :param waiting: the number of events in the queue
+    :param kept: the number of queued events up to the last one that arrived during `keep_arrivals`
     """
 
     taken: int
@@ -43,7 +43,7 @@ class QueueNote(EdgeNote, ABC):
         self.kind = kind
         self.capacity = capacity
         self.overflow = overflow
-        #: whether no further event will be taken. `levels` brings it up to date
+        #: whether the reader has stopped. `levels` refreshes it
         self.closed = False
 
     @abstractmethod
@@ -52,16 +52,15 @@ class QueueNote(EdgeNote, ABC):
 
     @abstractmethod
     def keep_arrivals(self, on: bool) -> None:
-        """Begin or stop to keep arriving events, also beyond the capacity.
+        """Start or stop protecting arriving events from eviction, even beyond the capacity.
 
-        Only for the default rule. Calls can be nested.
-
-        Kept events are never dropped, so the caller must wait while there are as many as the capacity.
+        This applies only to the default overflow rule, and calls can be nested. Protected events are never
+        dropped, so the caller must wait while their number is at the capacity.
         """
 
 
 class EdgeQueueNote(QueueNote):
-    """The note of a queue in the engine."""
+    """The occupancy of a queue that lives in the engine."""
 
     def __init__(
         self,

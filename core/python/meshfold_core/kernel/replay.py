@@ -1,4 +1,4 @@
-"""Reads the retained events of a route again, and reports which ones are missing."""
+"""Replay of a route's retained events, including a report of the gaps."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ T = TypeVar("T")
 class Replayed(Generic[T]):
     """Retained events, oldest first, and the missing ranges.
 
-    :param missing: ranges (first, last) of this graph's event numbers that were requested but are no
+    :param missing: ranges (first, last) of this graph's sequence numbers that were requested but are no
         longer retained
     """
 

@@ -1,4 +1,4 @@
-"""Waits for room on a route without blocking the event loop."""
+"""Waiting for queue capacity without blocking the event loop."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _LOOK_S: Final = 1.0
 
 
 async def room_on(graph: GraphBase, r: Route[Any], since: float) -> None:
-    """Wait until there may be room for an event on a route.
+    """Wait until a route may have capacity for another event.
 
     :param since: when the task began to wait, by `time.monotonic`
-    :raises Deadlock: if the wait could never end, because the code that would make room waits for room, too
-    :raises QueueFull: if the full queue does not let producers wait this long
+    :raises Deadlock: if the wait could never end, because the code that would drain the queue is blocked too
+    :raises QueueFull: if the wait exceeds the timeout of the full queue
     """
     loop = asyncio.get_running_loop()
     room = asyncio.Event()

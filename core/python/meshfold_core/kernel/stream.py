@@ -1,4 +1,4 @@
-"""Streams: read the events of a route in a loop."""
+"""Event streams, which let a program read a route in a loop."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ T = TypeVar("T")
 
 
 class EventStream(Subscription, Stream[Event[T]], Generic[T]):
-    """The `Stream` of a route. It also has counters, and columns.
+    """The `Stream` of a route, with counters and columnar access.
 
-    Read it with `async for event in stream` or `for event in stream.blocking(timeout)`.
-    It is closed when nothing refers to it any more.
+    Read it with `async for event in stream` or `for event in stream.blocking(timeout)`. It closes when it is
+    garbage-collected.
     """
 
     def __init__(self, graph: GraphBase, queue: Queue, wake: Wake, r: Route[T], note: QueueNote) -> None:
@@ -42,14 +42,14 @@ class EventStream(Subscription, Stream[Event[T]], Generic[T]):
         return sum(self.counters.dropped.values())
 
     def exclude(self, is_unwanted: Callable[[Event[T]], bool]) -> None:
-        """Skip the events for which a function is true.
+        """Skip the events that match a predicate.
 
-        They count as delivered, and `columns` still has them.
+        They still count as delivered, and `columns` still includes them.
         """
         self._is_unwanted = is_unwanted
 
     def __del__(self) -> None:
-        # After a fork the graph of a node refuses every call.
+        # After a fork the graph of a node rejects every call.
         with contextlib.suppress(MeshfoldError):
             self.close()
 
@@ -68,7 +68,7 @@ class EventStream(Subscription, Stream[Event[T]], Generic[T]):
     def blocking(self, timeout: Duration | None = None) -> Iterator[Event[T]]:
         """Return a blocking iterator, for code without asyncio.
 
-        :param timeout: end after this many seconds without an event. None: wait without limit
+        :param timeout: end after this many seconds without an event. None waits indefinitely
         :raises KeyboardInterrupt: if the wait is interrupted; the iterator can still be used
         """
         events = super().blocking(timeout)
@@ -78,7 +78,7 @@ class EventStream(Subscription, Stream[Event[T]], Generic[T]):
         """Iterate like `blocking`, but over `Columns` of all waiting events,
         without a Python object for each event.
 
-        :param timeout: end after this many seconds without an event. None: wait without limit
+        :param timeout: end after this many seconds without an event. None waits indefinitely
         :raises WiringError: if the values of the route have no columns
         """
         timeout = None if timeout is None else to_seconds(timeout, "timeout")

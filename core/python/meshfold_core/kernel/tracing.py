@@ -1,8 +1,8 @@
-"""Records of sampled events, from which exporters make spans.
+"""Span records for sampled events, which exporters turn into OpenTelemetry spans.
 
-The first event of a trace decides whether the trace is sampled. The decision travels with every event of the
-trace, also to other nodes. An event that is not sampled costs one test of a bit. A sampled event leaves a
-record in a bounded buffer of the engine.
+Sampling is head-based: the first event of a trace decides, and the decision propagates with every event of
+the trace, including to other nodes. An unsampled event costs one bit test. A sampled event adds a record to a
+bounded buffer in the engine.
 """
 
 from __future__ import annotations
@@ -78,9 +78,9 @@ class Tracing:
         """Start sampling new traces, and recording the events of sampled traces.
 
         :param ratio: the share of new traces to sample, 0 to 1
-        :param roots_per_s: the largest number of new sampled traces per second. None: no limit
-        :param records_per_s: the largest number of records per second, including events from other nodes.
-            Further records are dropped and counted. None: no limit
+        :param roots_per_s: the maximum number of new sampled traces per second. None means no limit
+        :param records_per_s: the maximum number of records per second, including events from other nodes.
+            Further records are dropped and counted. None means no limit
         :raises ValueError: if `ratio` is not between 0 and 1
         """
         if not 0 <= ratio <= 1:
@@ -105,9 +105,9 @@ class Tracing:
         return trace_counts(self._graph)
 
     def ignored(self) -> int:
-        """Return how many trace contexts from outside were invalid.
+        """Return the number of invalid external trace contexts.
 
-        Their events were accepted, in new traces.
+        Their events were accepted and started new traces.
         """
         return trace_ignored(self._graph)
 

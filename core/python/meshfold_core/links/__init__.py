@@ -1,3 +1,3 @@
-"""Links, taps and inlets: how events leave a graph and enter it."""
+"""Links, taps and inlets, which carry events out of and into a graph."""
 
 __all__ = ()

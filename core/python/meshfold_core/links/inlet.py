@@ -1,8 +1,8 @@
-"""`Inlet`: the receiving end of a bridge. Remote events keep their numbers; gaps and duplicates are counted.
+"""Inlets: the receiving ends of bridges.
 
-Received events use credit like published ones. If a reader makes producers wait, the rest of a batch
-waits in the inlet, up to a limit, and is delivered when credit returns. `credit` is what a bridge reports
-to the sending node.
+Remote events keep their sequence numbers, and gaps and duplicates are counted. Received events use credit
+just like published ones. If a reader applies backpressure, the rest of a batch is buffered in the inlet, up
+to a limit, and delivered when credit returns. A bridge reports the remaining credit to the sending node.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 __all__ = ("Inlet", "InletReceipt")
 
-#: Largest number of batches that wait for credit. A further batch is refused as a whole.
+#: Maximum number of batches that wait for credit. A further batch is rejected as a whole.
 HELD_BATCHES_MAX: Final = 64
 
 
@@ -65,7 +65,7 @@ class _Held(NamedTuple):
 
 
 class Inlet:
-    """Receives batches of remote producers on one route. Made by `graph.links.inlet`."""
+    """Receives batches of remote producers on one route. Created by `graph.links.inlet`."""
 
     def __init__(self, graph: GraphBase, r: Route[Any], name: str) -> None:
         self._graph = graph
@@ -75,7 +75,7 @@ class Inlet:
         self._held: deque[_Held] = deque()
         self._listens = False
         self._told: Callable[[], object] | None = None
-        #: number of batches refused because too many were waiting
+        #: number of batches rejected because too many were waiting
         self.refused = 0
         #: if set, it is called instead of `resume` when credit returns, so that its owner chooses the thread
         self.on_room: Callable[[], object] | None = None
@@ -135,14 +135,14 @@ class Inlet:
         next_seq: int,
         taints: Sequence[Taint] = (),
     ) -> None:
-        """Receive the events that a producer retained from before this reader attached:
-        the newest event of every key.
+        """Receive the newest event of every key that a producer retained before this reader attached.
 
-        An event is delivered, and counted as replayed, unless the graph has the same or a newer event of its
-        key. Never waits: events without credit wait in the inlet.
+        An event is delivered, and counted as replayed, unless the graph already has the same or a newer event
+        for its key. The call never blocks: events without credit are buffered in the inlet.
 
         :param batches: the metadata and payload sections of each batch (docs/reference/batch-format.md)
-        :param next_seq: the next event number of the producer. Counting begins there if the producer is new
+        :param next_seq: the next sequence number of the producer.
+            Counting begins there if the producer is new
         :raises DecodeError: with reason `batch` if the bytes are not valid batches; nothing was changed
         :raises TaintExceeded: if an event has a taint that the route does not allow; nothing was changed
         """
@@ -209,7 +209,7 @@ class Inlet:
             return max(0, events - self.held), None if size is None else max(0, size - held)
 
     def last_seq(self, producer: bytes, incarnation: bytes) -> int:
-        """Return the last event number received from a producer, including waiting events.
+        """Return the last sequence number received from a producer, including waiting events.
         0 for an unknown producer.
         """
         with self._lock:
@@ -231,11 +231,10 @@ class Inlet:
         self._told = call
 
     def expect(self, producer: bytes, incarnation: bytes, last_seq: int) -> int:
-        """Take note that a producer has sent all numbers up to `last_seq`.
+        """Record that a producer has sent all sequence numbers up to `last_seq`.
 
-        Return how many events are newly counted as `link_loss`.
-
-        While events of this producer wait here, the call has no effect and returns 0.
+        Returns the number of events that are newly counted as `link_loss`. While events of this producer are
+        buffered here, the call has no effect and returns 0.
         """
         with self._lock:
             if any(held.of == (producer, incarnation) for held in self._held):
@@ -243,11 +242,11 @@ class Inlet:
             return expect_seq(self._graph, self._route, producer, incarnation, last_seq)
 
     def producers(self) -> list[ProducerInfo]:
-        """Return every remote producer with its counters and event numbers."""
+        """Return every remote producer with its counters and sequence numbers."""
         return producers(self._graph, self._route)
 
     def attach_seq(self, producer: bytes, incarnation: bytes) -> int:
-        """Return the first event number that is counted for a producer. 0 for an unknown producer."""
+        """Return the first sequence number that is counted for a producer. 0 for an unknown producer."""
         return next((row.first for row in self._producers(producer, incarnation)), 0)
 
 

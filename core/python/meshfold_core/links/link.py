@@ -47,7 +47,7 @@ class LinkCapabilities:
 
     @classmethod
     def of(cls, names: Iterable[str]) -> LinkCapabilities:
-        """Make capabilities from their names.
+        """Create capabilities from their names.
 
         :raises WiringError: for an unknown name
         """
@@ -115,6 +115,6 @@ class Link:
         if lacks:
             raise WiringError(
                 f"link {self.name} cannot carry {r.text} {delivery}: it is not {', '.join(lacks)}",
-                fix=f"it keeps {', '.join(self.delivery_guarantees())}; use one of these, or another link",
+                fix=f"it supports {', '.join(self.delivery_guarantees())}; use one of these, or another link",
                 item=self.name,
             )

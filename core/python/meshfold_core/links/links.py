@@ -1,4 +1,4 @@
-"""`graph.links`: links, taps and inlets of a graph."""
+"""The `graph.links` API: links, taps and inlets."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
 __all__ = ("Links",)
 
 T = TypeVar("T")
-#: Largest number of links of one graph.
+#: Maximum number of links of one graph.
 LINKS_MAX: Final = 1024
 
 
 class Links:
     """The links of a graph by name, and the ends of bridges to other nodes. Available as `graph.links`.
 
-    A bridge over a link is refused if the link cannot fulfil the delivery guarantee or secrecy of the route.
+    A bridge over a link is rejected if the link cannot fulfil the delivery guarantee or secrecy of the route.
     Events that it carries get taints for everything that the link does not guarantee.
     """
 
@@ -80,7 +80,7 @@ class Links:
     def inlet(self, r: Route[Any], *, name: str = "bridge") -> Inlet:
         """Attach the receiving end of a bridge.
 
-        Batches of remote producers enter the graph with their own event numbers.
+        Batches of remote producers enter the graph with their own sequence numbers.
         """
         declare(self._graph, r)
         return Inlet(self._graph, r, name)
@@ -145,7 +145,7 @@ class Links:
         :param link: a link, or the name of a registered link
         :param delivery: the delivery guarantee that the link must fulfil
         :raises WiringError: if the link lacks a capability that the route needs,
-            or if the bridge would close a cycle
+            or if the bridge would create a cycle
         :raises SchemaMismatch: if the schemas differ
         """
         over = self.get(link) if isinstance(link, str) else self.register(link)

@@ -1,4 +1,4 @@
-"""`Tap`: the sending end of a bridge. Encodes the events of a route as batches."""
+"""Taps: the sending ends of bridges, which encode the events of a route as batches."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ("Tap",)
 
 
 class Tap(Edge):
-    """A bounded queue of events that leave the graph. Made by `graph.links.tap`."""
+    """A bounded queue of events that leave the graph. Created by `graph.links.tap`."""
 
     def __init__(self, graph: GraphBase, queue: Queue, note: TapNote) -> None:
         super().__init__(graph, queue.edge)

@@ -1,4 +1,4 @@
-"""Draws a graph as Mermaid text. Equal graphs give equal output."""
+"""Mermaid diagrams of graphs. Equal graphs produce equal output."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 __all__ = ("draw",)
 
-#: Largest number of boxes. Of a larger graph the first ones are drawn, with the number of missing ones.
+#: The maximum number of boxes. A larger graph is truncated, and the diagram shows how many boxes are missing.
 BOXES_MAX: Final = 500
 #: The brackets of a box in Mermaid.
 _SHAPES: Final = {

@@ -1,7 +1,7 @@
-"""Plans: compare the wiring of a graph with a manifest, and change the graph completely or not at all.
+"""Plans, which compare a graph with a manifest and apply the difference atomically.
 
-A plan lists every step. It can only be applied to the graph as it was when the plan was made.
-If a step fails, the earlier steps are undone.
+A plan lists every step. It can be applied only if the graph has not changed since the plan was created. If a
+step fails, the earlier steps are rolled back.
 """
 
 from __future__ import annotations
@@ -57,8 +57,9 @@ Functions = Mapping[str, Callable[..., Any]]
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """One difference between two manifests: `+` (added), `-` (removed) or `~` (changed), the kind of
-    entry, and its name.
+    """One difference between two manifests.
+
+    It consists of a sign (`+` added, `-` removed, `~` changed), the kind of entry, and its name.
     """
 
     sign: str
@@ -129,9 +130,9 @@ def diff(old: Manifest, new: Manifest) -> list[Difference]:
 
 @dataclass
 class Plan:
-    """The steps from a graph to a manifest. Made by `Graph.plan`.
+    """The steps that bring a graph in line with a manifest. Created by `Graph.plan`.
 
-    `changes` lists the differences, `apply` makes them. A plan without changes is false.
+    `changes` lists the differences, and `apply` applies them. A plan without changes is falsy.
     """
 
     features: Features
@@ -152,13 +153,13 @@ class Plan:
     def apply(self) -> None:
         """Change the graph to match the manifest.
 
-        :raises WiringError: if the graph has changed since the plan was made, or a step fails;
+        :raises WiringError: if the graph has changed since the plan was created, or a step fails;
             the graph is then as it was before
         """
         if write_manifest(self.features).encode() != self.base:
             raise WiringError(
                 "the graph has changed since this plan was made",
-                fix="make a new plan",
+                fix="create a new plan",
                 item=self.features.kernel.name,
             )
         undo: list[Callable[[], object]] = []
@@ -328,12 +329,12 @@ class Plan:
             if operator_entry(installed) == entry:
                 detach(features.kernel, number)
                 return partial(self._put_back, installed)
-        raise WiringError("it is not in the graph", fix="make a new plan", item=str(entry)[:80])
+        raise WiringError("it is not in the graph", fix="create a new plan", item=str(entry)[:80])
 
     def _remove_loop(self, entry: LoopEntry) -> Callable[[], object]:
         loop = next((loop for loop in self.features.writes.loops() if loop.name == entry.name), None)
         if loop is None:
-            raise WiringError(f"no loop is named {entry.name}", fix="make a new plan", item=entry.name)
+            raise WiringError(f"no loop is named {entry.name}", fix="create a new plan", item=entry.name)
         loop.close()
         return partial(self._loop, entry, loop.step)
 
@@ -345,7 +346,7 @@ class Plan:
 
 
 def make_plan(features: Features, target: Manifest, functions: Functions, prune: bool) -> Plan:
-    """Make a plan from the graph to a manifest; see `Graph.plan`."""
+    """Create a plan from the graph to a manifest; see `Graph.plan`."""
     now = write_manifest(features)
     have = {entry.address: entry for entry in now.routes}
     for place, entry in enumerate(target.routes):
@@ -379,7 +380,7 @@ def make_plan(features: Features, target: Manifest, functions: Functions, prune:
 
 
 def _check_actors(plan: Plan) -> None:
-    """Check that no actor comes or goes. Only its network has its code, settings, workers and effects."""
+    """Check that no actor is added or removed, because only its network has its code and settings."""
     for entries, what, fix in (
         (plan.add, "is not installed", "start its network in a graph, then use graph.plan(manifest).apply()"),
         (plan.remove, "would be removed", "remove it from its network, or close the network"),

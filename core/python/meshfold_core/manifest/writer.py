@@ -177,7 +177,7 @@ def loop_entry(loop: ControlLoop) -> LoopEntry:
 
 
 def entry_text(entry: msgspec.Struct) -> str:
-    """Return a text by which entries can be compared and sorted."""
+    """Return a string by which entries can be compared and sorted."""
     return json.dumps(msgspec.to_builtins(entry), sort_keys=True)
 
 

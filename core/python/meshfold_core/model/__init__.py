@@ -1,3 +1,6 @@
-"""Plain data types: addresses, routes, events, ids and policies. This package does not import graphs."""
+"""Plain data types: addresses, routes, events, ids and policies.
+
+This package does not depend on the graph.
+"""
 
 __all__ = ()

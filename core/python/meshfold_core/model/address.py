@@ -1,12 +1,13 @@
-"""Addresses: six tokens that identify a route in the whole mesh.
+"""Route addresses.
 
-Invariants: two addresses never have the same text; every token has 1 to 48 bytes of `[a-z0-9-]` and `_hh`
-escapes; `parse` accepts only canonical text, so text -> address -> text returns the same text.
+An address consists of six tokens and identifies a route across the whole mesh. Distinct addresses have
+distinct string forms. Every token is 1 to 48 bytes of `[a-z0-9-]` and `_hh` escapes. `parse` accepts only the
+canonical form, so parsing and formatting round-trip.
 
-Owner, family and stream may be a **placeholder**, such as `{vehicle}`.
-Such an address stands for all that have any name there.
+The owner, family and stream may each be a **placeholder** such as `{vehicle}`, which matches any name in that
+position.
 
-A route of **another site** is in the layer `site`, and has the site's name in the place of the variant:
+A route of a **remote site** is in the `site` layer, with the site's name in place of the variant:
 `engine/fuel/used@oslo`.
 """
 
@@ -35,20 +36,23 @@ _TOKEN: Final = re.compile(r"(?:[a-z0-9-]|_[0-9a-f]{2})+")
 _PLACEHOLDER: Final = re.compile(r"\{[a-z][a-z0-9_]*\}")
 _PLACEHOLDER_TOKEN: Final = re.compile(r"_7b[a-z](?:[a-z0-9]|_5f)*_7d")
 _SITE: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,31}")
-#: By plane: the variant of a route that keeps its stream at other sites.
+#: For each plane, the default variant. Only routes with that variant keep their stream name at other sites.
 _USUAL_VARIANTS: Final = {"read": "meta", "write": "request", "query": "query_request"}
-#: Begins the stream that any other route has there. The beginning of its digest follows, in hex.
+#: The prefix of the stream name that any other route has at other sites. The start of its digest follows, in
+#: hex.
 _HASHED: Final = "_23"
 
 
 def check_site(name: str) -> str:
-    """Return the name of a site.
+    """Validate and return a site name.
 
-    :raises WiringError: if it is none
+    :raises WiringError: if the name is invalid
     """
     if not isinstance(name, str) or not _SITE.fullmatch(name):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise WiringError(
-            f"{name!r:.60} is not the name of a site", fix="use up to 32 of a-z, 0-9 and -", item="site"
+            f"{name!r:.60} is not a valid site name",
+            fix="use up to 32 characters from a-z, 0-9 and -",
+            item="site",
         )
     return name
 
@@ -78,7 +82,7 @@ def escape_token(text: str) -> str:
             fix=f"use at most {TOKEN_BYTES_MAX} bytes",
             item=text,
         )
-    # Many routes have the same owner or stream.
+    # Reuse the string object, because many routes share an owner or stream.
     return text if token == text and type(text) is str else token
 
 
@@ -132,10 +136,9 @@ def _site_token(site: str) -> str:
 class Address:
     """The address of a route: plane, layer, owner, family, stream and variant, each an escaped token.
 
-    Make one with `Address.of` from plain text, or with `Address.parse` from the text of an address.
+    Create one with `Address.of` from plain text, or with `Address.parse` from its string form.
 
-    :raises WiringError: if a token is not valid or reserved, or if plane,
-        layer and variant do not fit together
+    :raises WiringError: if a token is not valid or reserved, or if plane, layer and variant are incompatible
     """
 
     plane: str
@@ -178,19 +181,19 @@ class Address:
         layer: str = "logical",
         variant: str = "meta",
     ) -> Address:
-        """Make an address from plain text. Owner, family and stream are escaped.
+        """Create an address from plain text. Owner, family and stream are escaped.
 
         :raises WiringError: if a token is empty, reserved or too long, or if plane, layer and variant are
-            unknown or do not fit together
+            unknown or incompatible
         """
         return cls(plane, layer, escape_token(owner), escape_token(family), escape_token(stream), variant)
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """Parse the full form `read.logical.kiln-7.thermal.temperature.meta` or the short form
-        `kiln-7/thermal/temperature`.
+        """Parse an address in its full or short form.
 
-        The short form may end with `@SITE`, or with `@*` for all other sites.
+        The full form is `read.logical.kiln-7.thermal.temperature.meta`, and the short form is
+        `kiln-7/thermal/temperature`. The short form may end with `@SITE`, or with `@*` for all remote sites.
 
         :raises WiringError: if `text` has neither form; the message names the invalid token
         """
@@ -220,7 +223,7 @@ class Address:
     def text(self) -> str:
         """The full form.
 
-        Broker subjects, grants, keys, retention, the audit log and credit are stored under it.
+        Broker subjects, grants, keys, retention, the audit log and credit are keyed by it.
         """
         return ".".join(self.tokens)
 
@@ -238,14 +241,14 @@ class Address:
 
     @property
     def site(self) -> str | None:
-        """The token of the other site that the route belongs to. None for a route of this site."""
+        """The token of the remote site that owns the route, or None for a local route."""
         return self.variant if self.layer == "site" else None
 
     def at_site(self, site: str) -> Address:
-        """Return the address that this route of another site has here.
+        """Return the local address of this route of a remote site.
 
-        :param site: its name, or `*` for all
-        :raises WiringError: if the name is invalid, or the address has a placeholder and an unusual plane,
+        :param site: the name of the site, or `*` for all remote sites
+        :raises WiringError: if the name is invalid, or the address has a placeholder and a non-default plane,
             layer or variant
         """
         token = _site_token(site)
@@ -260,9 +263,7 @@ class Address:
 
     @property
     def at_home(self) -> Address:
-        """The address that a route of another site has there, if its plane,
-        layer and variant are the usual ones.
-        """
+        """The address of a remote route at its own site, assuming the default layer and variant."""
         if self.layer != "site":
             return self
         return Address(
@@ -271,7 +272,7 @@ class Address:
 
     @property
     def home_tag(self) -> bytes:
-        """The tag that a route of another site has there."""
+        """The tag of a remote route at its own site."""
         if self.layer == "site" and re.fullmatch(_HASHED + "[0-9a-f]{32}", self.stream):
             return bytes.fromhex(self.stream.removeprefix(_HASHED))[:8]
         return self.at_home.tag
@@ -289,15 +290,14 @@ class Address:
         return ".".join("*" if token in placeholders else token for token in self.tokens)
 
     def key_of(self, other: Address) -> str | None:
-        """Return the names that another address has in the places of the placeholders, joined by `/`.
+        """Return the names in `other` that fill the placeholders of this address, joined by `/`.
 
-        None if it does not match. An address without placeholders matches none,
-        and one with them is matched by none.
+        Returns None if `other` does not match, if this address has no placeholders, or if `other` has some.
         """
         return placeholder_key(self.short, other.short) if self.placeholders else None
 
     def covers(self, other: Address) -> bool:
-        """Return whether this is the other address, or its placeholders match that."""
+        """Return whether this address equals `other` or matches it through placeholders."""
         return self == other or self.key_of(other) is not None
 
     @cached_property

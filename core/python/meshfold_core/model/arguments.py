@@ -1,4 +1,4 @@
-"""Checks of arguments that many calls share."""
+"""Shared argument validation."""
 
 from collections.abc import Collection, Iterable
 
@@ -8,7 +8,7 @@ __all__ = ("check_capacity", "check_choice", "check_size", "choices_text", "sugg
 
 
 def suggestion(name: object, known: Iterable[str]) -> str:
-    """Return what to tell somebody who gave an unknown name: the nearest known one, or else some of them."""
+    """Return a hint for an unknown name: the closest known name, or else a list of known names."""
     import difflib
 
     names = list(dict.fromkeys(known))
@@ -17,7 +17,7 @@ def suggestion(name: object, known: Iterable[str]) -> str:
 
 
 def choices_text(name: object, choices: Collection[str]) -> str:
-    """Return all of a few choices, after the nearest one if there is one."""
+    """Return a hint that lists all choices, preceded by the closest match if there is one."""
     listed = f"use one of {', '.join(choices)}"
     nearest = suggestion(name, map(str, choices))
     return f"{nearest} Otherwise {listed}" if nearest.endswith("?") else listed
@@ -39,7 +39,7 @@ def check_capacity(capacity: int, of: str = "queue") -> int:
 
 
 def check_size(what: str, size: int, limit: int, fix: str, item: str = "") -> None:
-    """Raise TooLarge if `what`, which has `size` bytes, is above `limit`."""
+    """Raise `TooLarge` if `size` exceeds `limit`. `what` names the item in the message."""
     if size > limit:
         text = f"{what} has {size} bytes, above the limit of {limit}"
         raise TooLarge(text, fix=fix, item=item, size_bytes=size, limit_bytes=limit)

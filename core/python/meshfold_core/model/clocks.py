@@ -9,8 +9,8 @@ from meshfold_core.durations import Duration, Instant, instant_ns, to_seconds
 
 __all__ = ("ManualClock", "SystemClock")
 
-#: A monotonic clock that includes suspend time, if the system has one.
-#: Without it, leases would live on while a laptop sleeps.
+#: A monotonic clock that includes suspend time, if the system has one. Otherwise leases would not expire
+#: while a laptop is suspended.
 _RUNNING = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
@@ -30,23 +30,22 @@ class SystemClock:
         return time.time_ns()
 
     def sleep(self, seconds: Duration) -> None:
-        """Sleep for `seconds`. Returns at once for zero or less."""
+        """Sleep for `seconds`. Returns immediately for zero or less."""
         seconds = to_seconds(seconds, "seconds")
         time.sleep(max(0.0, seconds))
 
 
 class ManualClock:
-    """A clock that moves only when it is told to.
+    """A clock for tests that advances only when you call it.
 
-    `sleep` advances it and returns at once, so tests do not wait.
+    `sleep` advances the clock and returns immediately, so tests do not wait.
 
     >>> clock = ManualClock()
     >>> clock.advance(1.5)
     >>> clock.now()
     (1500000000, 1500000000)
 
-
-    :param wall_ns: the start of the wall clock: a `datetime`, or ns since 1970 UTC
+    :param wall_ns: the initial wall-clock time: a `datetime`, or ns since 1970 UTC
     """
 
     def __init__(self, wall_ns: Instant = 0) -> None:
@@ -82,6 +81,6 @@ class ManualClock:
             self._wall_ns = instant_ns(wall_ns, "wall_ns")
 
     def sleep(self, seconds: Duration) -> None:
-        """Advance both clocks by `seconds` and return at once. Does nothing for zero or less."""
+        """Advance both clocks by `seconds` and return immediately. Does nothing for zero or less."""
         seconds = to_seconds(seconds, "seconds")
         self.advance(max(0.0, seconds))

@@ -1,4 +1,7 @@
-"""HTML tables for notebooks. All text is escaped: values may come from other nodes."""
+"""HTML tables for notebooks.
+
+All text is escaped, because values may come from other nodes.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ CELL_CHARS_MAX: Final = 200
 
 
 def table(caption: str, head: Iterable[str], rows: Iterable[Iterable[object]], count: int) -> str:
-    """Return a table with the first of `count` rows."""
+    """Return an HTML table of at most `ROWS_MAX` rows. `count` is the total number of rows."""
     more = f" (the first {ROWS_MAX} of {count})" if count > ROWS_MAX else ""
     body = "".join(_row("td", row) for row in islice(rows, ROWS_MAX))
     return (
@@ -43,7 +46,7 @@ def _cells(event: Event[Any]) -> tuple[object, ...]:
 
 
 class _Pictured(NamedTuple):
-    """A cell with a text, and the URL of a picture."""
+    """A table cell with text and the URL of an image."""
 
     text: str
     picture: str | None

@@ -1,4 +1,4 @@
-"""The optional fields of an event besides its value."""
+"""The optional metadata fields of an event."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ("Envelope",)
 class Envelope(TypedDict, total=False):
     """Keyword arguments of `publish` and similar methods. All are optional."""
 
-    #: device time: a `datetime` with a time zone, or ns since 1970 UTC; the default is the wall clock's time
+    #: the event time: a timezone-aware `datetime`, or ns since 1970 UTC; defaults to the wall clock
     time: Instant | None
     #: partition key; operators keep separate state for each key
     key: str | UUID | None

@@ -10,7 +10,7 @@ __all__ = ("Event", "EventsByKey", "event_document", "queried_event")
 
 T = TypeVar("T")
 
-#: A query decodes no larger payload, so that it costs about the same on every route.
+#: Queries do not decode larger payloads, so their cost is about the same on every route.
 QUERIED_BYTES_MAX: Final = 64 * 1024
 
 
@@ -33,15 +33,15 @@ Event._repr_html_ = _html  # type: ignore[attr-defined]  # only notebooks look f
 def event_document(event: Event[Any]) -> dict[str, Any]:
     """Return the envelope and value as plain JSON data.
 
-    Bytes are hex text; NaN and infinities are their names.
+    Bytes become hex strings, and NaN and infinities become their names.
     """
     return _document(event, event.route.schema.plain(event.value))
 
 
 def queried_event(event: Event[Any]) -> dict[str, Any]:
-    """Return an event as queries show it.
+    """Return an event in the form that queries report.
 
-    The `value` of a large one is None, and `omitted_bytes` has the size of its payload.
+    For a large event, `value` is None and `omitted_bytes` holds the payload size.
     """
     size_bytes = event.payload_size
     if size_bytes > QUERIED_BYTES_MAX:

@@ -1,6 +1,6 @@
-"""Policies: what happens after a failure.
+"""Failure policies, which decide what happens after an error.
 
-Actors take all of them. Mailboxes, writes and sensors take `Retry`.
+Actors accept all policies. Mailboxes, writes and sensors accept only `Retry`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 class Sleeping(Protocol):
-    """A clock that can sleep: `SystemClock`, or `ManualClock`, which returns at once."""
+    """A clock that can sleep: `SystemClock`, or `ManualClock`, which returns immediately."""
 
     def sleep(self, seconds: float) -> None:
         """Sleep for `seconds`."""
@@ -57,23 +57,24 @@ class _Policy(msgspec.Struct, frozen=True, tag_field="kind", forbid_unknown_fiel
 
 
 class Skip(_Policy, frozen=True, tag="skip"):
-    """Give the tick up and continue with the next one. This is the default."""
+    """Drop the failed tick and continue with the next one. This is the default."""
 
 
 class Stop(_Policy, frozen=True, tag="stop"):
-    """Stop the actor and keep the tick. `Network.resume` and `Network.replace` continue with it.
+    """Stop the actor and keep the failed tick. `Network.resume` and `Network.replace` retry it.
 
-    When its inputs are full, producers wait or their events are dropped, as their connections declare.
+    Once the actor's inputs are full, producers block or their events are dropped, depending on each
+    connection's overflow rule.
     """
 
 
 class DeadLetter(_Policy, frozen=True, tag="dead_letter"):
-    """Put the tick aside, publish the reason on the output `dead_letters`, and continue.
+    """Store the failed tick as a dead letter, publish the reason on `dead_letters`, and continue.
 
-    `Network.redrive` repeats it.
+    `Network.redrive` retries the stored ticks.
 
-    :param capacity: how many ticks are kept. When there are as many, the next failure stops the actor.
-        With 0, the reason is published, nothing is kept, and the actor never stops
+    :param capacity: the maximum number of stored ticks. Once it is reached, the next failure stops the actor.
+        With 0, the reason is published, nothing is stored, and the actor never stops
     :raises WiringError: if the capacity is negative
     """
 
@@ -84,17 +85,17 @@ class DeadLetter(_Policy, frozen=True, tag="dead_letter"):
 
 
 class Retry(_Policy, frozen=True, tag="retry"):
-    """Try again after growing pauses. Actors, mailboxes, queues, guarded writes and sensors all take it.
+    """Retry with exponential backoff. Used by actors, mailboxes, queues, guarded writes and sensors.
 
-    `Retry(3)` makes up to four attempts, with pauses of 0.1, 0.2 and 0.4 seconds by the graph's clock.
-    While an actor waits to repeat a tick, the results of its later ticks wait too, so the order stays.
+    `Retry(3)` makes up to four attempts, with delays of 0.1, 0.2 and 0.4 seconds on the graph's clock. While
+    an actor waits to retry a tick, the results of its later ticks are held back, which preserves their order.
 
-    :param times: how often it is repeated after the first attempt
-    :param backoff: the first pause
-    :param factor: each pause is this much longer than the one before
-    :param backoff_max: the longest pause
-    :param then: what an actor does when the last attempt has failed, too. The others refuse it
-    :raises WiringError: if `factor` is below 1, or `times` or a pause is negative
+    :param times: the maximum number of retries after the first attempt
+    :param backoff: the delay before the first retry
+    :param factor: the multiplier that is applied to the delay after each retry
+    :param backoff_max: the maximum delay
+    :param then: the policy that an actor applies when all attempts have failed. Only actors accept it
+    :raises WiringError: if `factor` is below 1, or `times` or a delay is negative
     """
 
     times: int = 3
@@ -108,7 +109,7 @@ class Retry(_Policy, frozen=True, tag="retry"):
         self._at_least(times=0, backoff=0, factor=1, backoff_max=0)
 
     def pause(self, attempt: int) -> float:
-        """Return the seconds to wait after a failed attempt. Attempts count from 1."""
+        """Return the backoff after a failed attempt, in seconds. Attempts are numbered from 1."""
         first = to_seconds(self.backoff, "backoff")
         longest = to_seconds(self.backoff_max, "backoff_max")
         try:
@@ -119,7 +120,7 @@ class Retry(_Policy, frozen=True, tag="retry"):
     def call(self, function: Callable[[], T], clock: Sleeping | None = None) -> T:
         """Call `function` until it succeeds, and return its result. The thread sleeps between the attempts.
 
-        :param clock: None: the clock of this machine
+        :param clock: the clock to sleep on. The default is the system clock
         :raises Exception: the error of the last attempt.
             KeyboardInterrupt and similar exceptions are not retried
         :raises WiringError: if `function` is async, or the policy has a `then`
@@ -133,25 +134,25 @@ class Retry(_Policy, frozen=True, tag="retry"):
 
 
 def plain_retry(retry: object) -> Retry:
-    """Return the `retry` of something that is not an actor.
+    """Validate and return the `retry` argument of anything other than an actor.
 
     :raises WiringError: if it is not a `Retry`, or has a `then`
     """
     if not isinstance(retry, Retry):
         raise WiringError(f"{retry!r:.100} is not a Retry", fix="pass, for example, Retry(3)", item="retry")
     if retry.then != DeadLetter():
-        raise WiringError("only actors can use Retry(then=...)", fix="leave out `then`", item="retry")
+        raise WiringError("only actors can use Retry(then=...)", fix="omit `then`", item="retry")
     return retry
 
 
 class Restart(_Policy, frozen=True, tag="restart"):
-    """Call `stop` and `start` of the actor, then repeat the tick with the state of the last complete one.
+    """Restart the actor (`stop`, then `start`) and retry the tick with the state of the last completed tick.
 
     An actor that was added as a class gets a new instance, and one that runs in a process gets a new process.
-    A native template only repeats the tick.
+    A native template only retries the tick.
 
-    :param times: the most restarts during `within`
-    :param then: what happens instead of one more
+    :param times: the maximum number of restarts in any period of `within`
+    :param then: the policy that applies once that limit is reached
     :raises WiringError: if `times` is below 1, or `within` is below 1 ms
     """
 
@@ -164,12 +165,12 @@ class Restart(_Policy, frozen=True, tag="restart"):
         self._at_least(times=1, within=0.001)
 
 
-#: What `Network.add` takes as `on_failure`.
+#: The type of the `on_failure` argument of `Network.add`.
 Policy: TypeAlias = Skip | Stop | DeadLetter | Retry | Restart
 
 
 def chain(policy: object) -> list[Policy]:
-    """Return a policy and those that follow it.
+    """Return a policy followed by the chain of its `then` fallbacks.
 
     :raises WiringError: if one of them is not a policy
     """
@@ -185,7 +186,7 @@ def chain(policy: object) -> list[Policy]:
 
 
 class Escalation:
-    """Chooses among the policy of an actor and those that follow it."""
+    """Selects the policy that applies next from an actor's chain of failure policies."""
 
     __slots__ = ("_restarts", "policies")
 
@@ -195,11 +196,11 @@ class Escalation:
         self._restarts: dict[int, deque[int]] = {}
 
     def choose(self, attempt: int, dead: int, now: int, *, is_rejected: bool = False) -> tuple[Policy, float]:
-        """Return the first policy that is not used up, and the seconds until the next attempt.
+        """Return the first policy that is not exhausted, and the delay until the next attempt in seconds.
 
         :param dead: how many dead letters the actor has
-        :param now: the steady time in ns
-        :param is_rejected: the tick has raised `Rejected`, so it is not repeated
+        :param now: the monotonic time in ns
+        :param is_rejected: whether the tick raised `Rejected`, in which case it is not retried
         """
         for position, policy in enumerate(self.policies):
             match policy:

@@ -1,4 +1,7 @@
-"""Event ids as text: base32 of the producer, incarnation, route tag and event number (52 characters)."""
+"""The string form of event ids.
+
+An id has 52 characters: the base32 encoding of the producer, incarnation, route tag and sequence number.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ _TEXT_LENGTH = 52
 
 
 def event_id(producer: bytes, incarnation: bytes, route_tag: bytes, seq: int) -> str:
-    """Return the id of an event from three 8-byte tags and the event number.
+    """Return the id of an event from three 8-byte tags and the sequence number.
 
     :raises WiringError: if the number is negative or has more than 64 bits
     """
@@ -28,7 +31,7 @@ def event_id(producer: bytes, incarnation: bytes, route_tag: bytes, seq: int) ->
 
 
 def parse_event_id(text: str) -> tuple[bytes, bytes, bytes, int]:
-    """Split an event id into (producer, incarnation, route tag, event number).
+    """Split an event id into (producer, incarnation, route tag, sequence number).
 
     :raises WiringError: if `text` is not an event id in canonical form
     """

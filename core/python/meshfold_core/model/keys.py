@@ -1,4 +1,4 @@
-"""Partition keys that are given as another type than text."""
+"""Normalization of partition keys that are not strings."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ __all__ = ("plain_key",)
 
 
 def plain_key(key: object) -> object:
-    """Return a `UUID`, a date or a member of an enum as JSON has it,
-    so that functions and expressions give the same key.
+    """Convert a `UUID`, date or enum member to its JSON form.
+
+    This ensures that functions and expressions produce the same key.
     """
     if isinstance(key, enum.Enum):
         return key.value

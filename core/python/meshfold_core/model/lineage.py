@@ -1,4 +1,4 @@
-"""The origin of an event."""
+"""Event lineage: where an event came from."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class ParentRange(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Lineage:
-    """The origin of an event, as returned by `Graph.lineage`: its parents, trace, operator and taints."""
+    """The lineage of an event, as returned by `Graph.lineage`: its parents, trace, operator and taints."""
 
     event: str
     route: str
@@ -36,7 +36,7 @@ class Lineage:
 
 
 def lineage_of(event: Event[Any]) -> Lineage:
-    """Return the origin of an event."""
+    """Return the lineage of an event."""
     return Lineage(
         event=event.id,
         route=event.route.text,

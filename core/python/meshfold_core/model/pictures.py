@@ -1,9 +1,8 @@
-"""Small pictures of tensors, for the console and for notebooks.
+"""Thumbnails of tensors, for the console and for notebooks.
 
-The work does not grow with the size of a tensor.
-
-Three axes with 1, 3 or 4 channels are an image. A few long rows or columns are curves.
-Other tensors are shades of gray. Complex numbers are shown in decibels.
+The cost of a thumbnail does not grow with the size of the tensor. A tensor with three axes and 1, 3 or 4
+channels is drawn as an image, a few long rows or columns as curves, and anything else in grayscale. Complex
+numbers are shown in decibels.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ __all__ = ("outline_of", "picture_of")
 #: The longest side of a picture, and the height of curves, in pixels.
 _SIDE: Final = 320
 _CURVES_HEIGHT: Final = 96
-#: A longer curve is thinned out to so many points.
+#: A longer curve is downsampled to this many points.
 _POINTS_MAX: Final = 16_384
 _COLOURS: Final = ((37, 99, 235), (234, 88, 12), (22, 163, 74), (147, 51, 234), (220, 38, 38), (8, 145, 178))
 #: A tensor with fewer numbers is shown as text.
@@ -34,9 +33,7 @@ _RANGE_DB: Final = 100
 
 
 def outline_of(event: Event[Any]) -> Any:
-    """Return a value with tensors as plain data, with the dtype and shape in place of each that
-    is not small.
-    """
+    """Return a tensor value as plain data, with each large tensor replaced by its dtype and shape."""
     fields = {
         name: f"{field.dtype}{list(field.shape)}" if _is_large(field) else field
         for name, field in fields_of(event.value).items()
@@ -52,7 +49,7 @@ def _is_large(field: object) -> bool:
 
 
 def picture_of(event: Event[Any]) -> str | None:
-    """Return the largest tensor of an event as the `data:` URL of a PNG file. None if it has few numbers."""
+    """Return the largest tensor of an event as a PNG `data:` URL, or None if it is too small to draw."""
     fields = fields_of(event.value)
     tensors = [field for field in fields.values() if isinstance(field, numpy.ndarray)]
     tensor = max(tensors, key=lambda tensor: tensor.size).squeeze()
@@ -72,7 +69,7 @@ def picture_of(event: Event[Any]) -> str | None:
 
 
 def _levels(numbers: Any) -> Any:
-    """Return numbers from 0 for the least to 1 for the greatest. Those that are not finite are 0."""
+    """Normalize numbers to the range 0 to 1. Non-finite numbers become 0."""
     if numbers.dtype.kind == "c":
         numbers = 20 * numpy.log10(abs(numbers))
         numbers = numpy.maximum(numbers, numbers[numpy.isfinite(numbers)].max(initial=-1e3) - _RANGE_DB)
@@ -100,8 +97,8 @@ def _curves(table: Any) -> Any:
     starts = numpy.arange(_SIDE + 1) * (heights.shape[1] - 1) // _SIDE
     lines = numpy.arange(_CURVES_HEIGHT)[:, None]
     for curve, colour in zip(heights, _COLOURS, strict=False):
-        # Each column reaches from the least to the greatest of its points and the next one,
-        # so that no peak is lost.
+        # Each pixel column spans the minimum and maximum of its points and the next point, so that no peak is
+        # lost.
         top = numpy.minimum(numpy.minimum.reduceat(curve, starts[:-1]), curve[starts[1:]])
         bottom = numpy.maximum(numpy.maximum.reduceat(curve, starts[:-1]), curve[starts[1:]])
         pixels[(lines >= top) & (lines <= bottom)] = colour

@@ -1,7 +1,7 @@
-"""Flow policies: what happens on an edge when its reader is slower than its writer.
+"""Flow policies, which decide what happens on an edge whose reader is slower than its writer.
 
-The fields of a policy are independent. The policy of an edge is composed once, when the edge is made.
-`graph.flow.describe(edge)` returns the policy that the engine uses.
+The fields of a policy are independent of each other. An edge's effective policy is resolved once, when the
+edge is created. `graph.flow.describe(edge)` returns it.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ __all__ = (
 
 _OverflowText: TypeAlias = Literal["block", "drop_oldest", "drop_newest", "latest", "reject"]
 if TYPE_CHECKING:
-    #: What a full queue does with one more event: a member of `Overflow`, or its text.
+    #: What a full queue does with a new event: an `Overflow` member or its string value.
     OverflowRule: TypeAlias = Overflow | _OverflowText
 else:
-    # msgspec reads policies from files, and allows only one type of text in a union.
+    # msgspec loads policies from files, and allows only one string type in a union.
     OverflowRule = _OverflowText
 
 BACKPRESSURE: Final = ("propagate", "isolate")
@@ -42,10 +42,10 @@ BOUNDARIES: Final = ("inline", "queued")
 
 @dataclass(frozen=True, slots=True)
 class CreditClass:
-    """A credit window: how much may be in transit on one edge.
+    """A credit window: how much may be in flight on one edge.
 
-    :param envelopes: number of events
-    :param payload_bytes: bytes of their payloads; None: no limit
+    :param envelopes: the maximum number of events
+    :param payload_bytes: the maximum total payload size. None means no limit
     :param lane: the part of the graph's input queue that the edge uses
     :param authority: who returns credit: a consumer when it takes an event,
         a mailbox when an entry is acknowledged
@@ -73,18 +73,18 @@ _VALUES: Final[dict[str, tuple[str, ...]]] = {
 
 @dataclass(frozen=True, slots=True)
 class FlowPolicy:
-    """The flow policy of an edge.
+    """The flow control settings of an edge.
 
-    Fields that are None are taken from the next policy in order; see `Graph.connect`.
+    A field that is None is inherited from the next policy; see `Graph.connect` for the order.
 
-    :param backpressure: `propagate`: a full reader makes the producers before this edge wait;
-        `isolate`: it does not
-    :param credit_class: a name of `CREDIT_CLASSES`
+    :param backpressure: with `propagate`, a full reader blocks the producers upstream of this edge. With
+        `isolate`, it does not
+    :param credit_class: a key of `CREDIT_CLASSES`
     :param mailbox: the name of the mailbox on this edge; set by the mailbox itself
     :param async_boundary: `inline`: events are delivered while they are published; `queued`:
         they wait in a queue and are delivered separately
-    :param overflow: what happens when the queue is full: a rule of `Overflow`. Inline edges have no queue
-    :raises WiringError: for a value that this module does not list
+    :param overflow: the `Overflow` rule that applies when the queue is full. Inline edges have no queue
+    :raises WiringError: if a value is unknown
     """
 
     backpressure: Literal["propagate", "isolate"] | None = None
@@ -115,8 +115,9 @@ def overflow_rule(name: str, allowed: Iterable[Overflow] = tuple(Overflow)) -> O
 
 
 def builtin_policy(r: Route[Any]) -> FlowPolicy:
-    """Return the default policy: bulk routes get the bulk window, write routes the control lane,
-    debug routes the debug lane.
+    """Return the default policy of a route.
+
+    Bulk routes get the bulk credit window, write routes the control lane, and debug routes the debug lane.
     """
     credit: Any = "default"
     if r.addr.layer == "bulk":
@@ -134,9 +135,9 @@ def _builtin(credit: Any) -> FlowPolicy:
 
 
 def resolve(layers: Iterable[FlowPolicy | None]) -> FlowPolicy:
-    """Compose a policy: each field has the first value that is not None.
+    """Merge policies, taking the first value of each field that is not None.
 
-    The last policy must have all fields.
+    The last policy must set all fields.
     """
     return _composed(*filter(None, layers))
 

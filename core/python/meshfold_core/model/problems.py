@@ -1,4 +1,4 @@
-"""`Problems`: what is wrong now, with one text for each subject."""
+"""The registry of open problems, with at most one problem for each subject."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from meshfold_core.model.arguments import check_choice
 
 __all__ = ("OpenProblem", "Problems")
 
-#: Open problems that are kept, and the characters of a subject, a text or a fix.
+#: The maximum number of open problems, and the maximum length of a subject, text or fix.
 PROBLEMS_MAX: Final = 4096
 CHARS_MAX: Final = 1000
 
 
 class OpenProblem(NamedTuple):
-    """A problem that was reported, and not cleared since.
+    """A problem that has been reported and not yet cleared.
 
     The fields are the arguments of `Problems.report`.
     """
@@ -27,11 +27,11 @@ class OpenProblem(NamedTuple):
 
 
 class _Shared:
-    """What a `Problems` shares with its parts."""
+    """The state that a `Problems` shares with its parts."""
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
-        #: by the part that reported it and its subject, the oldest report first
+        #: keyed by the reporting part and the subject, oldest report first
         self.open: dict[tuple[object, str], OpenProblem] = {}
         #: the keys of the warnings among them, in the same order
         self.warnings: dict[tuple[object, str], None] = {}
@@ -49,10 +49,10 @@ class _Shared:
 
 
 class Problems:
-    """The open problems of a graph, as `graph.problems`, or of an actor, as `tick.problems`.
+    """The open problems of a graph (`graph.problems`) or an actor (`tick.problems`).
 
-    If the graph belongs to a node, `meshfold status`, `doctor`, `top`, the console, `/readyz` and the metrics
-    show them. Any thread may call the methods. They never wait for the graph.
+    If the graph belongs to a node, its problems appear in `meshfold status`, `doctor`, `top`, the console,
+    `/readyz` and the metrics. All methods are thread-safe and never wait for the graph.
 
     >>> graph.problems.report("database", "the database refuses the login", fix="renew the password")
     >>> graph.problems.lines()
@@ -61,7 +61,7 @@ class Problems:
     >>> graph.problems.open()
     []
 
-    :param owner: the name in front of each of the `lines`
+    :param owner: the prefix of each entry of `lines`
     """
 
     def __init__(self, owner: str) -> None:
@@ -74,20 +74,19 @@ class Problems:
     def report(
         self, subject: str, text: str, *, fix: str = "", severity: Literal["error", "warning"] = "error"
     ) -> None:
-        """Set the problem of a subject, until `clear` is called for it.
+        """Report a problem, which stays open until `clear` is called for its subject.
 
-        It replaces an earlier problem of that subject.
-
-        Texts are cut at 1000 characters. Beyond 4096 open problems the oldest warning is dropped, or the
-        oldest error if there is no warning, and counted in `forgotten`. Administrators and the members that
-        may read all routes can read a problem. Other members learn only its severity.
+        It replaces any earlier problem with the same subject. Strings are truncated to 1000 characters.
+        Beyond 4096 open problems, the oldest warning is dropped (or the oldest error if there are no
+        warnings) and counted in `forgotten`. Administrators, and members that may read all routes, can read
+        the whole problem. Other members see only its severity.
 
         :param subject: a short name for what the problem is about, such as `database`
         :param text: what is wrong
-        :param fix: what somebody should do about it
-        :param severity: with an `error`, `meshfold status` and `doctor` exit with 1.
-            They only print a `warning`
-        :raises WiringError: for another severity
+        :param fix: how to resolve it
+        :param severity: an `error` makes `meshfold status` and `doctor` exit with 1. A `warning` is only
+            printed
+        :raises WiringError: if the severity is unknown
         """
         check_choice("severity", severity, ("error", "warning"))
         problem = OpenProblem(
@@ -106,7 +105,7 @@ class Problems:
                 shared.drop_oldest()
 
     def clear(self, subject: str) -> None:
-        """Record that nothing is wrong with a subject. It need not have a problem."""
+        """Clear the problem of a subject. Does nothing if there is none."""
         if self._shared.open:
             self._remove((self._key, subject[:CHARS_MAX]))
 
@@ -126,7 +125,7 @@ class Problems:
             return list(self._shared.open.values())
 
     def lines(self) -> list[str]:
-        """Return a line for each of the `open` problems, for a log."""
+        """Return one log line for each open problem."""
         return [
             f"{self._owner}: {problem.text}" + (f"; {problem.fix}" if problem.fix else "")
             for problem in self.open()
@@ -134,20 +133,18 @@ class Problems:
 
     @property
     def forgotten(self) -> dict[Literal["error", "warning"], int]:
-        """How many reports were dropped because too many problems were open, by severity.
+        """The number of reports that were dropped because too many problems were open, by severity.
 
-        They may have been cleared since.
-
-        The count of errors ends when all other errors are cleared,
-        and that of warnings when all other problems are.
+        Those problems may have been resolved since. The error count resets once all other errors are cleared,
+        and the warning count once all other problems are.
         """
         with self._shared.lock:
             return dict(self._shared.forgotten)
 
     def part(self, name: str) -> Problems:
-        """Return the problems of a part, such as a connector.
+        """Return a child registry for a component such as a connector.
 
-        It has subjects of its own, and its name is put before its texts.
+        The child has its own namespace of subjects, and its name is prefixed to the text of its problems.
         """
         part = Problems(self._owner)
         part._shared = self._shared
@@ -155,9 +152,9 @@ class Problems:
         return part
 
     def close(self) -> None:
-        """Clear what was reported through this object, and ignore its further reports.
+        """Clear all problems that were reported through this object, and ignore further reports.
 
-        Call it when a `part` ends.
+        Call it when the component that owns a `part` stops.
         """
         with self._shared.lock:
             self._closed = True
@@ -166,5 +163,5 @@ class Problems:
 
 
 def _bounded(text: str) -> str:
-    """Return a text that is short enough, and can be encoded."""
+    """Truncate a string and replace any characters that cannot be encoded."""
     return text[:CHARS_MAX].encode(errors="replace").decode()

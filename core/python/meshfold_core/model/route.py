@@ -1,4 +1,4 @@
-"""Routes: an address and the schema of the values published there."""
+"""Routes, which pair an address with the schema of the values published on it."""
 
 from __future__ import annotations
 
@@ -59,9 +59,9 @@ class _StorageOptions(TypedDict, total=False):
 
 
 class Route(RouteBase, Generic[T]):
-    """An address and a schema. Values are published on a route and read from it. Make one with `route()`.
+    """A typed address that values are published to and read from. Create one with `route()`.
 
-    Two routes are equal if their addresses and schemas are equal. Immutable.
+    Routes are immutable. Two routes are equal if their addresses and schemas are equal.
     """
 
     addr: Address
@@ -94,30 +94,30 @@ class Route(RouteBase, Generic[T]):
 
     @property
     def retention(self) -> str | None:
-        """How long the mesh stores its events.
+        """How long the mesh retains the route's events.
 
-        A graph alone ignores this and the other options for storing; see `route`.
+        A standalone graph ignores this and the other storage options; see `route`.
         """
         return self._declared.retention
 
     @property
     def retention_bytes(self) -> int | None:
-        """How many bytes of its events the mesh stores; None is the default."""
+        """The maximum size of the retained events in bytes, or None for the default."""
         return self._declared.retention_bytes
 
     @property
     def retention_events(self) -> int | None:
-        """How many of its events the mesh stores; None is no limit."""
+        """The maximum number of retained events, or None for no limit."""
         return self._declared.retention_events
 
     @property
     def latest(self) -> bool:
-        """Whether the mesh stores only the newest value of each key."""
+        """Whether the mesh retains only the latest value of each key, like a compacted topic."""
         return self._declared.latest
 
     @property
     def linger(self) -> str | None:
-        """How long a producer may collect events before it stores them."""
+        """How long a producer may batch events before it stores them."""
         return self._declared.linger
 
     @property
@@ -127,7 +127,7 @@ class Route(RouteBase, Generic[T]):
 
     @property
     def is_durable(self) -> bool:
-        """Whether the mesh stores it: it has `retention` or `latest`, or belongs to another site."""
+        """Whether the mesh stores the route: it has `retention` or `latest`, or belongs to a remote site."""
         return self.retention is not None or self.latest or self.addr.site is not None
 
     @property
@@ -154,42 +154,44 @@ class Route(RouteBase, Generic[T]):
 
     @property
     def placeholders(self) -> tuple[str, ...]:
-        """The names of its placeholders, in order: `("vehicle",)` for `{vehicle}/gps/position`.
+        """The names of the route's placeholders, in order: `("vehicle",)` for `{vehicle}/gps/position`.
 
-        A route with placeholders has the events of all routes that match it.
-        Their key is the name in the place of the placeholder. Several names are joined by `/`.
+        A route with placeholders receives the events of all routes that match it. The key of such an event is
+        the name that fills the placeholder. Multiple names are joined by `/`.
         """
         return tuple(unescape_token(token)[1:-1] for token in self.addr.placeholders)
 
     def of(self, *names: str) -> Route[T]:
-        """Return the route that has these names in the places of the placeholders. Publish on that one.
+        """Return the concrete route with the placeholders filled in. Use that route to publish.
 
         >>> kilns = route("{kiln}", "thermal", "celsius", schema=Schema.float())
         >>> event = graph.publish(kilns.of("kiln-7"), 21.5)
         >>> event.route
         <Route kiln-7/thermal/celsius of float>
 
-        :param names: plain text, one for each placeholder
-        :raises WiringError: if there are more or fewer, or one cannot be a part of a route
+        :param names: one unescaped name for each placeholder
+        :raises WiringError: if the number of names is wrong, or a name is not valid in a route
         """
         placeholders = self.addr.placeholders
         if len(names) != len(placeholders) or not all(isinstance(name, str) for name in names):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise WiringError(
                 f"{self.text} has {len(placeholders)} placeholders, which {names!r} do not fill",
-                fix="pass one text for each",
+                fix="pass one string for each placeholder",
                 item=self.text,
             )
         if any(map(is_placeholder, names)):
-            raise WiringError(f"a placeholder cannot fill one of {self.text}", item=self.text)
+            raise WiringError(
+                f"cannot fill a placeholder of {self.text} with another placeholder", item=self.text
+            )
         tokens = map(escape_token, names)
         return self.at(
             Address(*(next(tokens) if part in placeholders else part for part in self.addr.tokens))
         )
 
     def at_site(self, site: str) -> Route[T]:
-        """Return this route of another site.
+        """Return the route through which this site reads the same route of a remote site.
 
-        It is read like any durable route, and `Event.site` names the site.
+        You read it like any durable route. `Event.site` holds the name of the site.
 
         >>> fuel = route("engine/fuel/used", float, retention="30d")
         >>> fuel.at_site("oslo")
@@ -197,35 +199,35 @@ class Route(RouteBase, Generic[T]):
         >>> fuel.at_site("*")
         <Route engine/fuel/used@{site} of float>
 
-        :param site: its name, or `*` for all other sites.
-            Then the key of an event is the name of its site, followed by `/` and its own key if it has one
+        :param site: the name of the site, or `*` for all remote sites. With `*`, the key of an event is the
+            name of its site, followed by `/` and the event's own key if it has one
         :raises WiringError: if the name is invalid
         """
         return Route(self.addr.at_site(site), self.schema, self.secrecy, False, _Declared(latest=self.latest))
 
     def at(self, address: Address) -> Route[T]:
-        """Return a route like this one, with another address."""
+        """Return a copy of this route with a different address."""
         return Route(address, self.schema, self.secrecy, self.shreddable, self._declared)
 
     def with_options(self, **options: Unpack[_StorageOptions]) -> Route[T]:
-        """Return this route with other values for `retention`, `retention_bytes`, `retention_events`,
-        `latest`, `linger` or `compress`.
+        """Return a copy of this route with different storage options.
+
+        The options are `retention`, `retention_bytes`, `retention_events`, `latest`, `linger` and `compress`.
 
         >>> Route.parse("shop/sales/cents", Schema.int()).with_options(retention="7d").is_durable
         True
 
-        :raises WiringError: as `route`
+        :raises WiringError: if an option is invalid; see `route`
         """
         merged: dict[str, Any] = {**self._declared._asdict(), **options}
         return Route(self.addr, self.schema, self.secrecy, self.shreddable, _validate(**merged))
 
     @classmethod
     def parse(cls, text: str, schema: Schema[T]) -> Route[T]:
-        """Make a route from its full address or its short form.
+        """Create a route from its full address or its short form.
 
         >>> Route.parse("kiln-7/thermal/celsius", Schema.float())
         <Route kiln-7/thermal/celsius of float>
-
 
         :raises WiringError: if `text` is not a valid address
         """
@@ -302,7 +304,9 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     shreddable: bool = False,
     site: str | None = None,
 ) -> Route[Any]:
-    """Return a route: a typed address for events. Processes that declare equal routes can exchange events.
+    """Declare a route: a typed address for events, comparable to a topic in Kafka or a subject in NATS.
+
+    Processes that declare equal routes can exchange events.
 
     >>> route("kiln-7/thermal/celsius", float)
     <Route kiln-7/thermal/celsius of float>
@@ -311,35 +315,33 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     >>> route("kiln-7", "thermal", "celsius", schema=Schema.float("°C")).address
     'read.logical.kiln-7.thermal.celsius.meta'
 
-
-    :param path: `OWNER/FAMILY/STREAM`, or these three parts singly. The owner is the device or service that
-        publishes, and the family a group of its streams. A part may be a placeholder. Each is plain text: it
-        is escaped, and may then have 48 bytes
-    :param schema: the type of the values, or a `Schema`. It may also follow the path without its name
-    :param retention: makes the route durable: how long the mesh stores its events,
-        such as `"7d"` or `"forever"`
-    :param retention_bytes: the size of the stored events, at least 1 MiB and by default 256 MiB.
-        Beyond it the oldest are removed
-    :param retention_events: how many events are stored; by default there is no limit.
-        A later run can raise each of these three limits, but only `meshfold route retention` lowers one
-    :param latest: makes the route durable, but stores only the newest value of each key, without an age limit
-    :param linger: how long the producer of a durable route may collect events, at most an hour. They then
-        share one frame, which saves bytes on the disk and between sites. They wait in memory, so a crash
-        loses them; closing the node and waiting for `reached` store them at once
-    :param compress: compress each batch of events before it is encrypted. Do not use it if an attacker can
-        choose text in events that may share a batch with secrets, because the compressed size would reveal
-        them. Only the producer needs it
+    :param path: `OWNER/FAMILY/STREAM`, as one string or as three arguments. The owner is the device or
+        service that publishes, and the family is a group of its streams. Any part may be a placeholder. Each
+        part is escaped, and may be up to 48 bytes long after escaping
+    :param schema: the type of the values, or a `Schema`. It may also be passed positionally after the path
+    :param retention: how long the mesh retains events, such as `"7d"` or `"forever"`. Setting it makes the
+        route durable
+    :param retention_bytes: the maximum size of the retained events: at least 1 MiB, and 256 MiB by default.
+        Beyond it, the oldest events are deleted
+    :param retention_events: the maximum number of retained events, unlimited by default. A later run can
+        raise any of the three retention limits, but only `meshfold route retention` can lower one
+    :param latest: makes the route durable, but retains only the latest value of each key, with no age limit
+    :param linger: how long the producer of a durable route may batch events, at most one hour. Batched events
+        share one frame, which saves space on disk and bandwidth between sites. They are buffered in memory,
+        so a crash loses them. Closing the node, or waiting for `reached`, flushes them immediately
+    :param compress: compress each batch before it is encrypted. Do not enable this if attacker-controlled
+        text can share a batch with secrets, because the compressed size would leak them. Only the producer
+        needs this option
     :param plane: `read`, `write`, `state`, `query` or `debug`
     :param layer: `logical`, `raw`, `bulk`, `internal`, `shadow` or `ephemeral`
     :param variant: the role of the route on its plane, such as `meta`, `event`, `request` or `state`
     :param secrecy: how the mesh protects frames. `sealed` encrypts and signs each frame. `group` encrypts
-        without signing: it is cheaper, but every reader of the route can forge frames, so owner and reader
-        must both declare it. `none` sends plaintext and taints events TRUST_PLAINTEXT
+        without signing, which is cheaper but lets any reader of the route forge frames, so both the owner and
+        the reader must declare it. `none` sends plaintext and taints events TRUST_PLAINTEXT
     :param shreddable: use random keys instead of derived ones,
         so that `meshfold key shred` can make an epoch unreadable
-    :param site: the route is that of another site, or with `*` of all; see `Route.at_site`
-    :raises WiringError: if a part is missing, empty, reserved or too long,
-        or an option is unknown or does not fit
+    :param site: the remote site that owns the route, or `*` for all remote sites; see `Route.at_site`
+    :raises WiringError: if a part is missing, empty, reserved or too long, or an option is unknown or invalid
     :raises SchemaMismatch: if the type is not supported
     """
     if schema is None and len(path) in (2, 4):
@@ -373,7 +375,7 @@ def _validate(
     if latest and (retention, retention_events) != (None, None):
         raise WiringError(
             "latest=True stores one value of each key, so retention= and retention_events= do not apply",
-            fix="leave them out; retention_bytes= limits its size",
+            fix="omit them; retention_bytes= limits its size",
             item="retention",
         )
     if retention is None and not latest:
@@ -396,14 +398,16 @@ def _linger_text(linger: Duration | None) -> str | None:
         return None
     seconds = to_seconds(linger, "linger")
     if not 0 < seconds <= _LINGER_S_MAX:
-        raise WiringError(f"linger cannot be {linger!r}", fix="use a time of at most an hour", item="linger")
+        raise WiringError(
+            f"linger cannot be {linger!r}", fix="use a duration of at most an hour", item="linger"
+        )
     return linger if isinstance(linger, str) else f"{math.ceil(seconds * 1000)}ms"
 
 
 def path_parts(path: Sequence[object]) -> tuple[str, str, str]:
-    """Return owner, family and stream. They are given in one text, or singly.
+    """Return the owner, family and stream, given as one string or as three.
 
-    :raises WiringError: if they are not three texts
+    :raises WiringError: if the path does not consist of three strings
     """
     parts = path
     if len(path) == 1 and isinstance(path[0], str):
@@ -426,9 +430,9 @@ def path_parts(path: Sequence[object]) -> tuple[str, str, str]:
 
 
 def as_schema(schema: Any) -> Schema[Any]:
-    """Return a schema as it is, or the schema of a type.
+    """Return a `Schema` unchanged, or the schema of a Python type.
 
-    :raises WiringError: for None or a text
+    :raises WiringError: for None or a string
     :raises SchemaMismatch: if the type is not supported
     """
     if schema is None or isinstance(schema, str):
@@ -450,14 +454,14 @@ def _retention_text(retention: Duration | None) -> str | None:
     if not 0 < seconds <= _RETENTION_S_MAX:
         raise WiringError(
             f"retention cannot be {retention!r}",
-            fix='use a time of at most 366 days, or "forever"',
+            fix='use a duration of at most 366 days, or "forever"',
             item="retention",
         )
     return retention if isinstance(retention, str) else f"{math.ceil(seconds)}s"
 
 
 def check_route(given: Route[T]) -> Route[T]:
-    """Return an argument that should be a route. Raises `WiringError` if it is none."""
+    """Return the argument if it is a route, and raise `WiringError` otherwise."""
     if not isinstance(given, Route):  # pyright: ignore[reportUnnecessaryIsInstance]
         name = given if isinstance(given, str) else "owner/family/stream"
         fix = f'declare it with its type: mf.route("{name:.100}", float)'

@@ -1,4 +1,4 @@
-"""`RouteFinder`: finds the route of an address among some routes, which may have placeholders."""
+"""Route lookup by address, with support for placeholders."""
 
 from __future__ import annotations
 
@@ -11,13 +11,12 @@ from meshfold_core.model.route import Route
 
 __all__ = ("RouteFinder",)
 
-#: Routes that placeholders have matched, and that are kept.
-#: Beyond that the oldest is made again when it is needed.
+#: The size of the cache of routes that were matched through placeholders. The oldest entry is evicted first.
 MATCHED_MAX: Final = 16_384
 
 
 class RouteFinder:
-    """Some routes, and all that their placeholders match. An address is always the full form."""
+    """A set of routes, including all that their placeholders match. Addresses must be in the full form."""
 
     def __init__(self, routes: Iterable[Route[Any]]) -> None:
         self._given = {route.address: route for route in routes}
@@ -25,7 +24,7 @@ class RouteFinder:
         self._matched: dict[str, Route[Any]] = {}
 
     def get(self, address: str) -> Route[Any] | None:
-        """Return the route with an address, or None. The text may come from anybody."""
+        """Return the route with this address, or None. The address may be untrusted input."""
         known = self._given.get(address) or self._matched.get(address)
         return known if known is not None or not self._patterns else self._match(address)
 
@@ -49,9 +48,7 @@ class RouteFinder:
         return route
 
     def given(self, route: Route[Any]) -> Route[Any]:
-        """Return the route that was given for one that `get` has returned:
-        itself, or the one with placeholders.
-        """
+        """Return the declared route behind a result of `get`: itself, or the pattern that matched it."""
         if route.address in self._given:
             return self._given[route.address]
         return next((pattern for pattern in self._patterns if pattern.addr.covers(route.addr)), route)

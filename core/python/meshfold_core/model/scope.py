@@ -24,13 +24,11 @@ class RouteScope:
     family: str
 
     def read_event(self, stream: str, *, schema: Schema[T]) -> Route[T]:
-        """Return the route for events that happen: `read.logical.<owner>.<family>.<stream>.event`."""
+        """Return the route for discrete events: `read.logical.<owner>.<family>.<stream>.event`."""
         return route(self.owner, self.family, stream, schema=schema, variant="event")
 
     def read_state(self, stream: str, *, schema: Schema[T]) -> Route[T]:
-        """Return the route for measured values, the usual kind:
-        `read.logical.<owner>.<family>.<stream>.meta`.
-        """
+        """Return the route for measurements: `read.logical.<owner>.<family>.<stream>.meta`."""
         return route(self.owner, self.family, stream, schema=schema)
 
     def write_request(self, stream: str, *, schema: Schema[T]) -> Route[T]:
@@ -52,6 +50,6 @@ def logical_routes(owner: str, family: str) -> RouteScope:
 
     :raises WiringError: if owner or family is not a valid token
     """
-    # Making a route validates both tokens; the route itself is not used.
+    # Creating a route validates both tokens. The route itself is not used.
     route(owner, family, "check", schema=Schema.bytes())
     return RouteScope(owner, family)

@@ -1,4 +1,4 @@
-"""`ActorShape`: what decides whether an actor can continue with a saved state."""
+"""The compatibility signature of an actor's saved state."""
 
 from __future__ import annotations
 

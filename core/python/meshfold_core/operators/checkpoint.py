@@ -23,7 +23,7 @@ def save_checkpoint(graph: Kernel, store: Keyspace) -> int:
     Return the number of operators with state. Operators with equal names are told apart by the order in which
     they were installed.
 
-    When this returns, the checkpoint is on the disk.
+    When this returns, the checkpoint is on disk.
 
     :raises WiringError: if the state of an operator cannot be saved, or inside an observer;
         nothing was written
@@ -44,7 +44,7 @@ def restore_checkpoint(graph: Kernel, store: Keyspace) -> list[str]:
 
     :raises WiringError: if a saved state does not fit the operator with its name;
         the operators before it are restored
-    :raises SchemaMismatch, DecodeError: if its values cannot be converted to the present schemas
+    :raises SchemaMismatch, DecodeError: if its values cannot be converted to the current schemas
     :raises StoreDamaged: if the stored data is not a checkpoint
     :raises NewerFormat: if a newer version has written it
     """

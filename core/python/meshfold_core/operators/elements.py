@@ -1,6 +1,6 @@
-"""Flow elements: operators that hold, release, filter or watch the events of a route.
+"""Flow elements: operators that buffer, release, gate or monitor the events of a route.
 
-They run in the engine. `graph.operators()` lists each with its counters. Closing an element removes it.
+They run in the engine. `graph.operators()` lists each one with its counters. Closing an element removes it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""`PipelineEnds`: what runs a finished pipeline, brings its inputs and takes its outputs away.
-
-A node does that.
-"""
+"""The interface through which a node runs a finished pipeline and handles its inputs and outputs."""
 
 from __future__ import annotations
 
@@ -41,7 +38,7 @@ class ConsumerArguments(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class FinishedPipeline:
-    """A pipeline with its end, which can be installed any number of times."""
+    """A pipeline with its terminal operation. It can be installed any number of times."""
 
     #: the name of its operator, and the name that the user has given
     label: str
@@ -54,7 +51,7 @@ class FinishedPipeline:
 
 
 class PipelineEnds(Protocol):
-    """Runs the pipelines that were begun with it."""
+    """Runs the pipelines that were started from it."""
 
     def publish(self, pipeline: FinishedPipeline, options: ConsumerArguments) -> Any:
         """Run a pipeline whose results go to routes. Return its handle."""

@@ -20,9 +20,7 @@ __all__ = ("EngineSpec", "event_clock", "literal", "spec_text")
 
 
 class EngineSpec:
-    """What the engine receives to install a pipeline:
-    its stages, its routes by index, and its Python functions by run.
-    """
+    """The engine's input for installing a pipeline: its stages, routes and Python functions."""
 
     def __init__(self) -> None:
         self.stages: list[dict[str, Any]] = []
@@ -79,13 +77,13 @@ class EngineSpec:
 def spec_text(name: str, spec: dict[str, Any]) -> str:
     """Return the specification of an operator as JSON for the engine.
 
-    :raises WiringError: if a setting is not a finite number, a text or a bool
+    :raises WiringError: if a setting is not a finite number, a string or a bool
     """
     try:
         return json.dumps(spec, default=_scalar, allow_nan=False, separators=(",", ":"))
     except (TypeError, ValueError) as error:
         raise WiringError(
-            f"{name}: {error}", fix="use finite numbers and texts as settings", item=name
+            f"{name}: {error}", fix="use finite numbers and strings as settings", item=name
         ) from None
 
 
@@ -111,7 +109,7 @@ def literal(value: Any) -> Any:
         return value
     raise WiringError(
         f"a pipeline cannot contain the value {value!r}",
-        fix="use a bool, a finite number of at most 64 bits, a text or bytes",
+        fix="use a bool, a finite number of at most 64 bits, a string or bytes",
         item="value",
     )
 

@@ -1,4 +1,4 @@
-"""Checks an expression against what is known about the value that it reads, and adapts it to the types."""
+"""Static type checking of expressions, and their adaptation to the types that they read."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def _types_at(types: tuple[Any, ...], step: str | int, path: FieldPath) -> tuple
     if annotations:
         return tuple(member for annotation in annotations for member in members(annotation))
     names = [name for kind in types for name in fields_of(kind) or ()]
-    fix = suggestion(step, names) if names else "read the whole with `value`"
+    fix = suggestion(step, names) if names else "use `value` to read the whole value"
     raise WiringError(f"{path_text(path)}: the value has no field {step!r}", fix=fix, item=str(step))
 
 
@@ -141,7 +141,7 @@ def record_use(known: Known, use: Use, name: str) -> None:
                 continue
             is_mixed = encoded is datetime.datetime and len(known.types) > 1 and use not in FREE_USES
             if (fix := refusal(encoded, "other" if is_inside or is_mixed else use)) is not None:
-                what = f"an expression cannot do this with the {encoded.__name__} in {name}"
+                what = f"an expression cannot apply this operation to the {encoded.__name__} in {name}"
                 raise WiringError(what, fix=fix, item=name)
     if known.view is not None and use not in (uses := known.view.uses.setdefault(known.path, [])):
         uses.append(use)
@@ -172,7 +172,7 @@ def checked(form: Any, known: Known, use: Use) -> Any:
 
 
 def _check_constants(operands: list[Any], known: Known, *, is_equality: bool) -> None:
-    """Refuse a constant that the field which it is compared with can never equal."""
+    """Reject a constant that the field which it is compared with can never equal."""
     constants = [operand for operand in operands if isinstance(operand, str | int | float)]
     for path in (path for path in map(path_of, operands) if path is not None):
         field = select(known, path)

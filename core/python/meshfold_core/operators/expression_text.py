@@ -1,8 +1,7 @@
-"""The text form of expressions: a subset of Python.
+"""The string syntax of expressions, which is a subset of Python.
 
-`parse` and `unparse` convert between it and the engine's JSON form.
-
-Python's parser only builds a tree. Nothing of the text is ever run.
+`parse` and `unparse` convert between strings and the engine's JSON form. Python's parser is used only to
+build a syntax tree, and the string is never executed.
 """
 
 from __future__ import annotations
@@ -74,7 +73,7 @@ def select(form: Any, step: Any) -> Any:
 
 
 def parse(text: str) -> Any:
-    """Return the form of a text.
+    """Return the form of a string.
 
     :raises WiringError: if it is not an expression. The fields `line` and `column` count from 1
     """
@@ -94,7 +93,7 @@ def parse(text: str) -> Any:
 
 
 class _Reader:
-    """Converts the tree of one text."""
+    """Converts the tree of one string."""
 
     def __init__(self, text: str) -> None:
         self.text = text
@@ -160,7 +159,7 @@ class _Reader:
             case ast.Call(ast.Name(name), args, []):
                 parsed = self._function(node, name, len(args)), args
             case ast.Call():
-                raise self._at(node, "a method, or an argument with a name", "write lower(name)")
+                raise self._at(node, "methods and keyword arguments are not supported", "write lower(name)")
             case _:
                 raise self._at(node, "this part of Python is not supported", "use arithmetic, and, or, not")
         return parsed
@@ -200,11 +199,11 @@ class _Reader:
             raise self._at(node, "an int of more than 64 bits", "use a float")
         if constant is None or isinstance(constant, int | float | str):
             return constant
-        raise self._at(node, "this constant is not supported", "use a number, a text, a bool or None")
+        raise self._at(node, "this constant is not supported", "use a number, a string, a bool or None")
 
 
 def unparse(form: Any) -> str:
-    """Return a text that `parse` reads as an expression with the same meaning."""
+    """Return a string that `parse` reads as an expression with the same meaning."""
     if operation := operation_of(form):
         return _operation_text(*operation)
     if not isinstance(form, dict):

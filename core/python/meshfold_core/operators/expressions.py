@@ -1,8 +1,9 @@
-"""Expressions and aggregates that the engine evaluates without Python's interpreter lock.
+"""Expressions and aggregates that the engine evaluates without the GIL.
 
-`field("temp") > 30` describes a comparison; Python computes nothing. Expressions follow Python's arithmetic.
-What does not fit the type of the route is refused when it is installed. Otherwise a missing field, a division
-by zero or an int beyond 64 bits is a failure of that one event. It is counted like an exception.
+`field("temp") > 30` only describes a comparison; Python computes nothing. Expressions follow Python's
+arithmetic rules. An expression that does not match the route's type is rejected at installation. At run time,
+a missing field, a division by zero or a 64-bit integer overflow fails only that event, and is counted like an
+exception.
 """
 
 from __future__ import annotations
@@ -58,11 +59,12 @@ Rounding: TypeAlias = Literal["even", "away", "up", "down", "zero"]
 class Expr:
     """A value that the engine computes from each event.
 
-    Combine with `+ - * / // % **`, comparisons, and `& | ~` for and, or, not. Functions are methods:
-    `value.sqrt()`.
+    Combine expressions with `+ - * / // % **`, comparisons, and `& | ~` for and, or, not. Functions are
+    methods: `value.sqrt()`.
 
     The result is the one that Python gives for the same operation. If Python would raise, or the result is a
-    complex number or an int beyond 64 bits, the event is counted as failed. `&`, `|` and `~` take only bools.
+    complex number or an int beyond 64 bits, the event is counted as failed. `&`, `|` and `~` accept only
+    bools.
 
     >>> operator = graph.pipe(celsius).filter((value > 20.0) & (value < 100.0)).into(mirror)
     >>> numbers = graph.publish_many(celsius, [21.0, 900.0])
@@ -85,7 +87,7 @@ class Expr:
 
     @property
     def text(self) -> str:
-        """The expression as a text that `expression` accepts."""
+        """The expression as a string that `expression` accepts."""
         from meshfold_core.operators.expression_text import unparse
 
         return unparse(self._form)
@@ -157,10 +159,10 @@ class Expr:
         return self._op(">=", other)
 
     def __eq__(self, other: object) -> Expr:  # type: ignore[override] # a description of the comparison
-        return self._op("==", other)  # type: ignore[arg-type] # form_of refuses what is no operand
+        return self._op("==", other)  # type: ignore[arg-type] # form_of rejects what is no operand
 
     def __ne__(self, other: object) -> Expr:  # type: ignore[override] # a description of the comparison
-        return self._op("!=", other)  # type: ignore[arg-type] # form_of refuses what is no operand
+        return self._op("!=", other)  # type: ignore[arg-type] # form_of rejects what is no operand
 
     def __and__(self, other: Operand) -> Expr:
         return self._op("and", other)
@@ -193,7 +195,7 @@ class Expr:
     # Numbers
 
     def sqrt(self) -> Expr:
-        """The square root. Below 0 it is a failure."""
+        """The square root. A negative number fails the event."""
         return self._op("sqrt")
 
     def floor(self) -> Expr:
@@ -205,22 +207,23 @@ class Expr:
         return self._op("ceil")
 
     def trunc(self) -> Expr:
-        """The number without its fraction, an int."""
+        """The number truncated to an int."""
         return self._op("trunc")
 
     def round(self, digits: int | None = None, to: Rounding = "even") -> Expr:
         """The rounded number.
 
         :param digits: the number of decimal digits to keep. None: the result is an int
-        :param to: `even` is Python's `round`. `away` rounds a half away from zero. `up`, `down` and `zero`
-            always round in that direction. All but `even` see a float as it is printed, so 2.675 is a half
+        :param to: `even` is Python's `round`. `away` rounds ties away from zero. `up`, `down` and `zero`
+            always round in that direction. All modes except `even` use the printed decimal form of a float,
+            so 2.675 counts as a tie
         """
         return self._op("round", digits, to)
 
-    # Texts, lists and objects
+    # Strings, lists and objects
 
     def exists(self) -> Expr:
-        """Whether the field is there, even if it is null."""
+        """Whether the field is present, even if it is null."""
         return self._op("exists")
 
     def length(self) -> Expr:
@@ -228,23 +231,23 @@ class Expr:
         return self._op("length")
 
     def lower(self) -> Expr:
-        """The text in lower case."""
+        """The string in lower case."""
         return self._op("lower")
 
     def upper(self) -> Expr:
-        """The text in upper case."""
+        """The string in upper case."""
         return self._op("upper")
 
     def contains(self, part: Operand) -> Expr:
-        """Whether a text has this part, a list this item, or an object this field."""
+        """Whether a string contains this substring, a list this item, or an object this field."""
         return self._op("contains", part)
 
     def starts_with(self, prefix: Expr | str) -> Expr:
-        """Whether the text begins with another."""
+        """Whether the string starts with `prefix`."""
         return self._op("starts_with", prefix)
 
     def ends_with(self, suffix: Expr | str) -> Expr:
-        """Whether the text ends with another."""
+        """Whether the string ends with `suffix`."""
         return self._op("ends_with", suffix)
 
     def one_of(self, choice: Operand, *others: Operand) -> Expr:
@@ -254,23 +257,23 @@ class Expr:
     # Conversions
 
     def to_int(self) -> Expr:
-        """The int of a text, or a number without its fraction."""
+        """A string parsed as an int, or a number truncated to an int."""
         return self._op("to_int")
 
     def to_float(self) -> Expr:
-        """The float of a text or a number."""
+        """A string or number converted to a float."""
         return self._op("to_float")
 
     def to_ns(self) -> Expr:
-        """A `datetime`, or a text in ISO 8601 with a time zone, as ns since 1970 UTC."""
+        """A `datetime`, or an ISO 8601 string with a time zone, as ns since 1970 UTC."""
         return self._op("to_ns")
 
     def to_bool(self) -> Expr:
-        """False for None, zero and what is empty, otherwise true."""
+        """False for None, zero and empty values, and true otherwise."""
         return self._op("to_bool")
 
     def to_text(self) -> Expr:
-        """A text unchanged, bytes as UTF-8, and other values as JSON."""
+        """The value as a string: bytes are decoded as UTF-8, and other non-strings become JSON."""
         return self._op("to_text")
 
     # Aggregates over the items of a list
@@ -284,31 +287,31 @@ class Expr:
         return self._op("product")
 
     def min(self) -> Expr:
-        """The least number of a list. An empty list is a failure."""
+        """The least number of a list. An empty list fails the event."""
         return self._op("min")
 
     def max(self) -> Expr:
-        """The greatest number of a list. An empty list is a failure."""
+        """The greatest number of a list. An empty list fails the event."""
         return self._op("max")
 
     def mean(self) -> Expr:
-        """The mean of a list. An empty list is a failure."""
+        """The mean of a list. An empty list fails the event."""
         return self._op("mean")
 
     def median(self) -> Expr:
-        """The median of a list. An empty list is a failure."""
+        """The median of a list. An empty list fails the event."""
         return self._op("median")
 
     def std(self) -> Expr:
-        """The population standard deviation of a list. An empty list is a failure."""
+        """The population standard deviation of a list. An empty list fails the event."""
         return self._op("std")
 
     def first(self) -> Expr:
-        """The first item of a list. An empty list is a failure."""
+        """The first item of a list. An empty list fails the event."""
         return self._op("first")
 
     def last(self) -> Expr:
-        """The last item of a list. An empty list is a failure."""
+        """The last item of a list. An empty list fails the event."""
         return self._op("last")
 
     def __bool__(self) -> bool:
@@ -343,27 +346,25 @@ def form_of(operand: object) -> Any:
         return operand
     raise WiringError(
         f"an expression cannot contain a {type(operand).__name__}",
-        fix="use an expression, a number, a text, a bool, None, a date, a datetime,"
+        fix="use an expression, a number, a string, a bool, None, a date, a datetime,"
         " a UUID or a member of an enum",
         item="expression",
     )
 
 
 def expression(text: str) -> Expr:
-    """Return the expression that a text describes.
+    """Parse a string into an expression.
 
-    The text is a subset of Python, and is never run as Python.
-
-    `value`, `key` and `event_time` are those of the event. Other names are fields of the value.
-    All functions are listed in `docs/reference/expressions.md`.
+    The syntax is a subset of Python, but the string is never executed as Python. The names `value`, `key` and
+    `event_time` refer to the event, and all other names are fields of the value.
+    `docs/reference/expressions.md` lists the available functions.
 
     >>> operator = graph.pipe(celsius).map(expression("round(value * 1.8 + 32, 1)")).into(fahrenheit)
     >>> event = graph.publish(celsius, 21.3)
     >>> graph.latest(fahrenheit).value
     70.3
 
-
-    :raises WiringError: if the text is not an expression, has more than 16,384 characters or more than 64
+    :raises WiringError: if the string is not an expression, has more than 16,384 characters or more than 64
         levels. The message shows the position, which is also in the fields `line` and `column`
     """
     from meshfold_core.operators.expression_text import parse
@@ -372,7 +373,7 @@ def expression(text: str) -> Expr:
 
 
 def if_else(condition: Expr, then: Operand, otherwise: Operand) -> Expr:
-    """Return an expression for one of two values. The other one is not evaluated."""
+    """Return a conditional expression. Only the selected branch is evaluated."""
     return Expr(apply("if_else", form_of(condition), form_of(then), form_of(otherwise)))
 
 
@@ -417,15 +418,15 @@ def greatest(a: Operand, b: Operand) -> Expr:
 class Aggregate(Generic[R_co]):
     """A result computed over several events: the last `size`, all so far, or those of a window.
 
-    Made by `mean`, `count` and so on.
+    Created by `mean`, `count` and so on.
 
     All aggregates follow the same rules:
 
-    - NaN is a missing value and is left out. If all values are NaN, the result is NaN.
+    - NaN is a missing value and is ignored. If all values are NaN, the result is NaN.
     - Infinities are numbers. Their sum, mean and so on follow IEEE 754.
     - A result depends only on the values in its window.
-    - `sum_`, `min_`, `max_`, `first` and `last` of ints are exact ints.
-      A sum beyond 64 bits is a failure of that event.
+    - `sum_`, `min_`, `max_`, `first` and `last` of ints are exact ints. A sum beyond 64 bits fails that
+      event.
     """
 
     what: str
@@ -442,7 +443,7 @@ class Aggregate(Generic[R_co]):
             if operand is not None and not isinstance(operand, Expr):
                 raise WiringError(
                     f"`{name}` must be an expression, not {operand!r}",
-                    fix='pass one such as field("price"), or give the window a function as its `aggregate`',
+                    fix='pass one such as field("price"), or pass the window a function as its `aggregate`',
                     item=name,
                 )
 
@@ -481,10 +482,10 @@ def mean(size: int | None = None, *, of: Expr | None = None) -> Aggregate[float]
     ...     list(means.blocking(timeout=0))
     [20.0, 20.5, 21.5]
 
-
-    :param size: the number of latest values. None: all values so far, or those of the window.
-        The same in all aggregates
-    :param of: an expression for the number to aggregate. None: the value itself. The same in all aggregates
+    :param size: the number of most recent values. None means all values so far, or all values in the window.
+        This applies to all aggregates
+    :param of: an expression for the number to aggregate. The default is the value itself. This applies to all
+        aggregates
     """
     return Aggregate("mean", size, of)
 
@@ -559,33 +560,31 @@ def last(size: int | None = None, *, of: Expr | None = None) -> Aggregate[Any]:
 
 
 def top(n: int, *, by: Expr = value, ties: bool = False) -> Ranking:
-    """The `n` values of a window with the greatest rank, as a tuple.
+    """The `n` highest-ranked values of a window, as a tuple.
 
-    The greatest is first, and of equal ones the earliest.
+    Values are in descending order of rank, and the earliest comes first among equals.
 
     >>> with graph.pipe(celsius).window(3, aggregate=top(2), full_only=True).stream() as hottest:
     ...     numbers = graph.publish_many(celsius, [21.0, 23.0, 22.0])
     ...     list(hottest.blocking(timeout=0))
     [(23.0, 22.0)]
 
-
-    :param by: an expression for the rank: a number or a text. Values for which it is None or NaN are left out
-    :param ties: whether to add the values that have the same rank as the last of the `n`
+    :param by: an expression for the rank: a number or a string. Values whose rank is None or NaN are ignored
+    :param ties: whether to also include values that tie with the last of the `n`
     :raises WiringError: if `by` is not an expression; when the pipeline is installed, if `n` is below 1
     """
     return Ranking("top", n, by=by, ties=ties)
 
 
 def max_by(by: Expr) -> Choice:
-    """The value of a window with the greatest rank: a whole record, where `max_` gives a number.
+    """The highest-ranked value of a window, or None if no value has a rank.
 
-    None if no value has a rank.
+    Unlike `max_`, which returns a number, this returns the whole record.
 
     >>> with graph.pipe(celsius).window(3, aggregate=max_by(abs(value)), full_only=True).stream() as extremes:
     ...     numbers = graph.publish_many(celsius, [2.0, -8.0, 5.0])
     ...     list(extremes.blocking(timeout=0))
     [-8.0]
-
 
     :param by: as for `top`
     :raises WiringError: if `by` is not an expression
@@ -594,7 +593,7 @@ def max_by(by: Expr) -> Choice:
 
 
 def min_by(by: Expr) -> Choice:
-    """Like `max_by`, but the value with the least rank.
+    """Like `max_by`, but returns the lowest-ranked value.
 
     >>> with graph.pipe(celsius).window(3, aggregate=min_by(abs(value)), full_only=True).stream() as mildest:
     ...     numbers = graph.publish_many(celsius, [2.0, -8.0, 5.0])

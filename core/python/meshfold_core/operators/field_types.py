@@ -1,7 +1,8 @@
-"""What the Python type of a value says about its fields, and what expressions may do with each type.
+"""The field types of Python values, and the operations that expressions may apply to each type.
 
-The engine sees JSON, in which a `Decimal`, a time or a `UUID` is a text. A *use* says what an expression does
-with a value. It is allowed only if the result on the JSON form is the one that Python gives.
+The engine sees JSON, in which a `Decimal`, a time or a `UUID` is a string. A *use* describes what an
+expression does with a value. A use is allowed only if it gives the same result on the JSON form as it does in
+Python.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ Use: TypeAlias = Literal[
 
 #: The uses that are right for a list or a record, whatever it contains.
 FREE_USES: Final = ("presence", "outline", "same", "text")
-_FUNCTION: Final = "use a function, which gets the Python value"
+_FUNCTION: Final = "use a function, which receives the Python value"
 #: The types that JSON does not have, each with its further uses and what to do otherwise.
 #: A subclass comes first.
 _ENCODED: Final[dict[type, tuple[tuple[Use, ...], str]]] = {
@@ -54,7 +55,7 @@ _SCALARS: Final[tuple[type, ...]] = (str, int, float, NoneType, *_ENCODED)
 
 
 def _encoded_as(kind: Any) -> type | None:
-    """Return the entry of `_ENCODED` for a type. Enums of ints or texts behave like those."""
+    """Return the entry of `_ENCODED` for a type. Enums of ints or strings behave like those."""
     if not isinstance(kind, type) or issubclass(kind, str | int | float):
         return None
     return next((base for base in _ENCODED if issubclass(kind, base)), None)
@@ -86,7 +87,7 @@ def members(annotation: Any) -> list[Any]:
 
 def fields_of(kind: Any) -> Mapping[str, Any] | None:
     """Return the types of a record's fields by their names in JSON.
-    None if it is no record, or may have other fields.
+    None if it is not a record, or may have other fields.
     """
     try:
         if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
@@ -112,7 +113,7 @@ def _model_fields(model: Any) -> Mapping[str, Any] | None:
 
 
 def field_type(kind: Any, step: str | int) -> Any:
-    """Return the type of a field or an item of a type that is no union. `Any` if it is not known.
+    """Return the type of a field or an item of a type that is not a union. `Any` if it is not known.
 
     :raises LookupError: if the type has no such field
     """

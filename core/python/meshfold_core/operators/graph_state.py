@@ -1,11 +1,9 @@
-"""The state of a graph: that of each operator, by name.
+"""Capture and restore of the state of all operators in a graph.
 
-Checkpoint files and consumers store this, each in its own place.
-
-`capture_state` takes it as of one moment, and `restore_state` gives it back to the operators with the same
-names. Operators with equal names are told apart by the order in which they were installed: the second is
-`NAME #2`. One without state has no part. `stage_shapes.py` says how an operator may differ from the one that
-has saved its state.
+Checkpoint files and consumers both store this state. `capture_state` takes a consistent snapshot, and
+`restore_state` loads it into the operators with the same names. Operators with equal names are distinguished
+by installation order, so the second is `NAME #2`. Stateless operators have no entry. `stage_shapes.py`
+defines how an operator may differ from the one that saved its state.
 """
 
 from __future__ import annotations
@@ -52,7 +50,7 @@ _SHAPES: Final = msgspec.msgpack.Decoder(list[str] | ActorShape)
 
 
 def capture_state(graph: GraphBase) -> GraphState:
-    """Return the state of all operators, as of one moment.
+    """Return a consistent snapshot of the state of all operators.
 
     :raises WiringError: if the state of an operator cannot be saved, or inside an observer
     """
@@ -85,13 +83,13 @@ def whole_layer(parts: list[bytes], wiring: list[bytes]) -> bytes:
 
 
 def restore_state(graph: GraphBase, state: Mapping[str, bytes]) -> list[str]:
-    """Give the operators their state.
+    """Restore the state of each operator.
 
-    Return the names in the state that are not installed, except those of empty actors.
+    Returns the names in the state that are not installed, except those of actors with empty state.
 
     :raises WiringError: if a part does not fit the operator with its name;
         the operators before it are restored
-    :raises SchemaMismatch, DecodeError: if its values cannot be converted to the present schemas
+    :raises SchemaMismatch, DecodeError: if its values cannot be converted to the current schemas
     """
     installed = named_operators(graph)
     for name, data in state.items():
@@ -101,9 +99,9 @@ def restore_state(graph: GraphBase, state: Mapping[str, bytes]) -> list[str]:
 
 
 def restore_layers(graph: GraphBase, name: str, number: int, state: bytes) -> bool:
-    """Give one operator its state.
+    """Restore one operator, and return whether its state was saved with the same wiring.
 
-    Return whether that was saved with the same wiring. Raises as `restore_state`.
+    Raises the same errors as `restore_state`.
     """
     try:
         first, *later = (_PARTS.decode(layer) for layer in layers_in(state))
@@ -119,8 +117,8 @@ def restore_layers(graph: GraphBase, name: str, number: int, state: bytes) -> bo
             actor.check_state(name, shapes)
         elif isinstance(shapes, ActorShape) or actor is not None:
             raise WiringError(
-                f"the saved state of {name} is that of {'a pipeline' if actor else 'an actor'}",
-                fix="install it as before, or under a new name, with which it begins empty",
+                f"the saved state of {name} belongs to {'a pipeline' if actor else 'an actor'}",
+                fix="restore the previous definition, or use a new name to start with empty state",
                 item=name,
             )
         elif present := _shapes(note, len(folds_of(graph, number))):
@@ -143,9 +141,7 @@ def _is_empty(state: bytes) -> bool:
 
 
 def is_empty_actor(note: object) -> bool:
-    """Return whether an operator is an actor that has nothing to lose now:
-    it remembers nothing, and no event waits in it.
-    """
+    """Return whether an operator is an actor with no state and no queued events."""
     actor = _actor_of(note)
     return actor is not None and actor.state_shape(is_final=True).is_empty
 

@@ -48,7 +48,7 @@ def interval_bounds(
     if (within is None) == (before is None and after is None):
         raise WiringError(
             "an interval join needs one interval",
-            fix="give either within, or before, after or both",
+            fix="pass either within=, or before= and/or after=",
             item="within",
         )
     if within is not None:

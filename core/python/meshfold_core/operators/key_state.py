@@ -1,15 +1,14 @@
-"""A state for each key that functions of the user keep, with timers on event time and an expiry.
+"""Keyed state for user functions, with event-time timers and expiry.
 
-The states and timers are in Python. The engine has the watermark and the lineage of each key
+State and timers live in Python. The engine tracks the watermark and the lineage of each key
 (`core/src/operator/user_state.rs`).
 
-Invariants
-- Timers fire in the order of their times, then of their keys,
-  and before any value that is later than the watermark.
-- A call works on a copy of its key's value. If it raises, it has changed no value and no timer,
-  and emits nothing.
-- A timer that has failed stays, and is tried again. The later timers of its key wait for it; other keys and
-  values do not. After a savepoint it is removed instead, because the consumer repeats the whole step.
+Invariants:
+
+- Timers fire in order of time and then key, and before any value that is later than the watermark.
+- A call works on a copy of its key's value. If it raises, it changes no value or timer, and emits nothing.
+- A failed timer is kept and retried. Later timers of the same key wait for it, but other keys and values do
+  not. After a savepoint the timer is removed instead, because the consumer retries the whole step.
 - A key with a timer does not expire.
 """
 
@@ -35,7 +34,7 @@ _RESULT: Final = 1
 _FORGOTTEN: Final = 2
 _FAILED: Final = 3
 _TIMER_FAILED: Final = 4
-#: The least event time before a timer that has failed is tried again.
+#: The minimum backoff, in event time, before a failed timer is retried.
 _PAUSE_MIN_NS: Final = 10**9
 #: The watermark at the end of the input.
 _END: Final = (1 << 63) - 1
@@ -47,7 +46,9 @@ _Entry: TypeAlias = tuple[Any, int, tuple[int, ...]]
 
 
 class KeyState(Generic[S]):
-    """The state of one key, as the functions of `Pipeline.process` get it. It is valid only during that call.
+    """The state of one key, as passed to the functions of `Pipeline.process`.
+
+    It is valid only during that call.
 
     >>> def changes(state: KeyState[float], value: float):
     ...     yield value - state.value
@@ -71,11 +72,11 @@ class KeyState(Generic[S]):
     ) -> None:
         #: the key. None for events without one
         self.key = key
-        #: what is kept for the key. Assign it, or change it in place
+        #: the state value of the key. Assign to it, or mutate it in place
         self.value = value
         #: the time of the event or of the timer, in ns
         self.time = time
-        #: how far event time has come, in ns. An event at or before it is late. None if that is not known yet
+        #: the current watermark in ns, or None if it is not known yet. An event at or before it is late
         self.watermark = watermark
         self._timers = timers
         self._earliest = earliest
@@ -87,28 +88,28 @@ class KeyState(Generic[S]):
         return self._timers
 
     def set_timer(self, time: Instant) -> None:
-        """Have `on_timer` called when the watermark reaches this event time.
+        """Schedule a call to `on_timer` for when the watermark reaches this event time.
 
-        A key has one timer for each time.
+        A key has at most one timer for each time.
 
         :raises WiringError: if there is no `on_timer`, or if a timer sets one that is not later than itself
         """
         time = instant_ns(time, "timer")
         if not self._earliest <= time < _END:
             fix = (
-                "give `on_timer` to process()" if self._earliest == _END else "use a time after `state.time`"
+                "pass `on_timer` to process()" if self._earliest == _END else "use a time after `state.time`"
             )
             raise WiringError(f"a timer cannot be set for {time!r}", fix=fix, item="timer")
         if time not in self._timers:
             self._timers = tuple(sorted((*self._timers, time)))
 
     def cancel_timer(self, time: Instant | None = None) -> None:
-        """Remove the timer for this time, if there is one. None: remove all timers of the key."""
+        """Cancel the timer for this time, if there is one. With None, cancel all timers of the key."""
         ns = None if time is None else instant_ns(time, "timer")
         self._timers = tuple(timer for timer in self._timers if ns not in (None, timer))
 
     def clear(self) -> None:
-        """Forget the key when the function has returned, with its value and its timers."""
+        """Delete the key, including its value and timers, once the function returns."""
         self._is_cleared = True
 
 
@@ -130,11 +131,13 @@ class Process(Fold):
             refuse_async(on_timer)
         self._on_timer = on_timer
         self._expire_ns = expire_ns
-        #: when to look at each key next. It may be too early
+        #: when to check each key next. This may be earlier than necessary
         self._due: dict[str | None, int] = {}
-        #: the same as a heap, with entries that no longer count. A tuple of the key sorts also without one
+        #: the same as a heap, including stale entries. Keys are wrapped in tuples so that a missing key can
+        #: be sorted
         self._heap: list[tuple[int, tuple[str, ...]]] = []
-        #: for a key and a timer that has failed: the watermark of the next try. A restart tries at once
+        #: for each key with a failed timer: the timer, and the watermark of its next retry. A restart retries
+        #: immediately
         self._retries: dict[str | None, tuple[int, int]] = {}
         self._raised: dict[str, BaseException | None] = {}
 
@@ -188,7 +191,7 @@ class Process(Fold):
         state = KeyState(key, kept, time, watermark, timers, -_END if self._on_timer else _END)
         try:
             results = _results(self._step, state, value)
-        except Exception as error:  # noqa: BLE001 - counted as a failure; the other keys go on
+        except Exception as error:  # noqa: BLE001 - counted as a failure; the other keys continue
             rows.append((_FAILED, key, time, self._reason(error)))
         else:
             rows.append((_TAKEN, key, time, None))
@@ -201,7 +204,7 @@ class Process(Fold):
         try:
             # An earlier version of the program may have set the timer.
             results = [] if self._on_timer is None else _results(self._on_timer, state)
-        except Exception as error:  # noqa: BLE001 - counted as a failure; the other keys go on
+        except Exception as error:  # noqa: BLE001 - counted as a failure; the other keys continue
             why = self._reason(error)
             if self._undo is None:
                 why += f" (in the timer of key {key!r} for time {time})"
@@ -274,10 +277,7 @@ class Process(Fold):
             self._schedule_all()
 
     def _end(self, rows: list[_Row]) -> None:
-        """Fire the timers that are set now.
-
-        Those that they set or that fail are dropped: they might go on for ever.
-        """
+        """Fire all current timers. New or failed timers are dropped, to avoid an endless loop."""
         timers = [(time, key) for key, (_, _, times) in self._states.items() for time in times]
         for time, key in sorted(timers, key=lambda timer: (timer[0], timer[1] or "")):
             if key in self._states and time in self._states[key][2]:

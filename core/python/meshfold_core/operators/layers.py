@@ -1,7 +1,7 @@
-"""Layers of a saved state: the first has all of it, and each further one what has changed since.
+"""Incremental encoding of saved state: a full first layer, followed by layers of changes.
 
-Each layer follows its length, so one is added by appending its bytes.
-The engine does the same (`core/src/operator/saved.rs`).
+Each layer is length-prefixed, so a layer is added by appending its bytes. The engine uses the same format
+(`core/src/operator/saved.rs`).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _LENGTH_BYTES: Final = 4
 
 
 def as_layer(data: bytes) -> bytes:
-    """Return bytes behind their length."""
+    """Return the bytes with a length prefix."""
     return len(data).to_bytes(_LENGTH_BYTES) + data
 
 

@@ -58,7 +58,7 @@ class Background(Closing):
 
     @abstractmethod
     def state_shape(self, *, is_final: bool) -> ActorShape:
-        """Describe the present state. Call it between two turns.
+        """Describe the current state. Call it between two turns.
 
         :param is_final: no layers will be appended to the saved state, so one that is empty now stays empty
         """
@@ -98,8 +98,8 @@ class Installed(EdgeNote):
 def install(graph: GraphBase, installed: Installed) -> int:
     """Install an operator from its description and return its number.
 
-    :raises WiringError: if it would close a cycle, a stage has invalid settings, a function is async, or an
-        expression does not fit the type that it reads
+    :raises WiringError: if it would create a cycle, a stage has invalid settings, a function is async, or an
+        expression does not match the type that it reads
     """
     for run in installed.functions:
         for _, function in run:
@@ -121,7 +121,7 @@ def install(graph: GraphBase, installed: Installed) -> int:
 class Operator(Edge):
     """An installed operator.
 
-    A context manager; closing it removes the operator and all its inputs. Closing is idempotent.
+    It is a context manager. Closing it removes the operator and all its inputs. Closing is idempotent.
 
     >>> operator = graph.pipe(celsius).map(lambda value: value + 0.5).into(mirror, name="adjust")
     >>> event = graph.publish(celsius, 21.0)
@@ -182,10 +182,10 @@ class Operator(Edge):
         ]
 
     def restore(self, state: Sequence[bytes]) -> None:
-        """Replace the state of all stages by a checkpoint.
+        """Replace the state of all stages with a checkpoint.
 
-        :raises WiringError: if the operator was closed, or the checkpoint does not fit its stages;
-            the state is unchanged
+        :raises WiringError: if the operator was closed, or the checkpoint does not match its stages; the
+            state is unchanged
         :raises SchemaMismatch: if the schema of an input has changed in a way that needs a mapper;
             the state is unchanged
         """
@@ -210,7 +210,7 @@ def saved_routes_of(graph: GraphBase, installed: object) -> bytes:
 def restore_operator(graph: GraphBase, number: int, state: Sequence[bytes]) -> None:
     """Restore the state of an operator: that of its stages, that of its functions, and `saved_routes_of`.
 
-    Saved values are converted to the present schemas. After an error the state is unchanged.
+    Saved values are converted to the current schemas. After an error the state is unchanged.
 
     :raises WiringError: if the operator was closed, or the state does not fit its stages
     :raises SchemaMismatch, DecodeError: if the state cannot be converted

@@ -1,8 +1,8 @@
-"""Pipelines: a list of stages that the engine runs as one node of the graph.
+"""Pipelines: chains of stages that the engine runs as one operator.
 
-A stage is an operator of the engine or a Python function. Consecutive Python functions run as one step. Event
-times are int ns, as in events. A duration is a text such as `"5s"`, or a `timedelta`. On the clock of this
-machine it may also be a number of seconds.
+A stage is either a native operator or a Python function. Consecutive Python functions are fused into one
+step. Event times are integer nanoseconds. A duration is a string such as `"5s"`, or a `timedelta`. A
+processing-time duration may also be a number of seconds.
 """
 
 from __future__ import annotations
@@ -61,22 +61,21 @@ W = TypeVar("W")
 S = TypeVar("S")
 A = TypeVar("A")
 B = TypeVar("B")
-#: Largest number of routes of one `switch`.
+#: Maximum number of routes of one `switch`.
 _CASES_MAX: Final = 16
 
 
 class Pipeline(Generic[T, End]):
-    """A list of stages on a route, made by `Graph.pipe`.
+    """A chain of processing stages on a route. Created by `Graph.pipe`.
 
-    Nothing runs until `into`, `observe`, `stream` or `install` ends it.
+    Nothing runs until you call a terminal operation: `into`, `observe`, `stream` or `install`. Pipelines are
+    immutable. Each method returns a new pipeline, so several pipelines can share a common prefix.
 
-    Immutable: each method returns a new pipeline, so one beginning can be used for several pipelines.
-
-    A stage that has a state keeps one for each key: that of the event, or the one that `key_by` has set.
+    A stateful stage keeps separate state for each key, which is the event's key or the key set by `key_by`.
     Events without a key share one state.
 
-    A pipeline awaits nothing, so it refuses an async function with `WiringError`.
-    Give that to `Graph.observe`.
+    Pipelines are synchronous and reject async functions with `WiringError`. Pass those to `Graph.observe`
+    instead.
 
     >>> hot = graph.pipe(celsius).filter(lambda value: value > 90.0)
     >>> with hot.stream() as values:
@@ -119,7 +118,7 @@ class Pipeline(Generic[T, End]):
     def stage(self, *stages: Stage, label: str | None = None) -> Pipeline[Any, End]:
         """Append stages. Use it for operators that have no method of their own.
 
-        :param label: the label of the operator in listings and diagrams. None: unchanged
+        :param label: the label of the operator in listings and diagrams. None keeps the current label
         """
         self._is_used = True
         return type(self)(
@@ -145,10 +144,11 @@ class Pipeline(Generic[T, End]):
     def map(
         self, f: Callable[[T], Any] | Expr | Aggregate[Any], *, keys_max: int | None = None
     ) -> Pipeline[Any, End]:
-        """Replace each value by the result of a function, an expression or an aggregate.
+        """Transform each value with a function, an expression or an aggregate.
 
-        An aggregate is computed over the last values with the same partition key. Expressions and aggregates
-        run in the engine, without Python. If `f` raises, the value is discarded and the failure counted.
+        An aggregate is computed over the most recent values with the same partition key. Expressions and
+        aggregates run in the engine, without Python. If `f` raises, the value is discarded and the failure is
+        counted.
 
         >>> operator = graph.pipe(celsius).map(lambda value: value * 1.8 + 32).into(fahrenheit)
         >>> event = graph.publish(celsius, 100.0)
@@ -156,18 +156,17 @@ class Pipeline(Generic[T, End]):
         212.0
         >>> operator = graph.pipe(celsius).map(mean(3)).into(mirror)
 
-
-        :param keys_max: the number of partition keys for which an aggregate keeps values. None: no limit. A
-            further key evicts the one that had no event for the longest time, counted as `evicted` in
+        :param keys_max: the maximum number of partition keys for which an aggregate keeps values, unlimited
+            by default. A new key evicts the least recently used one, which is counted as `evicted` in
             `describe()`. If the evicted key returns, its next result is tainted DELIVERY_DROPPED
-        :raises WiringError: if `f` cannot be called, or `keys_max` is below 1 or given without an aggregate
+        :raises WiringError: if `f` is not callable, or `keys_max` is below 1 or given without an aggregate
         """
         return self.stage(computed("map", f, "map", keys_max))
 
     def filter(self, f: Callable[[T], bool] | Expr) -> Pipeline[T, End]:
         """Keep the values for which `f(value)` is true, and discard the others.
 
-        If `f` raises, the value is discarded and the failure counted.
+        If `f` raises, the value is discarded and the failure is counted.
 
         >>> operator = graph.pipe(celsius).filter(lambda value: value < 100.0).into(mirror)
         >>> numbers = graph.publish_many(celsius, [21.0, 900.0])
@@ -180,7 +179,7 @@ class Pipeline(Generic[T, End]):
         return self.stage(computed("filter", f, "filter"))
 
     def flat_map(self, f: Callable[[T], Iterable[U]]) -> Pipeline[U, End]:
-        """Replace each value by the items of `f(value)`, in order.
+        """Replace each value with the items of `f(value)`, in order.
 
         >>> with graph.pipe(alarm).flat_map(str.split).stream() as words:
         ...     event = graph.publish(alarm, "too hot")
@@ -210,15 +209,14 @@ class Pipeline(Generic[T, End]):
         ...     list(changes.blocking(timeout=0))
         [21.0, 22.0]
 
-
-        :param keys_max: the number of partition keys that are remembered; see `map`
+        :param keys_max: the maximum number of partition keys to track; see `map`
         """
         return self.stage(Stage("distinct", {"keys_max": keys_max}))
 
     def coalesce_latest(self, window: Duration) -> Pipeline[T, End]:
-        """Collect values for `window` after the first one of a key, then emit only the newest.
+        """Wait for `window` after the first value of a key, then emit only the newest value.
 
-        The others are counted as `coalesced`, and the emitted value is tainted DELIVERY_COALESCED.
+        The other values are counted as `coalesced`, and the emitted value is tainted DELIVERY_COALESCED.
 
         :raises WiringError: if the window is not above 0
         """
@@ -227,15 +225,14 @@ class Pipeline(Generic[T, End]):
     def hysteresis(self, low: float, high: float, *, of: Expr | None = None) -> Pipeline[bool, End]:
         """Turn numbers into a bool that becomes true at `high` and false at `low`.
 
-        Emits the first state and each change.
+        The stage emits the initial state and every change.
 
         >>> with graph.pipe(celsius).hysteresis(low=80.0, high=90.0).stream() as hot:
         ...     numbers = graph.publish_many(celsius, [95.0, 85.0, 80.0])
         ...     list(hot.blocking(timeout=0))
         [True, False]
 
-
-        :param of: an expression for the number to compare. None: the value itself
+        :param of: an expression for the number to compare. The default is the value itself
         """
         config = {"low": low, "high": high, "of": None if of is None else of.form}
         return self.stage(Stage("hysteresis", config))
@@ -243,7 +240,7 @@ class Pipeline(Generic[T, End]):
     def peek(self, f: Callable[[T], Any]) -> Pipeline[T, End]:
         """Call `f` with each value and pass the value on unchanged. The return value of `f` is ignored.
 
-        If `f` raises or returns a coroutine, the value is discarded and the failure counted.
+        If `f` raises or returns a coroutine, the value is discarded and the failure is counted.
 
         >>> operator = graph.pipe(celsius).peek(print).into(mirror)
         >>> event = graph.publish(celsius, 21.5)
@@ -268,10 +265,10 @@ class Pipeline(Generic[T, End]):
         """
         return self.stage(Stage("mark", {"taints": [str(taint) for taint in taints]}))
 
-    # Beginning, end and selection
+    # Start, end and selection
 
     def start_with(self, *values: bool | float | str | bytes) -> Pipeline[T, End]:
-        """Emit these values before any other. They have no parents.
+        """Emit these values before any other. They have no parent events.
 
         They are emitted with the next event of the graph, when a route is read, or one second after
         installation, whichever is first. An operator that is restored from a checkpoint before that does not
@@ -282,8 +279,7 @@ class Pipeline(Generic[T, End]):
         ...     list(values.blocking(timeout=0))
         [0.0, 21.5]
 
-
-        :param values: 1 to 1024 bools, numbers, texts or bytes
+        :param values: 1 to 1024 bools, numbers, strings or bytes
         :raises WiringError: for a value of another type;
             when the pipeline is installed, for no values or more than 1024
         """
@@ -309,18 +305,17 @@ class Pipeline(Generic[T, End]):
         return self.stage(Stage("take", ports=(Port(1, end),)))
 
     def switch(self, cases: Mapping[Any, Route[U]], *, replay_latest: bool = False) -> Pipeline[U, End]:
-        """Select a route by each value, and emit the values of the selected route.
+        """Use each value to select a route, and emit the values of the selected route.
 
-        A value without a case deselects all routes.
-        The event that selected the route is a parent of every emitted event, and its taints are inherited.
+        A value without a matching case deselects all routes. The selecting event is a parent of every emitted
+        event, which inherits its taints.
 
         >>> operator = graph.pipe(ask).switch({True: celsius, False: offset}).into(mirror)
         >>> events = graph.publish(ask, True), graph.publish(celsius, 21.5), graph.publish(offset, 0.5)
         >>> graph.latest(mirror).value
         21.5
 
-
-        :param cases: at most 16 routes, each with the bool, number, text or bytes that selects it
+        :param cases: at most 16 routes, each with the bool, number, string or bytes that selects it
         :param replay_latest: emit the newest value of a route, if it has one, when the route is selected
         :raises WiringError: for no cases or more than 16, or a case of another type
         """
@@ -336,9 +331,9 @@ class Pipeline(Generic[T, End]):
     # Rate
 
     def debounce(self, seconds: Duration) -> Pipeline[T, End]:
-        """Emit the newest value of a key after `seconds` without another one.
+        """Emit the newest value of a key once no other value has arrived for `seconds`.
 
-        Values that it replaces are counted as `sampled`.
+        The values that it supersedes are counted as `sampled`.
 
         >>> clock = ManualClock()
         >>> graph = Graph(name="kiln", clock=clock)
@@ -351,18 +346,17 @@ class Pipeline(Generic[T, End]):
         >>> graph.latest(mirror).value
         21.0
 
-
         :raises WiringError: if `seconds` is not above 0
         """
         return self.stage(Stage("debounce", {"ns": positive_ns(seconds, "debounce")}))
 
     def silent_for(self, duration: Duration) -> Pipeline[T, End]:
-        """Emit the last value of a key when the key has had no other for `duration`,
-        by the clock of the graph.
+        """Detect silence: emit a key's last value once it has had no new value for `duration`.
 
-        There is one result for each silence. It has the key, and the time at which the duration was over. A
-        key that has never had a value is not known. A key has no state once it is reported. In `Node.pipe` on
-        durable routes, a result also waits until the node has read all that was stored before its time.
+        Time is measured on the graph's clock. Each period of silence produces one result, which has the key
+        and is timestamped at the moment the duration elapsed. A key that has never had a value is not
+        reported, and a key's state is deleted once it has been reported. In `Node.pipe` on durable routes, a
+        result is also held back until the node has read everything that was stored before its timestamp.
 
         >>> clock = ManualClock()
         >>> graph = Graph(name="kiln", clock=clock)
@@ -374,7 +368,6 @@ class Pipeline(Generic[T, End]):
         >>> following = graph.advance()
         >>> graph.latest(mirror).key
         'south'
-
 
         :raises WiringError: if `duration` is not above 0
         """
@@ -398,20 +391,23 @@ class Pipeline(Generic[T, End]):
     def sample(
         self, seconds: Duration | None = None, *, trigger: Route[Any] | None = None
     ) -> Pipeline[T, End]:
-        """Emit the newest value of each key at every multiple of `seconds`, or at each event of `trigger`,
-        but only once.
+        """Emit the newest value of each key periodically, or whenever `trigger` has an event.
+
+        With `seconds`, the stage emits at every multiple of that interval. Each value is emitted at most
+        once.
 
         >>> operator = graph.pipe(celsius).sample(trigger=ask).into(mirror)
         >>> events = graph.publish(celsius, 20.0), graph.publish(celsius, 21.0), graph.publish(ask, True)
         >>> graph.latest(mirror).value
         21.0
 
-
         :raises WiringError: with both or neither of `seconds` and `trigger`, or if `seconds` is not above 0
         """
         if (seconds is None) == (trigger is None):
             raise WiringError(
-                "sample() needs either a time or a trigger", fix="give exactly one of them", item="sample"
+                "sample() needs either an interval or a trigger",
+                fix="pass exactly one of them",
+                item="sample",
             )
         if trigger is not None:
             return self.stage(Stage("sample", ports=(Port(1, trigger),)))
@@ -420,23 +416,23 @@ class Pipeline(Generic[T, End]):
     # Order, duplicates and repair
 
     def dedupe(self, *, ids_max: int = 65_536) -> Pipeline[T, End]:
-        """Pass each event once, by its id, and clear the taint DELIVERY_DUPLICATED.
+        """Drop duplicate events by their id, and clear the taint DELIVERY_DUPLICATED.
 
-        :param ids_max: the number of event ids that are remembered
+        :param ids_max: the maximum number of event ids to remember
         """
         return self.stage(Stage("dedupe", {"ids_max": ids_max}))
 
     def resequence(
         self, *, capacity: int = 1024, wait: Duration | None = None, late: Route[T] | None = None
     ) -> Pipeline[T, End]:
-        """Restore the order of event numbers for each producer.
+        """Reorder the events of each producer by sequence number.
 
-        Where a number is missing, later events wait until `capacity` events are held or `wait` has passed. An
-        event that arrives after that goes to `late` and is counted. The taint ORDER_POSSIBLY_OUT_OF_ORDER is
-        replaced by ORDER_RESEQUENCED.
+        At a gap, later events are buffered until `capacity` events are held or `wait` has passed. An event
+        that arrives after that is counted and sent to `late`. The taint ORDER_POSSIBLY_OUT_OF_ORDER is
+        replaced with ORDER_RESEQUENCED.
 
-        :param wait: None: no time limit
-        :param late: the route for late events. None: they are only counted
+        :param wait: how long to wait for a missing event. None means no time limit
+        :param late: the route for late events. Without it, they are only counted
         :raises WiringError: if `wait` is not above 0
         """
         config = {"capacity": capacity, "ns": None if wait is None else positive_ns(wait, "wait")}
@@ -452,7 +448,7 @@ class Pipeline(Generic[T, End]):
         by: str,
         using: Callable[[T], Any] | Expr | None = None,
     ) -> Pipeline[Any, End]:
-        """Clear taints of one domain because of a proof.
+        """Clear taints of one domain and record the justification.
 
         Each repaired event records the proof in its `guards`.
 
@@ -460,7 +456,7 @@ class Pipeline(Generic[T, End]):
         :param cleared: the taints to remove
         :param added: the taints to add instead
         :param proof: what justifies the repair
-        :param by: the name of whoever vouches for it
+        :param by: the name of the party that vouches for the repair
         :param using: a function or expression that computes the repaired value,
             for instance with corrected times
         :raises WiringError: when the pipeline is installed,
@@ -499,21 +495,20 @@ class Pipeline(Generic[T, End]):
         expire: EventDuration | None = None,
         keys_max: int | None = None,
     ) -> Pipeline[Any, End]:
-        """Replace each value by a running result of its key:
-        `state = f(state, value)`, or an aggregate over all values so far.
+        """Emit a running result for each key: `state = f(state, value)`, or a cumulative aggregate.
 
-        Each key begins with a copy of `initial`. `f` gets a deep copy of its key's state, so if it raises,
-        the state stays as it was. The states are part of the operator's checkpoint. Taints of every value
-        that entered a state stay on all its later results.
+        Each key starts with a copy of `initial`. `f` receives a deep copy of the key's state, so the state is
+        unchanged if it raises. The state is part of the operator's checkpoint. The taints of every value that
+        contributed to a state remain on all its later results.
 
         >>> with graph.pipe(celsius).scan(max, 0.0).stream() as highest:
         ...     numbers = graph.publish_many(celsius, [21.0, 23.0, 22.0])
         ...     list(highest.blocking(timeout=0))
         [21.0, 23.0, 23.0]
 
-
-        :param with_result: `f` returns the next state and the result to emit
-        :param expire: forget the state of a key that has had no value for so much event time. None: never
+        :param with_result: if true, `f` returns a tuple of the next state and the result to emit
+        :param expire: the state TTL in event time: delete the state of a key that has had no value for this
+            long. By default state never expires
         :param keys_max: the number of partition keys for which an aggregate keeps state; see `map`
         :raises WiringError: if `initial` cannot be copied, `keys_max` is below 1 or given without an
             aggregate, or `expire` or `with_result` is given with one
@@ -521,7 +516,7 @@ class Pipeline(Generic[T, End]):
         if isinstance(f, Aggregate):
             if with_result or expire is not None:
                 raise WiringError(
-                    "an aggregate takes neither `expire` nor `with_result`",
+                    "an aggregate accepts neither `expire` nor `with_result`",
                     fix="use a function, or a window",
                     item="scan",
                 )
@@ -542,18 +537,19 @@ class Pipeline(Generic[T, End]):
         out_of_orderness: EventDuration = "0s",
         idle: Duration | None = None,
     ) -> Pipeline[U, End]:
-        """Keep a state for each key, with timers on event time. Emit what the functions yield.
+        """Process values with keyed state and event-time timers, like Flink's `KeyedProcessFunction`.
 
-        `on_value(state, value)` is called for each value as it arrives, also for a late one.
-        `on_timer(state)` is called when the watermark reaches a time that was given to `state.set_timer`. The
-        watermark is that of `window`. Timers fire in the order of their times. A result has the key and
-        `state.time`, the key's latest event as its parent, and the taints of all its events.
+        The stage emits whatever the functions yield. `on_value(state, value)` is called for each value as it
+        arrives, including late values. `on_timer(state)` is called when the watermark reaches a time that was
+        passed to `state.set_timer`. The watermark is computed as in `window`, and timers fire in time order.
+        A result has the key, `state.time` as its timestamp, the key's latest event as its parent, and the
+        taints of all the key's events.
 
-        If a function raises, the failure is counted. It emits nothing, and what it has changed does not
-        count: each call gets a deep copy of its key's value, so keep that small. A timer that raises stays,
-        and the later timers of its key wait for it. It is tried again after a restart, and after pauses in
-        event time that double. `Graph.finish` tries it a last time. States and timers are part of the
-        operator's checkpoint.
+        If a function raises, the failure is counted, nothing is emitted, and its changes are discarded. To
+        make that possible, each call receives a deep copy of the key's value, so keep the value small. A
+        timer that raises is kept, and blocks the later timers of its key. It is retried on restart and with
+        exponential backoff in event time, and one last time by `Graph.finish`. State and timers are part of
+        the operator's checkpoint.
 
         >>> def heat(state: KeyState[float], value: float) -> None:
         ...     state.value = max(state.value, value)
@@ -569,11 +565,10 @@ class Pipeline(Generic[T, End]):
         ...     list(peaks.blocking(timeout=0))
         [('a', 90.0)]
 
-
-        :param initial: each key begins with a copy of it as `state.value`
-        :param expire: forget a key that has no timer,
-            and has had no value for so much event time. None: never
-        :param event_time: as for `window`, like `out_of_orderness` and `idle`
+        :param initial: the initial `state.value`, which is copied for each key
+        :param expire: the state TTL in event time: delete a key that has no timer and has had no value for
+            this long. By default state never expires
+        :param event_time: see `window`, which also describes `out_of_orderness` and `idle`
         :raises WiringError: if `initial` cannot be copied, or a function is async
         """
         expire_ns = None if expire is None else event_ns(expire, "expire")
@@ -597,15 +592,13 @@ class Pipeline(Generic[T, End]):
         trigger: Route[Any],
         keys_max: int | None = None,
     ) -> Pipeline[Any, End]:
-        """Compute a running result like `scan`, and emit it when an event of `trigger` arrives,
-        if it has changed.
+        """Compute a running result like `scan`, and emit it on each `trigger` event if it has changed.
 
         >>> operator = graph.pipe(celsius).reduce(max_(), trigger=ask).into(mirror)
         >>> numbers = graph.publish_many(celsius, [21.0, 23.0, 22.0])
         >>> event = graph.publish(ask, True)
         >>> graph.latest(mirror).value
         23.0
-
 
         :param keys_max: the number of partition keys for which an aggregate keeps state; see `map`
         :raises WiringError: as `scan`
@@ -771,83 +764,87 @@ class Pipeline(Generic[T, End]):
         items_max: int = 1 << 20,
         keys_max: int | None = None,
     ) -> Pipeline[Any, End]:
-        """Collect values into windows, separately for each partition key.
+        """Group values into windows, separately for each partition key.
 
-        Emits the values of a window as a tuple, or their aggregate. On event time, a window with aggregates
-        keeps only running results. It keeps its values for `quantile`, `ema` and a function.
+        The stage emits the values of a window as a tuple, or their aggregate. An event-time window with
+        aggregates stores only running results. It stores the values themselves for `quantile`, `ema` and
+        functions.
 
-        Give exactly one of these:
+        Pass exactly one of these arguments:
 
-        - `size`: the last `size` values. Emits a result for each value (with `full_only`: only when there are
-          `size` values), or for each event of `trigger`. With `flush`, the trigger also empties the windows.
-        - `width`: windows of `width` of event time. A window that ends at `e` contains the times later than
-          `e - width` and not later than `e`. Windows end at multiples of `slide` (None: of `width`).
-        - `every`: calendar windows in the time zone `zone`: a number and `d`, `w`, `mo`, `q` or `y`, such as
-          `"1d"`. They begin at midnight and follow the calendar: a day may have 23 or 25 hours. Each ends 1
-          ns before the next begins.
-        - `gap`: session windows: values that are less than `gap` apart.
-          A session ends `gap` after its last value.
+        - `size`: a count window of the last `size` values. It emits a result for each value (with
+          `full_only`, only once there are `size` values), or for each event of `trigger`. With `flush`, the
+          trigger also clears the windows.
+        - `width`: tumbling or sliding windows of event time. A window that ends at `e` covers the times after
+          `e - width`, up to and including `e`. Windows end at multiples of `slide`, which defaults to
+          `width`.
+        - `every`: calendar windows in the time zone `zone`, given as a number followed by `d`, `w`, `mo`, `q`
+          or `y`, such as `"1d"`. They start at midnight and follow the calendar, so a day may have 23 or 25
+          hours. Each ends 1 ns before the next starts.
+        - `gap`: session windows of values that are less than `gap` apart. A session ends `gap` after its last
+          value.
 
         >>> with graph.pipe(celsius).window(2, aggregate=mean(), full_only=True).stream() as means:
         ...     numbers = graph.publish_many(celsius, [20.0, 21.0, 22.0])
         ...     list(means.blocking(timeout=0))
         [20.5, 21.5]
 
+        **Watermark.** An event-time window fires when the watermark reaches its end. If you pass a
+        `watermark` route, the watermark is the value or time of that route's latest event. Otherwise it is
+        the highest event time minus `out_of_orderness` and 1 ns. The slowest producer holds the watermark
+        back. A named producer that restarts resumes where it left off. An unnamed producer restarts as a new
+        producer, and the old one stops holding the watermark back once the new one has overtaken it, until
+        the old one publishes again. Events that are dropped by a filter before the window still advance the
+        watermark. `Graph.finish` closes all windows.
 
-        **Watermark.** Windows on event time fire when the watermark reaches their end. The watermark is the
-        value or time of the latest event of the route `watermark`. Without that route it is the latest event
-        time, less `out_of_orderness` and 1 ns. The producer that is furthest behind holds the watermark back.
-        A named producer that restarts continues where it was. A producer without a name comes back as a new
-        one; the earlier one stops holding the watermark back when the new one has overtaken it, until the
-        earlier one publishes again. Events that a filter before the window drops move the watermark, too.
-        `Graph.finish` closes all windows.
+        **After a join.** A window inherits the watermark of an upstream `interval_join`, window or `process`,
+        minus its own `out_of_orderness`. With `event_time`, or if a stage in between delays values, it uses
+        the highest time of the pairs instead. After `join_latest` and `switch`, it stops waiting for a silent
+        route once two values of other routes have been ahead of it by more than `width` or `gap`, or a
+        minute.
 
-        **Behind a join.** A window takes over the watermark of an `interval_join`, a window or `process`
-        before it, less its own `out_of_orderness`. With `event_time`, or a stage between them that
-        delays values, it uses the latest time of the pairs. Behind `join_latest` and `switch`, it does
-        not wait for a silent route once two values of other routes were ahead of it by more than
-        `width` or `gap`, or a minute.
+        **Late events.** A value is added to each of its windows that has not fired yet. It also updates
+        windows that fired at most `grace` ago, and the updated result has the same `time` and the next
+        `logical_time`. If no such window remains, the value is sent to `late` and counted as `late`.
 
-        **Late events.** A value counts in each of its windows that has not fired. It also corrects windows
-        that fired at most `grace` ago: the corrected result has the same `time` and the next `logical_time`.
-        If no such window is left, the value goes to `late` and is counted as `late`.
+        **Results.** `time` is the end of the window, and `logical_time` is the number of updates. An empty
+        window emits nothing. When a late value extends a session or merges two, the earlier result is
+        retracted by an update with the result of an empty window: `()`, 0 for `count` and `sum_`, and None
+        for other aggregates.
 
-        **Results.** `time` is the end of the window, and `logical_time` is the number of corrections. A
-        window without values emits nothing. When a late value extends a session or joins two, the earlier
-        result is withdrawn by a correction with the result of an empty window: `()`, 0 for `count` and
-        `sum_`, None for other aggregates.
+        **Clock changes.** If the clock that timestamps the events is set back by more than a second, open
+        windows fire and event time restarts.
 
-        **Clock changes.** If the clock that dates the events is set back by more than a second, open windows
-        fire and event time starts again.
-
-        :param aggregate: an aggregate, a tuple or a dict of aggregates, or a function of the tuple of values.
-            None: the tuple itself
-        :param bounds: emit a `WindowResult`, with the start, the end and the key of a window on event time
-        :param closed: which of its bounds a window of `width` contains.
-            With `start`, as in SQL, a result is dated 1 ns before the end
-        :param partition_by: a function or expression for the partition key. None: the key of the event
-        :param event_time: a function or expression for the event time, a `datetime` or ns. None:
-            the time of the event
+        :param aggregate: an aggregate, a tuple or dict of aggregates, or a function of the tuple of values.
+            By default the tuple itself is emitted
+        :param bounds: emit a `WindowResult`, which includes the start, end and key of an event-time window
+        :param closed: which bound of a `width` window is inclusive. With `start`, as in SQL, a result is
+            timestamped 1 ns before the end
+        :param partition_by: a function or expression for the partition key. The default is the event's key
+        :param event_time: a function or expression that extracts the event time, as a `datetime` or in ns.
+            The default is the event's timestamp
         :param out_of_orderness: how far an event may be behind the latest one without being late
-        :param grace: how long after firing a window still accepts corrections
-        :param ahead_max: a value further than this ahead of the others goes to `late`, is counted as `ahead`,
-            and does not move the watermark. After 100 such values in a row the new time is accepted. A time
-            within `ahead_max` of this machine's clock is always accepted
-        :param late: the route for values that are late or too far ahead. None: they are only counted
-        :param idle: the time without a value after which a partition (`size`) is forgotten, or a source no
-            longer holds the watermark back. None: a partition stays, and a source is waited for while others
-            send for five minutes
-        :param items_max: the number of values held one by one.
-            Further values are dropped and counted, and taint the next result DELIVERY_DROPPED
-        :param keys_max: the number of partition keys held. None: no limit. A further key evicts the one that
-            had no value for the longest time: its open windows fire at once, and if it returns, its next
+        :param grace: the allowed lateness: how long after firing a window still accepts updates
+        :param ahead_max: a value that is further than this ahead of the others is sent to `late`, is counted
+            as `ahead`, and does not advance the watermark. After 100 consecutive such values, the new time is
+            accepted. A time within `ahead_max` of this machine's clock is always accepted
+        :param late: the route for values that are late or too far ahead. Without it, they are only counted
+        :param idle: the idle timeout, after which a partition of a `size` window is evicted, or a source
+            stops holding the watermark back. By default, partitions are kept, and a silent source is waited
+            for until others have been sending for five minutes
+        :param items_max: the maximum number of individually stored values. Further values are dropped and
+            counted, and taint the next result DELIVERY_DROPPED
+        :param keys_max: the maximum number of partition keys, unlimited by default. A new key evicts the
+            least recently used one, whose open windows fire immediately. If the evicted key returns, its next
             result is tainted DELIVERY_DROPPED
         :raises WiringError: unless exactly one of `size`, `width`, `every` and `gap` is given;
             when the pipeline is installed, for invalid settings
         """
         if sum(kind is not None for kind in (size, width, every, gap)) != 1:
             raise WiringError(
-                "a window needs exactly one kind", fix="give one of size, width, every and gap", item="window"
+                "a window needs exactly one kind",
+                fix="pass exactly one of size, width, every and gap",
+                item="window",
             )
         if closed not in ("end", "start") or (closed == "start" and width is None):
             raise WiringError(
@@ -941,10 +938,10 @@ class Pipeline(Generic[T, End]):
     ) -> Pipeline[Any, End]:
         """Join with the latest values of other routes.
 
-        Emits a result when one of them changes and every route has a value.
-
-        If one cause changes several routes, there is one result. The latest events of the other routes count
-        from the start. So does that of the first route with `graph.pipe(route, replay_latest=True)`.
+        The stage emits a result whenever any input changes, once every route has a value. If one cause
+        changes several routes, there is only one result. The join starts with the current latest events of
+        the other routes. It also includes that of the first route if you use
+        `graph.pipe(route, replay_latest=True)`.
 
         >>> joined = graph.pipe(celsius).join_latest(offset, combine=lambda value, offset: value + offset)
         >>> operator = joined.into(mirror)
@@ -952,13 +949,13 @@ class Pipeline(Generic[T, End]):
         >>> graph.latest(mirror).value
         21.5
 
-
-        :param combine: a function of the values, or an expression over `value[0]`, `value[1]` and so on.
-            None: the tuple of the values
-        :param partition_by: join only values with equal keys: one expression for each input, or True for the
-            keys of the events. None: behind `key_by` or a route with placeholders, by that key, and a value
-            of another route without a key counts for all keys. Elsewhere like False, which ignores keys
-        :param keys_max: the number of keys held; see `map`
+        :param combine: a function of the values, or an expression over `value[0]`, `value[1]` and so on. By
+            default the values are emitted as a tuple
+        :param partition_by: join only values with equal keys. Pass one key expression for each input, True to
+            use the events' keys, or False to ignore keys. By default, keys are ignored, except after `key_by`
+            or on a route with placeholders. There the join uses that key, and a keyless value of another
+            route applies to all keys
+        :param keys_max: the maximum number of keys; see `map`
         """
         ports = tuple(Port(place, r, replay=True) for place, r in enumerate(others, 1))
         config = {"inputs": len(others) + 1, **self._keys(partition_by, keys_max)}
@@ -1026,7 +1023,9 @@ class Pipeline(Generic[T, End]):
         versioned: bool = True,
         waiting_max: int = 1024,
     ) -> Pipeline[Any, End]:
-        """Join each value with the latest value of `right`. An event of `right` alone emits nothing.
+        """Enrich each value with the latest value of `right`, as in a stream-table join.
+
+        An event on `right` does not emit a result by itself.
 
         >>> joined = graph.pipe(celsius).lookup_join(offset, lambda value, offset: value + offset)
         >>> operator = joined.into(mirror)
@@ -1034,18 +1033,18 @@ class Pipeline(Generic[T, End]):
         >>> graph.latest(mirror).value
         21.5
 
-
-        :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. None:
-            the tuple of both
-        :param missing: what happens to a value while `right` has none. `drop` discards it, counted as
-            `expired`. `wait` holds it for at most `wait`. `none` joins it with None
-        :param partition_by: join only values with equal keys: one expression for each side, or True for the
-            keys of the events. None: behind `key_by` or a route with placeholders, by that key, and a value
-            of another route without a key counts for all keys. Elsewhere like False, which ignores keys
-        :param keys_max: the number of keys held; see `map`
+        :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. By default
+            the values are emitted as a tuple
+        :param missing: what happens to a value while `right` has none. `drop` discards it and counts it as
+            `expired`. `wait` buffers it for at most `wait`. `none` joins it with None
+        :param partition_by: join only values with equal keys. Pass one key expression for each side, True to
+            use the events' keys, or False to ignore keys. By default, keys are ignored, except after `key_by`
+            or on a route with placeholders. There the join uses that key, and a keyless value of `right`
+            applies to all keys
+        :param keys_max: the maximum number of keys; see `map`
         :param versioned: False taints results DET_EXTERNAL_LOOKUP,
             because a replay may find another value on the right side
-        :param waiting_max: the number of values that may wait
+        :param waiting_max: the maximum number of buffered values
         :raises WiringError: when the pipeline is installed, if `missing` and `wait` contradict each other
         """
         config = {
@@ -1116,10 +1115,9 @@ class Pipeline(Generic[T, End]):
     ) -> Pipeline[Any, End]:
         """Join values with equal keys whose event times are at most `within` apart.
 
-        Each pair is emitted once.
-
-        A value is late when it is more than `within + grace` behind the watermark. The watermark is that of
-        `window`, over both sides. A pair has the later of its two times, whichever value arrived last.
+        Each pair is emitted once, with the later of its two timestamps, regardless of which value arrived
+        last. A value is late if it is more than `within + grace` behind the watermark. The watermark is
+        computed as in `window`, across both sides.
 
         >>> operator = graph.pipe(celsius).interval_join(offset, "1us", max).into(mirror)
         >>> event = graph.publish(celsius, 21.0, time=5_000, key="north")
@@ -1127,20 +1125,19 @@ class Pipeline(Generic[T, End]):
         >>> graph.latest(mirror).value
         21.0
 
-
-        :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. None:
-            the tuple of both
-        :param before: instead of `within`: the value of `right` may be so much earlier than this one.
-            None: not earlier
-        :param after: and so much later. None: not later.
-            For lateness, the greater of the two counts as `within`
-        :param partition_by: an expression for the key of each side. None: the keys of the events
+        :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. By default
+            the values are emitted as a tuple
+        :param before: an alternative to `within`: how much earlier the value of `right` may be. The default
+            is zero
+        :param after: how much later the value of `right` may be. The default is zero. For lateness, the
+            larger of `before` and `after` takes the place of `within`
+        :param partition_by: a key expression for each side. The default is the events' keys
         :param unsafe_cross: join all values that are close enough in time, without keys
-        :param ahead_max: as for `window`, like `idle`
+        :param ahead_max: see `window`, which also describes `idle`
         :param late: two routes for values of this side and of `right` that are late or too far ahead
-        :param items_max: the number of values held
-        :raises WiringError: without an interval or with two;
-            when the pipeline is installed, for invalid settings
+        :param items_max: the maximum number of buffered values
+        :raises WiringError: if no interval or two intervals are given; when the pipeline is installed, for
+            invalid settings
         """
         _, clock = event_clock(None, watermark, out_of_orderness, grace, idle, ahead_max)
         config: dict[str, Any] = {
@@ -1172,25 +1169,23 @@ class Pipeline(Generic[T, End]):
     # Terminal operations
 
     def into(self, sink: Route[T], *, name: str | None = None, **options: Unpack[ConsumerArguments]) -> End:
-        """Install the pipeline and publish its results on `sink`.
+        """Install the pipeline, publish its results on `sink`, and return its handle.
 
-        Return its handle; closing that removes the pipeline.
-
-        The handle is an `Operator` in a graph, and a `Consumer` on a node (see `Node.pipe`).
-
-        Each result has the events that caused it as parents, continues their trace and inherits their taints.
+        The handle is an `Operator` in a graph, and a `Consumer` on a node (see `Node.pipe`). Closing it
+        removes the pipeline. Each result has the events that caused it as parents, continues their trace, and
+        inherits their taints.
 
         >>> operator = graph.pipe(celsius).map(lambda value: value + 0.5).into(mirror, name="adjust")
         >>> event = graph.publish(celsius, 21.0)
         >>> graph.latest(mirror).parents == [event.id]
         True
 
-
-        :param name: the name in listings, and on a node that of the consumer. None: made from the routes
+        :param name: the display name, which on a node is also the consumer's name. The default is derived
+            from the routes
         :param options: only on a node, with a durable input: `retry`, `since`, `failover`, `partitions`,
             `by`, `lease`, `state_bytes` and `reset_state`, as for `Node.pipeline`
-        :raises WiringError: if it would close a cycle, a stage has invalid settings,
-            or an option does not apply
+        :raises WiringError: if it would create a cycle, a stage has invalid settings, or an option does not
+            apply
         """
         label = f"{self._label} {self._source.text} -> {sink.text}"
         return self._publish(self._finish(name, label, sink, None), options)
@@ -1204,8 +1199,7 @@ class Pipeline(Generic[T, End]):
         >>> seen
         [21]
 
-
-        :param name: the name in listings. None: made from the route
+        :param name: the display name. The default is derived from the route
         :raises WiringError: if a stage has invalid settings, or `fn` is async
         """
         return self._observe(
@@ -1217,7 +1211,7 @@ class Pipeline(Generic[T, End]):
 
         The results of the last stage are discarded.
 
-        :param name: the name in listings. None: made from the route
+        :param name: the display name. The default is derived from the route
         :param options: as for `into`
         :raises WiringError: as `into`
         """
@@ -1231,9 +1225,8 @@ class Pipeline(Generic[T, End]):
         ...     list(values.blocking(timeout=0))
         [21, 21]
 
-
-        :param capacity: the number of results that wait for the reader. When it is full, a reader of the
-            store waits, and other results replace the oldest, which is counted
+        :param capacity: the maximum number of queued results. When the queue is full, the reader of a durable
+            route waits, and other results evict the oldest, which is counted
         :raises WiringError: if a stage has invalid settings, or the capacity is below 1
         """
         name = f"{self._label} {self._source.text}"
@@ -1249,7 +1242,7 @@ class Pipeline(Generic[T, End]):
 
         Until the operator is closed, nothing else may publish there.
 
-        :param name: the name in listings. None: made from the route
+        :param name: the display name. The default is derived from the route
         :param options: as for `into`
         :raises WiringError: if `state` is not on the plane `state`,
             or another operator already materializes it
@@ -1308,7 +1301,7 @@ class Pipeline(Generic[T, End]):
             option = next(iter(options))
             raise WiringError(
                 f"{option}= is an option of a consumer, not of a pipeline in a graph",
-                fix="begin the pipeline with `node.pipe`, or pass the option to `node.pipeline`",
+                fix="start the pipeline with `node.pipe`, or pass the option to `node.pipeline`",
                 item=option,
             )
         return cast("End", finished.install(self._graph))

@@ -1,8 +1,8 @@
-"""The routes of an operator in its saved state. They say which schema each saved value has.
+"""The routes in an operator's saved state, which record the schema of each saved value.
 
-The engine converts the values themselves. It cannot convert what was computed from them, such as sums and
-keys. That stays right if an input has changed in a compatible way, and may be wrong after a mapper. So a
-state is refused then, unless `Schema.accepts` was told to keep it.
+The engine can convert saved values, but not results derived from them, such as sums and keys. Those remain
+valid after a compatible change to an input, but may be wrong after a mapper. In that case the state is
+rejected, unless `Schema.accepts` was called with `keep_state=True`.
 """
 
 from __future__ import annotations
@@ -84,8 +84,7 @@ def _check_input(name: str, route: Route[Any], description: bytes) -> None:
             f" v{saved['version']},"
             f" and cannot be converted to {schema.name} v{schema.version}",
             fix="give the operator another name, so that it starts without state; or,"
-            " if its sums and keys stay right,"
-            " accept the old schema with keep_state=True",
+            " if its sums and keys remain valid, accept the old schema with keep_state=True",
             reason="compat",
             route=route.text,
             item=name,

@@ -1,4 +1,4 @@
-"""Saves the state of a Python function as bytes and restores an equal value with the same types.
+"""Type-preserving serialization of the state of Python functions.
 
 The format is MessagePack. Values that MessagePack cannot represent exactly are lists:
 the name of the type, then its parts.

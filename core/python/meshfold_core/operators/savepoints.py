@@ -1,8 +1,8 @@
-"""`Savepoints`: lets a graph work in steps, and undoes a step that has failed, in memory.
+"""Savepoints, which let a graph run in steps and roll back a failed step in memory.
 
-The engine restores its operators, routes and taps (`core/src/engine/savepoint.rs`), and each `Fold` its keys.
-Both record only what a step changes. Actors that have a queue take no part in a step: their ticks run after
-it, and their results wait for a later one.
+The engine restores its operators, routes and taps (`core/src/engine/savepoint.rs`), and each `Fold` restores
+its keys. Both record only what a step changes. Actors with a queue do not take part in a step: their ticks
+run after it, and their results wait for a later step.
 """
 
 from __future__ import annotations
@@ -31,21 +31,20 @@ class StepFailure(NamedTuple):
     number: int
     name: str
     why: str
-    #: whether the last event or result that has begun its turn has caused it.
-    #: Otherwise it is that of a window or a timer
+    #: whether the most recently started event or result caused the failure, rather than a window or timer
     is_blamed: bool
     #: the key and the time of what has failed, if they are known
     result: tuple[str | None, int] | None
     error: BaseException | None
-    #: whether another attempt cannot help: it has raised `Rejected`, or an expression has failed
+    #: whether a retry cannot help, because `Rejected` was raised or an expression failed
     is_final: bool
 
 
 class StepOutcome(NamedTuple):
-    """What a step has done. It has ended with the first turn in which something failed."""
+    """The outcome of a step, which stops after the first turn with a failure."""
 
     failures: list[StepFailure]
-    #: how many of the pushed events were left out then
+    #: the number of pushed events that were skipped as a result
     skipped: int
     #: how many results have left their actors, and the operator and the output of the last one
     sent: int
@@ -56,11 +55,11 @@ _Row = tuple[int, str, str, bool, tuple[str | None, int] | None, BaseException |
 
 
 class Savepoints:
-    """Those of a graph whose operators are all installed. From now on its timers fire only in steps.
+    """The savepoints of a fully installed graph. From now on, its timers fire only inside steps.
 
     :param exempt: the operators whose failures are only counted
     :param templates: the operators that also report losses of earlier events,
-        for which the present one is not to blame
+        for which the current one is not to blame
     """
 
     def __init__(
@@ -105,13 +104,13 @@ class Savepoints:
         return failures
 
     def keep(self) -> None:
-        """End the step with all that it has done. The ticks that it has queued may run now."""
+        """Commit the step. The ticks that it queued may now run."""
         for fold in self._folds:
             fold.release()
         self._end(keep=True)
 
     def roll_back(self) -> None:
-        """End the step without a trace."""
+        """Roll back all effects of the step."""
         for fold in self._folds:
             fold.roll_back()
         for undo in reversed(self._hooks.undo):

@@ -44,7 +44,7 @@ class Stage:
     """One stage of a pipeline: an operator of the engine, or a Python function if `kind` is `foreign`.
 
     :param config: the settings of the operator, as plain JSON data
-    :param ports: further routes that the stage reads
+    :param ports: additional routes that the stage reads
     :param sides: routes for side outputs, by the name of the output
     """
 
@@ -117,7 +117,7 @@ def working_copy(state: Any) -> Any:
 
 
 class Fold(ABC):
-    """A function of the user with a state for each key, which begins as a copy of `initial`.
+    """A user function with keyed state, which starts as a copy of `initial`.
 
     The states belong to the operator that runs the function. A checkpoint restores them with the same types.
 
@@ -186,7 +186,7 @@ class Fold(ABC):
         self._undo = None
 
     def settle(self) -> None:
-        """Record that the state is saved. Its next layer of changes begins here."""
+        """Mark the state as saved, so that the next layer of changes starts here."""
         self._changed = {}
 
     def save(self, *, whole: bool = True) -> bytes:
@@ -206,7 +206,8 @@ class Fold(ABC):
         except TypeError as error:
             raise WiringError(
                 f"the state of {self.__qualname__} cannot be saved: {error}",
-                fix="keep numbers, texts, times, arrays, dataclasses, and lists, dicts or sets of them",
+                fix="store only numbers, strings, times, arrays, dataclasses, and lists,"
+                " dicts or sets of them",
                 item="state",
             ) from None
 
@@ -264,7 +265,7 @@ def computed(
     if keys_max is not None and not isinstance(f, Aggregate):
         raise WiringError(
             "keys_max was given without an aggregate",
-            fix="leave it out: a function has no limit on its keys",
+            fix="omit it: a function has no limit on its keys",
             item="keys_max",
         )
     if keys_max is not None and keys_max < 1:

@@ -1,12 +1,11 @@
-"""What the stages of an operator must have in common with those that have saved a state,
-so that they can use it.
+"""The rules that decide whether a changed pipeline can resume from saved state.
 
-A `map` or `filter` has no state, and does not decide where state is kept. So these may be added, removed and
-changed, whether they are expressions or functions. Limits may change, too. Every other stage must stay as it
-is. What a function does cannot be compared.
+A `map` or `filter` is stateless and does not affect where state is kept, so these stages may be added,
+removed or changed, whether they are expressions or functions. Limits may change too. Every other stage must
+stay the same. The behaviour of a function cannot be compared.
 
-An actor is not compared by its stages. It describes its state with an `ActorShape`,
-and checks a saved one itself.
+Actors are not compared by their stages. An actor describes its state with an `ActorShape` and checks saved
+state itself.
 """
 
 from __future__ import annotations
@@ -27,10 +26,9 @@ _PLAIN: Final = ("map", "filter")
 
 
 def shapes_of(installed: Installed, folds: int) -> tuple[str, ...]:
-    """Return a text for each part of an operator's state:
-    for each stage, and for each of so many functions with a state.
+    """Return a signature for each stage and each of the `folds` stateful functions.
 
-    It is empty for a stage that does not matter.
+    The signature is empty for a stage that does not affect the state.
     """
     return (*_stage_shapes(installed.text), *["a function with a state"] * folds)
 
@@ -66,8 +64,8 @@ def realigned(name: str, parts: Sequence[bytes], saved: Sequence[str], present: 
         has = ", ".join(shape for shape in now if shape not in before) or "nothing"
         change = "their order or number has changed" if had == has else f"{had} has become {has}"
         raise WiringError(
-            f'the saved state of the operator "{name}" is that of other stages: {change}',
-            fix="install it as before, or under a new name, with which it begins empty",
+            f'the saved state of the operator "{name}" was saved by different stages: {change}',
+            fix="restore the previous definition, or use a new name to start with empty state",
             item=name,
         )
     states = (part for part, shape in zip(parts, saved, strict=False) if shape)

@@ -1,13 +1,13 @@
-"""`StateChanges`: saves the state of a graph again and again, at a cost that follows what has changed.
+"""Incremental checkpoints, whose cost is proportional to what has changed.
 
-Nouns
-- An operator's saved state consists of **layers** (`layers.py`).
-  An **increment** is a layer to append to the state saved before.
+An operator's saved state consists of **layers** (`layers.py`). An **increment** is a layer that is appended
+to the previously saved state.
 
-Invariants
-- All layers of a state have the same stages, routes and schemas.
-  If one of those differs, the state is saved whole.
-- Every result of `capture` must be kept, or the next one must be whole.
+Invariants:
+
+- All layers of a state have the same stages, routes and schemas. If any of these changes, a full state is
+  saved.
+- Every result of `capture` must be stored, or else the next capture must be full.
 """
 
 from __future__ import annotations
@@ -56,11 +56,11 @@ class StateChanges:
         self._graph = graph
         #: by the number of the operator
         self._saved: dict[int, _Saved] = {}
-        #: the names of the actors that had nothing to lose at the last `capture`
+        #: the names of the actors whose state was empty at the last `capture`
         self.empty_actors: list[str] = []
 
     def restore(self, name: str, state: bytes) -> bool:
-        """Give an operator its state. Return False if none has this name. Raises as `restore_state`."""
+        """Restore an operator, or return False if none has this name. Raises like `restore_state`."""
         info = named_operators(self._graph).get(name)
         if info is None:
             return False
@@ -69,7 +69,9 @@ class StateChanges:
         return True
 
     def capture(self, *, whole: bool, meanwhile: Callable[[], object] = int) -> dict[str, bytes | Increment]:
-        """Return the state of each operator that has one, or what to append to it. Raises as `capture_state`.
+        """Return the state of each operator that has one, or what to append to it.
+
+        Raises like `capture_state`.
 
         :param whole: return no increments
         :param meanwhile: called at that moment, for each operator, while no actor can complete a tick
@@ -112,7 +114,7 @@ class StateChanges:
 
 
 def _increment(parts: list[bytes], last: list[bytes]) -> Increment:
-    """A layer that equals the one before it would change nothing, so it is left out."""
+    """A layer that equals the one before it would change nothing, so it is omitted."""
     if last:
         parts = [b"" if part == before else part for part, before in zip(parts, last, strict=True)]
     return Increment(as_layer(msgspec.msgpack.encode(parts)) if any(parts) else b"")

@@ -1,4 +1,4 @@
-"""Follows the value through the stages of an operator, so that functions and expressions work in any order.
+"""Type propagation through an operator's stages, so that functions and expressions can be mixed freely.
 
 - Each expression is checked against the types of the routes (`expression_check`).
 - A function whose results an expression reads gets a view (`views`).

@@ -1,4 +1,4 @@
-"""`ValueQueue`: the results of a pipeline that wait for the reader of its stream."""
+"""The queue between a pipeline and the reader of its stream."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class ValueQueue(QueueNote, Generic[T]):
             self._keepers += 1 if on else -1
 
     def close(self) -> None:
-        """Take no further values. Those that wait can still be read."""
+        """Stop accepting values. Queued values can still be read."""
         with self._changed:
             self.closed = True
             self._changed.notify_all()

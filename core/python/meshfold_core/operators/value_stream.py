@@ -1,4 +1,4 @@
-"""`ValueStream`: reads the results of a pipeline without publishing them on a route."""
+"""A stream of pipeline results that are not published on a route."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ T = TypeVar("T")
 
 
 class ValueFeed(Closing, Generic[T]):
-    """The end of a stream that the graph holds.
+    """The producer side of a stream, which the graph holds.
 
-    It does not refer to the stream, so that an abandoned one is noticed.
+    It has no reference to the stream, so an abandoned stream can be garbage-collected.
     """
 
     def __init__(self, queue: ValueQueue[T]) -> None:

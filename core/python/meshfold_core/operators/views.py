@@ -1,8 +1,8 @@
-"""Views: the parts of a function's result that later expressions read, in the form that the engine needs.
+"""Views, which expose parts of a function's result to later expressions.
 
-The engine cannot look into a Python object. So the parts are taken from it when the function returns
-(`core/src/object.rs`). The type of such a result is known only then, so a use that the type does not allow is
-a failure of that event.
+The engine cannot inspect a Python object, so the required parts are extracted when the function returns
+(`core/src/object.rs`). The result's type is known only at that point, so an unsupported operation fails that
+event.
 """
 
 from __future__ import annotations
@@ -105,7 +105,8 @@ def _check(path: FieldPath, kind: type, uses: list[Use]) -> None:
     for use in uses:
         if (fix := refusal(kind, use)) is not None:
             raise TypeError(
-                f"an expression cannot do this with the {kind.__name__} in {path_text(path)}: {fix}"
+                f"an expression cannot apply this operation to the {kind.__name__} in {path_text(path)}:"
+                f" {fix}"
             )
 
 

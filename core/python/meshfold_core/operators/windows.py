@@ -74,7 +74,7 @@ def split_aggregate(aggregate: Any) -> tuple[Any, Callable[[Any], Any] | None]:
     if not isinstance(aggregate, Mapping | tuple) or not all(isinstance(part, Aggregate) for part in several):
         raise WiringError(
             f"a window cannot compute {aggregate!r:.80}",
-            fix="give an aggregate such as mean(), a tuple or a dict of aggregates, or one function",
+            fix="pass an aggregate such as mean(), a tuple or a dict of aggregates, or one function",
             item="aggregate",
         )
     forms = [part.form for part in several]

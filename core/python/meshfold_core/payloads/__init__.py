@@ -1,3 +1,3 @@
-"""Lazy payloads: fetched when a reader opens them."""
+"""Lazy payloads, which are fetched only when a reader opens them."""
 
 __all__ = ()

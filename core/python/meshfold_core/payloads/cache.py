@@ -1,4 +1,4 @@
-"""A cache of bytes in which threads that miss the same key share one fetch."""
+"""A byte cache in which concurrent misses for the same key share one fetch."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 
 __all__ = ("FetchCache", "SharedFetch")
 
-#: Largest number of values, however small they are.
+#: Maximum number of values, however small they are.
 VALUES_MAX: Final = 16_384
 
 
@@ -31,10 +31,7 @@ class SharedFetch:
 
 
 class FetchCache:
-    """Keeps the values that were used last, up to `max_bytes`.
-
-    The very last one stays even if it is larger.
-    """
+    """An LRU cache of up to `max_bytes`. The newest value is kept even if it exceeds the limit."""
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes

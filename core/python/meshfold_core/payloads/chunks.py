@@ -1,8 +1,8 @@
-"""A large payload as chunks, with an index that has the hash of each.
+"""Chunking of large payloads, with an index of chunk hashes.
 
-An index is `size u64 | salt 16 | SHA-256 of each chunk`. The hash of the index is the root. The event
-contains the root, so a reader can verify any chunk without the others, whoever delivered it. The salt keeps a
-reader of metadata from confirming a guess of the contents.
+An index is `size u64 | salt 16 | SHA-256 of each chunk`, and the hash of the index is the root. The event
+contains the root, so a reader can verify any chunk on its own, no matter who delivered it. The salt prevents
+a reader of metadata from confirming a guess about the contents.
 """
 
 from __future__ import annotations

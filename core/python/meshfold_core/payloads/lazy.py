@@ -38,7 +38,7 @@ __all__ = ("LazyPayloadSource", "OpenedPayload", "PayloadDemand", "PayloadPlane"
 
 T = TypeVar("T")
 PayloadRetention = Literal["inline", "separate_store", "external_store", "non_replayable"]
-#: Largest number of sources of one route. A further source replaces the oldest.
+#: Maximum number of sources of one route. A further source replaces the oldest.
 SOURCES_MAX: Final = 4096
 
 
@@ -185,9 +185,9 @@ class PayloadPlane:
         return self._publish(graph, self._reference(graph, ""), _Entry(source, source.digest), envelope)
 
     def check_size(self, size: int) -> None:
-        """Return if a payload of this size may be in memory as a whole.
+        """Check that a payload of this size may be held in memory as a whole.
 
-        :raises TooLarge: if not
+        :raises TooLarge: if it exceeds `open_bytes`
         """
         fix = "raise open_bytes in the payload policy, or use publish_file and reader"
         check_size(f"a payload on {self.route.text}", size, self.policy.open_bytes, fix, self.route.text)

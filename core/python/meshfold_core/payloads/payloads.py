@@ -1,4 +1,4 @@
-"""`graph.payloads`: events whose payload is fetched when a reader opens it."""
+"""The `graph.payloads` API: events whose payload is fetched when a reader opens it."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class RemotePayloads(Protocol):
         ...
 
     def check_thread(self) -> None:
-        """Return if this thread may wait for a chunk.
+        """Check that the current thread may block on a chunk.
 
         :raises WiringError: if it may not
         """
@@ -69,8 +69,8 @@ class Payloads:
 
         By default they stay in memory after the first fetch, up to 64 MiB.
 
-        :raises WiringError: if a lazy payload was published or opened on the route already,
-            or it was configured already
+        :raises WiringError: if the route has already been configured, or a lazy payload has already been
+            published or opened on it
         """
         if r in self._planes:
             raise WiringError(
@@ -90,8 +90,9 @@ class Payloads:
     def publish_file(self, r: Route[T], path: PathLike[str] | str, **envelope: Unpack[Envelope]) -> Event[T]:
         """Publish an event whose payload is a file. Readers fetch the ranges that they read.
 
-        The call reads the file once, to hash it. The file must stay and not change, but it may grow. With the
-        retention `separate_store` it is copied to the store instead, and can be opened after a restart, too.
+        The call reads the file once, to hash it. The file must remain in place and unmodified, although it
+        may grow. With the retention `separate_store` it is copied to the store instead, and can be opened
+        after a restart, too.
 
         :raises PayloadGone: if the file cannot be read
         :raises TooLarge: if it has more than 256 GiB
@@ -133,8 +134,8 @@ class Payloads:
     def open(self, event: Event[T] | Route[T], *, wait: bool = True) -> OpenedPayload[T]:
         """Fetch the payload of an event, or of the newest event of a route.
 
-        Calls for the same payload at the same time share one fetch. A file, or the payload of another node,
-        is fetched like with `reader`: this always waits, and can raise the errors of `reader`.
+        Concurrent calls for the same payload share one fetch. A file, or the payload of another node, is
+        fetched as by `reader`: this always waits, and can raise the errors of `reader`.
 
         :param wait: whether to wait while too many payloads are being fetched.
             False raises WouldBlock instead
@@ -172,7 +173,7 @@ class Payloads:
         )
 
     def chunks(self, r: Route[Any], reference: str) -> Fetch:
-        """Return the chunks of a payload that this graph published. A node uses this to answer other nodes.
+        """Return the chunks of a payload that this graph published. A node uses this to serve other nodes.
 
         :raises PayloadGone: if the payload is not available on this route
         """

@@ -1,4 +1,4 @@
-"""`PayloadReader`: a payload as a binary file that fetches only what is read."""
+"""File-like access to a payload, which fetches only what is read."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ __all__ = ("PayloadReader",)
 
 
 class PayloadReader(io.RawIOBase):
-    """A payload as a seekable binary file. Made by `graph.payloads.reader`, and raises the same errors.
+    """A payload as a seekable binary file. Created by `graph.payloads.reader`, whose errors it also raises.
 
-    A read that fails does not move the position, so it can be repeated. Use one reader for each thread.
+    A failed read does not move the position, so it can be retried. Use one reader for each thread.
     """
 
     def __init__(self, fetch: Fetch, route: str, opens: int) -> None:
@@ -56,10 +56,7 @@ class PayloadReader(io.RawIOBase):
         return position
 
     def readinto(self, buffer: WriteableBuffer, /) -> int:
-        """Fill a buffer and return the number of bytes.
-
-        They are fewer than fit only at the end of the payload.
-        """
+        """Fill a buffer and return the number of bytes read, which is short only at end of file."""
         view = memoryview(buffer).cast("B")
         wanted = min(len(view), self.size - self._position)
         done = 0
@@ -76,7 +73,7 @@ class PayloadReader(io.RawIOBase):
         return self.read(max(0, self.size - self._position)) or b""
 
     def save(self, path: os.PathLike[str] | str, progress: Callable[[int], object] | None = None) -> None:
-        """Write the whole payload to a file. When this returns, the file is complete and on the disk.
+        """Write the whole payload to a file. When this returns, the file is complete and on disk.
 
         Until then the data is in a file whose name ends in `.part`. After an error or a crash, call this
         again: chunks that this file has already are verified and not fetched.

@@ -1,4 +1,4 @@
-"""The text that an event has instead of a lazy payload: `lazy:INCARNATION:ROUTE TAG:NUMBER:TIME:ROOT`."""
+"""The reference that stands in for a lazy payload: `lazy:INCARNATION:ROUTE TAG:NUMBER:TIME:ROOT`."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The protocols between the components of Meshfold. Each can have another implementation.
+"""The interfaces between Meshfold's components, which allow alternative implementations.
 
-The public names are in `meshfold.core.ports`.
+The public API is `meshfold.core.ports`.
 """
 
 __all__ = ()

@@ -27,9 +27,9 @@ class Reason(IntEnum):
 
 @dataclass(frozen=True)
 class Decision:
-    """The answer to a request for access, with its reason.
+    """An access decision and its reason.
 
-    `because` is text for people; programs use `reason` and `allowed`.
+    `because` is a human-readable explanation. Programs should use `reason` and `allowed`.
     """
 
     reason: Reason
@@ -47,7 +47,7 @@ class Decision:
 
 
 class AccessDecider(Protocol):
-    """Decides about actions by grants. Everything is denied by default."""
+    """Authorizes actions based on grants. Everything is denied by default."""
 
     def decide(self, principal: bytes, action: Action, address: Address) -> Decision:
         """Return whether the identity with this 8-byte tag may take `action` on `address` now."""

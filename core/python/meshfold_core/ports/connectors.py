@@ -1,4 +1,4 @@
-"""What a connector implements, and the data that it exchanges with its node."""
+"""The interfaces that connectors implement, and the data that they exchange with their node."""
 
 from __future__ import annotations
 
@@ -17,26 +17,26 @@ __all__ = ("Reading", "Readings", "Secret", "Setup", "Sink", "Source", "TakesSet
 Secret: TypeAlias = str | Callable[[], str]
 
 REASON_CHARS_MAX: Final = 500
-#: A shorter line of a secret, such as a bracket, is no secret by itself.
+#: A shorter line of a multi-line secret, such as a bracket, is not redacted on its own.
 SECRET_LINE_CHARS_MIN: Final = 8
 
 
 @dataclass(slots=True)
 class Reading:
-    """One value or message of another system. Only a `good` one becomes an event.
+    """A value or message from an external system. Only a `good` reading becomes an event.
 
     >>> from meshfold.connectors import Reading
     >>> Reading(key="load", quality="bad", reason="the sensor has failed").value is None
     True
 
-    :param value: a value of the route's schema.
+    :param value: a value that matches the route's schema
     :param key: the key of the event, such as a tag or a topic
-    :param time: when the device has measured it. None: now
-    :param id: a reading is dropped if a recent one had the same key and id
-    :param quality: `uncertain` and `bad` are about a tag, and go to the quality route.
-        `refused` is a message that cannot be used, and goes to the route of refused records
-    :param reason: why it is not good
-    :param raw: the message as it has arrived. It is kept if the reading is refused
+    :param time: when the device measured the value. The default is now
+    :param id: the deduplication id. A reading is dropped if a recent one had the same key and id
+    :param quality: `uncertain` and `bad` describe a tag, and go to the quality route. `refused` marks an
+        unusable message, which goes to the route for rejected records
+    :param reason: why the quality is not `good`
+    :param raw: the original message, which is preserved if the reading is rejected
     """
 
     value: Any = None
@@ -50,15 +50,16 @@ class Reading:
 
 @dataclass(frozen=True, slots=True)
 class Readings:
-    """What one `Source.read` returns.
+    """The result of one `Source.read` call.
 
     >>> from meshfold.connectors import Reading, Readings
     >>> Readings([Reading(21.5, key="north")], offset=b"1").offset
     b'1'
 
-    :param items: in the order in which they are published
-    :param offset: saved with them, and given to the next `Source.open`. None: the last one stays
-    :param missing: why readings before these may be missing, if the source knows that. It shows as a gap
+    :param items: the readings, in the order in which they are published
+    :param offset: the source offset, which is committed with the readings and passed to the next
+        `Source.open`. None keeps the previous offset
+    :param missing: why earlier readings may be missing, if the source knows. It is reported as a gap
     """
 
     items: Sequence[Reading]
@@ -68,14 +69,15 @@ class Readings:
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """What a connector learns from its node when it is opened."""
+    """The context that a node passes to a connector when it opens it."""
 
-    #: of the source or sink
+    #: the name of the source or sink
     name: str
-    #: for a client id or a consumer group. It is the same in each run, and with failover on each node
+    #: a stable identifier to use as a client id or consumer group. It is the same in every run and, with
+    #: failover, on every node
     client: str
     route: Route[Any]
-    #: of a source: the last one that was saved
+    #: for a source: the last committed offset
     offset: bytes | None = None
     #: True for `meshfold network probe`. The source must leave no session,
     #: offset or acknowledgement at its peer
@@ -83,9 +85,9 @@ class Setup:
     _secrets: set[str] = field(default_factory=set[str], repr=False)
 
     def reveal(self, secret: Secret) -> str:
-        """Return the text of a secret.
+        """Return the value of a secret, and register it for redaction from error messages.
 
-        The node removes it from the errors that it shows. Raises what its function raises.
+        If the secret is a function, its exceptions propagate.
         """
         text = secret if isinstance(secret, str) else secret()
         if text:
@@ -102,7 +104,7 @@ class Setup:
         return " ".join(self.redact(text).split())[:REASON_CHARS_MAX]
 
     def redact(self, text: str) -> str:
-        """Return a text without the secrets that were revealed."""
+        """Return a string without the secrets that were revealed."""
         for secret in sorted(self._secrets, key=len, reverse=True):
             text = text.replace(secret, "REDACTED")
         return text
@@ -114,88 +116,85 @@ def _is_bare_timeout(error: BaseException) -> bool:
 
 @runtime_checkable
 class Source(Protocol):
-    """Brings readings of another system into a route. Give one to `Node.source`.
+    """Reads from an external system into a route. Pass one to `Node.source`.
 
-    The node calls `open`, and then `read` and `ack` in turns. After any error or timeout it calls `close`,
-    and after a pause `open` again, for ever. The calls run in the node's event loop, so they must not block.
+    The node calls `open`, and then alternates between `read` and `ack`. After any error or timeout, it calls
+    `close` and reopens the source after a backoff, indefinitely. All calls run in the node's event loop, so
+    they must not block.
     """
 
     @property
     def replays(self) -> bool:
-        """Whether the peer keeps readings while the source is away.
+        """Whether the external system retains readings while the source is offline.
 
-        If not, such a time shows as bad quality.
+        If it does not, an outage is reported as bad quality.
         """
         ...
 
     async def open(self, setup: Setup) -> None:
-        """Connect, and continue behind `setup.offset`."""
+        """Connect, and resume after `setup.offset`."""
         ...
 
     async def read(self) -> Readings:
-        """Wait for readings, and return those that are there, up to a few thousand.
+        """Wait for readings and return those that are available, up to a few thousand.
 
-        Raise if the peer is gone.
+        Raise an exception if the connection is lost.
         """
         ...
 
     async def ack(self) -> None:
-        """Tell the peer that all readings of the last `read` are on this node's disk,
-        or were dropped as repeats.
-        """
+        """Acknowledge the last `read`. Its readings are on this node's disk or were dropped as duplicates."""
         ...
 
     async def close(self) -> None:
-        """Disconnect. It is also called after an `open` that has failed or was cancelled."""
+        """Disconnect. This is also called after an `open` that failed or was cancelled."""
         ...
 
 
 @runtime_checkable
 class TakesSetpoints(Protocol):
-    """A source whose device can be written."""
+    """A source whose device accepts writes."""
 
     async def write(self, key: str, value: Any) -> Any:
-        """Write a value to a tag, at most once, and return the value that it has then.
+        """Write a value to a tag, at most once, and return the tag's resulting value.
 
-        A `read` may wait meanwhile.
+        A `read` may be pending at the same time.
 
-        :raises Rejected: if nothing was written. After any other error, that is not known
+        :raises Rejected: if nothing was written. After any other error, the outcome is unknown
         """
         ...
 
 
 @runtime_checkable
 class Sink(Protocol):
-    """Writes the events of a route to another system. Give one to `Node.sink`.
+    """Writes the events of a route to an external system. Pass one to `Node.sink`.
 
-    The node calls `open`, and then `write` for one list after the other. After any error but `Rejected`, or a
-    timeout, it calls `close`, and after a pause `open` again, for ever. The calls run in the node's event
-    loop, so they must not block.
+    The node calls `open`, and then `write` for one batch at a time. After a timeout or any error other than
+    `Rejected`, it calls `close` and reopens the sink after a backoff, indefinitely. All calls run in the
+    node's event loop, so they must not block.
     """
 
     async def open(self, setup: Setup) -> bytes | None:
-        """Connect, and return the offset that the peer has stored with its last events.
+        """Connect, and return the offset that the external system stored with its last events.
 
-        The node continues behind that.
-
-        Return empty bytes if the peer has no events, and None if it keeps no offset.
-        Then the node's own offset counts, and events can come twice after a failure.
+        The node resumes after that offset. Return empty bytes if the system has no events yet, and None if it
+        does not store offsets. With None, the node uses its own offset, and events may be delivered twice
+        after a failure.
         """
         ...
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
-        """Return when the peer has the events for good.
+        """Write a batch, and return once the external system has stored it durably.
 
-        Storing the offset in the same transaction makes that exactly once.
+        Storing the offset in the same transaction makes the write exactly-once. With failover, a node that
+        has lost its lease may still make a call, so fail if the stored offset differs from the last one that
+        you saw.
 
-        With failover, a node that has lost its lease may still make a call.
-        So fail if the peer has another offset than the last one.
-
-        :raises Rejected: if an event can never be written. The node tries the list again in halves, and makes
-            a dead letter of each event that is rejected alone
+        :raises Rejected: if an event can never be written. The node bisects the batch and retries, and
+            dead-letters each event that is rejected on its own
         """
         ...
 
     async def close(self) -> None:
-        """Disconnect. It is also called after an `open` that has failed or was cancelled."""
+        """Disconnect. This is also called after an `open` that failed or was cancelled."""
         ...

@@ -53,7 +53,7 @@ class ControlLog(Protocol):
         ...
 
     async def put(self, key: str, value: bytes) -> int:
-        """Write a value and return its log index. When this returns, the entry is committed and on the disk.
+        """Write a value and return its log index. When this returns, the entry is committed and on disk.
 
         :raises NotLeader: if this node is not the leader; the error names the leader
         :raises NoQuorum: if a majority cannot be reached

@@ -1,4 +1,4 @@
-"""The protocol for what a graph needs of the machine it runs on."""
+"""The interface through which a graph uses its host's clock and scheduler."""
 
 from __future__ import annotations
 
@@ -12,28 +12,26 @@ __all__ = ("GraphHost", "new_graph_host")
 
 
 class GraphHost(Clock, Protocol):
-    """Gives one graph its time, and does its waiting, in place of the operating system.
+    """Replaces the operating system as the source of time and blocking for one graph.
 
-    It runs one thread at a time.
-
-    The engine calls the system directly, so replacing `time` and `threading` does not reach it.
-    A graph with a clock of its own keeps that clock, and sets no alarm.
+    A host runs one thread at a time. It is needed because the engine makes system calls directly, so patching
+    `time` and `threading` has no effect on it. A graph with its own clock keeps that clock and sets no alarm.
     """
 
     def begin(self, advance: Callable[[], None]) -> None:
-        """Note what to call when the alarm rings. Called once, when the graph exists."""
+        """Register the alarm callback. Called once, after the graph is created."""
         ...
 
     def set_alarm(self, after_ns: int | None, /) -> None:
-        """Ring after so many ns, in place of the earlier alarm. None: do not ring."""
+        """Set the alarm to fire after `after_ns`, replacing any earlier alarm. None cancels it."""
         ...
 
     def wait(self, seconds: float, /) -> None:
-        """Block this thread until `notify`, for at most so many seconds."""
+        """Block this thread until `notify` is called, for at most `seconds`."""
         ...
 
     def notify(self) -> None:
-        """Let all threads that `wait` go on. It must not block, or use the graph."""
+        """Wake all threads that are in `wait`. This must not block or use the graph."""
         ...
 
     def failed(self, name: str, error: str, /) -> None:

@@ -87,7 +87,7 @@ class Transport(Protocol):
     async def connect(self) -> None:
         """Connect to the broker.
 
-        :raises TransportClosed: if the broker cannot be reached or refuses the login
+        :raises TransportClosed: if the broker cannot be reached or rejects the login
         :raises ConfigError: if the server is not a NATS server, or is too old
         """
         ...
@@ -115,17 +115,17 @@ class Transport(Protocol):
         ...
 
     async def request(self, subject: str, data: bytes, *, timeout_s: float) -> Message:
-        """Send a message and return the first answer.
+        """Send a message and return the first response.
 
-        :param timeout_s: seconds to wait for the answer
-        :raises TransportTimeout: if no answer arrived, or there is no subscriber
+        :param timeout_s: seconds to wait for the response
+        :raises TransportTimeout: if no response arrived, or there is no subscriber
         """
         ...
 
     async def barrier(self, timeout_s: float = 5.0) -> None:
         """Wait until the broker has processed all messages that were published before.
 
-        :raises TransportTimeout: if the broker did not answer within `timeout_s` seconds
+        :raises TransportTimeout: if the broker did not respond within `timeout_s` seconds
         :raises TransportClosed: if the transport was closed
         """
         ...

@@ -1,7 +1,7 @@
-"""Answers the commands of the query plane.
+"""The handlers for the commands of the query plane.
 
-The rows of an answer are sorted by key, so that the next page can continue after the last key.
-Answers contain only what the reader may see: a route without META_READ does not exist for the reader.
+The rows of a response are sorted by key, so that the next page can resume after the last key. A response
+contains only what the reader may see: a route without META_READ does not exist for that reader.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ if TYPE_CHECKING:
 
 __all__ = ("ANSWERS", "answer", "page", "visible")
 
-#: Largest size of a page in bytes. A larger row gets its own page.
+#: Maximum size of a page in bytes. A larger row gets its own page.
 PAGE_BYTES_MAX: Final = 256 * 1024
-#: Largest number of causes in one trace.
+#: Maximum number of causes in one trace.
 TRACE_EVENTS_MAX: Final = 10_000
 
 Keyed: TypeAlias = Iterator[tuple[str, say.Row]]
@@ -140,7 +140,7 @@ def describe(features: Features, sight: Sight, q: ask.Describe) -> Keyed:
 
 
 def topology(features: Features, sight: Sight, q: ask.Topology) -> Keyed:
-    """Yield routes, operators, readers and connections. Leave out everything that touches a hidden route."""
+    """Yield routes, operators, readers and connections. Omit everything that touches a hidden route."""
     seen = {r.address for r in features.kernel.routes() if sight.sees(Action.META_READ, r.addr)}
     yield from ((f"0 {address}", row) for address, row in catalog(features, sight, ask.Catalog()))
     infos = operators(features.kernel)
@@ -387,7 +387,7 @@ def validate(features: Features, sight: Sight, q: ask.Validate) -> Keyed:
 
 
 def explain_join(features: Features, sight: Sight, q: ask.ExplainJoin) -> Keyed:
-    """Yield the joins by name. Leave out joins with a hidden route."""
+    """Yield the joins by name. Omit joins with a hidden route."""
     shown = [
         record
         for record in features.joins.all()
@@ -454,7 +454,7 @@ ANSWERS: Final[dict[type[Any], Handler]] = {
 
 
 def answer(features: Features, sight: Sight, request: ask.Request) -> say.Answer:
-    """Return one page. A MeshfoldError becomes an answer with its code and text."""
+    """Return one page. A `MeshfoldError` becomes a response with its code and message."""
     try:
         request.checked()
         return page(ANSWERS[type(request.command)](features, sight, request.command), request)

@@ -1,4 +1,7 @@
-"""Runs queries directly in the process: returns the answer of the query service, but raises errors."""
+"""Direct, in-process queries.
+
+They return the same response as the query service, but raise errors instead of returning them.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ def ask(
     after: str,
     fields: dict[str, Any],
 ) -> say.Answer:
-    """Answer one query; see `Graph.query`.
+    """Run one query; see `Graph.query`.
 
     `watch` blocks until its deadline, so do not call it inside an observer.
     """

@@ -183,7 +183,7 @@ class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     :param limit: the number of rows in the page, 1 to 1000
     :param after: `next` of the previous page. Empty: the first page
-    :param deadline_ms: ms after the request until it is answered with an error instead
+    :param deadline_ms: the time in ms after which the request fails with an error response
     """
 
     command: Command
@@ -210,7 +210,7 @@ class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def command_of(name: str, fields: dict[str, Any]) -> Command:
-    """Make a command from its name and fields.
+    """Create a command from its name and fields.
 
     :raises WiringError: for an unknown command or field, or a missing one
     """

@@ -1,4 +1,4 @@
-"""The rows that queries return, and the answer that contains a page of them."""
+"""The rows that queries return, and the response that contains a page of them."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ class CreditRow(_Base, frozen=True):
 
 
 class EdgeCreditRow(_Base, frozen=True):
-    """The present credit of one edge; see `meshfold_core.flow.credit.CreditInfo`."""
+    """The current credit of one edge; see `meshfold_core.flow.credit.CreditInfo`."""
 
     route: str
     edge: str
@@ -114,7 +114,7 @@ class EdgeCreditRow(_Base, frozen=True):
 
 
 class ShadowRow(_Base, frozen=True):
-    """The present state of a write binding. Events are JSON documents."""
+    """The current state of a write binding. Events are JSON documents."""
 
     route: str
     write: str | None
@@ -147,7 +147,7 @@ class EventRow(_Base, frozen=True):
 
 
 class GapRow(_Base, frozen=True):
-    """A range of requested event numbers that are no longer retained."""
+    """A range of requested sequence numbers that are no longer retained."""
 
     route: str
     first: int
@@ -240,7 +240,7 @@ class AuditRow(_Base, frozen=True):
 
     @classmethod
     def of(cls, entry: AuditEntry) -> AuditRow:
-        """Make the row of an audit entry."""
+        """Create the row of an audit entry."""
         return cls(
             entry.number,
             entry.time,

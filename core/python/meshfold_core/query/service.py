@@ -1,4 +1,4 @@
-"""`QueryService`: answers queries that are published on a route."""
+"""The query service, which responds to queries that are published on a route."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 __all__ = ("QueryService", "query_routes")
 
-#: Largest number of open watches of one service.
+#: Maximum number of open watches of one service.
 WATCHES_MAX: Final = 64
 REQUESTS: Final[Schema[ask.Request]] = Schema.json(ask.Request, name="query-request")
 ANSWERS: Final[Schema[say.Answer]] = Schema.json(say.Answer, name="query-answer")
@@ -62,12 +62,11 @@ class _Watch:
 
 
 class QueryService(Closing):
-    """Answers the requests on its request route in order, with the given rights.
+    """Serves the requests on its request route in order, with the given permissions.
 
-    Made by `Graph.serve_queries`.
-
-    An answer has the request as its parent, and its correlation id, or else the id of the request.
-    A `watch` is answered with several pages; the last one has no `next`.
+    Created by `Graph.serve_queries`. A response has the request as its parent. Its correlation id is that of
+    the request, or else the request's event id. A `watch` produces several pages, the last of which has no
+    `next`.
     """
 
     def __init__(self, features: Features, owner: str, sight: Sight) -> None:
@@ -150,7 +149,7 @@ class QueryService(Closing):
             self._end(watch)
 
     def close(self) -> None:
-        """Stop answering and end all watches. Idempotent."""
+        """Stop serving and close all watches. Idempotent."""
         self._subscription.close()
         for watch in list(self._watches):
             self._end(watch)

@@ -1,4 +1,4 @@
-"""Finds mistakes in the wiring of a graph. Cycles without a queue are refused earlier, when they are made."""
+"""Validation of a graph's wiring. Cycles without a queue are rejected earlier, when they are created."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Schemas: the types of values on routes, and their encoding. Each kind of schema has its own module."""
+"""Schemas, which define the types of the values on routes and their encoding.
+
+Each kind of schema has its own module.
+"""
 
 from meshfold_core.schema.base import Schema
 from meshfold_core.schema.codec import VALUE_BYTES_MAX

@@ -1,8 +1,8 @@
-"""Arrow record batches: one IPC message for each batch, without the schema, which the route declares.
+"""The codec for Arrow record batches.
 
-Values may come from any library with the Arrow PyCapsule interface; pyarrow reads and validates them.
-Invariant: `meshfold_core.schema.arrow_message` checks each received message before a library parses it, and
-pyarrow validates it completely afterwards.
+Each batch is one IPC message without the schema, which the route declares. Values may come from any library
+that implements the Arrow PyCapsule interface. `meshfold_core.schema.arrow_message` checks every received
+message before a library parses it, and pyarrow fully validates it afterwards.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class ArrowCodec:
             self._schema = (schema if isinstance(schema, pa.Schema) else pa.schema(schema)).remove_metadata()
         except UNFIT as error:
             raise SchemaMismatch(
-                f"{str(schema)[:60]!r} is no Arrow schema: {said(error)}",
+                f"{str(schema)[:60]!r} is not an Arrow schema: {said(error)}",
                 fix="pass a schema of any library with the Arrow PyCapsule interface",
                 expected="an Arrow schema",
                 found=type(schema).__name__,
@@ -136,7 +136,7 @@ def _one_batch(value: Any) -> Any:
     if len(batches) > 1:
         batches = pa.Table.from_batches(batches).combine_chunks().to_batches()
     if len(batches) > 1:
-        raise ValueError("a table that is more than one batch; use publish_many")
+        raise ValueError("the table has more than one batch; use publish_many")
     return batches[0] if batches else pa.table(value).schema.empty_table().to_batches()[0]
 
 
@@ -172,7 +172,7 @@ def _equal_but_nullable(have: Any, want: Any) -> bool:
 
 
 def _refuse_stray_offsets(column: Any) -> None:
-    """Refuse invalid offsets of a column without rows.
+    """Reject invalid offsets of a column without rows.
 
     Full validation does not check them, but writing the column would fail.
 
@@ -189,13 +189,13 @@ def _refuse_stray_offsets(column: Any) -> None:
     if (narrow or wide) and not len(column):
         offsets = column.buffers()[1]
         if offsets is not None and any(memoryview(offsets).cast("B")[: 4 if narrow else 8]):
-            raise ValueError("offsets of a column without rows")
+            raise ValueError("a column without rows has non-zero offsets")
     if kinds.is_list(type_) or kinds.is_large_list(type_) or kinds.is_fixed_size_list(type_):
         _refuse_stray_offsets(column.values)
 
 
 def _refuse_nulls(column: Any, field: Any) -> None:
-    """Refuse a null where the schema does not allow one, at any depth.
+    """Reject a null where the schema does not allow one, at any depth.
 
     :raises ValueError: if there is one
     """
@@ -230,7 +230,7 @@ def _column(values: Any) -> Any:
 def scalar_rows(kind: str, values: Any) -> Rows:
     """Return the rows of an Arrow array for a scalar schema.
 
-    Numbers are converted only if the result is exact. Nulls are refused.
+    Numbers are converted only if the result is exact. Nulls are rejected.
     """
     array = _column(values)
     kinds = pa.types
@@ -258,7 +258,7 @@ def scalar_rows(kind: str, values: Any) -> Rows:
 def struct_rows(values: Any, dtype: Any) -> Any:
     """Return the rows of a batch as a structured NumPy array, with columns matched by name.
 
-    Numbers are converted only if the result is exact. Nulls are refused.
+    Numbers are converted only if the result is exact. Nulls are rejected.
     """
     import numpy
 

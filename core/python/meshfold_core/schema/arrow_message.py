@@ -1,8 +1,8 @@
-"""Checks that a received Arrow message is not compressed, before a library reads it.
+"""A guard against decompression bombs in received Arrow messages.
 
-A compressed message states its uncompressed size, and a reader would allocate that size first. Routes carry
-uncompressed messages; the mesh compresses frames with its own limit. The message is a flatbuffer: tables with
-a vtable of 16-bit slots.
+A compressed message states its uncompressed size, and a reader would allocate that size first. Routes
+therefore accept only uncompressed messages; the mesh compresses frames with its own limit. The message is a
+flatbuffer: tables with a vtable of 16-bit slots.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ def check_message(data: bytes) -> None:
     :raises ValueError: if they are not
     """
     if len(data) < 8 or data[:4] != _CONTINUATION:
-        raise ValueError("no Arrow message")
+        raise ValueError("the data is not an Arrow message")
     (size,) = struct.unpack_from("<i", data, 4)
     if size < 8 or size > len(data) - 8:
-        raise ValueError("an Arrow message with a wrong length")
+        raise ValueError("the Arrow message has an invalid length")
     meta = data[8 : 8 + size]
     try:
         message = _u32(meta, 0)
         kind = _slot(meta, message, _HEADER_TYPE)
         if kind is None or meta[kind] != _RECORD_BATCH:
-            raise ValueError("an Arrow message that is no record batch")
+            raise ValueError("the Arrow message is not a record batch")
         header = _slot(meta, message, _HEADER)
         if header is None:
-            raise ValueError("an Arrow message without header")
+            raise ValueError("the Arrow message has no header")
         if _slot(meta, header + _u32(meta, header), _COMPRESSION) is not None:
             raise ValueError("a compressed Arrow body")
     except (struct.error, IndexError):
-        raise ValueError("an Arrow message with wrong offsets") from None
+        raise ValueError("the Arrow message has invalid offsets") from None
 
 
 def _u32(meta: bytes, at: int) -> int:

@@ -1,8 +1,7 @@
-"""Converts Arrow types to plain JSON and back.
+"""Conversion between Arrow types and plain JSON.
 
-This is the part of an Arrow schema that belongs to a route's identity.
-
-Types whose values need more than the batch itself are not supported: dictionaries, unions and extensions.
+The JSON form is the part of an Arrow schema that counts towards a route's identity. Dictionaries, unions and
+extension types are not supported, because their values depend on data outside the batch.
 """
 
 from __future__ import annotations
@@ -57,7 +56,7 @@ def _document(type_: Any, depth: int) -> Any:  # noqa: C901 - one branch for eac
         return {key: field_document(type_.value_field, depth + 1)}
     if kinds.is_struct(type_) and type_.num_fields > 0:
         return {"struct": [field_document(type_.field(i), depth + 1) for i in range(type_.num_fields)]}
-    raise _refused(text, "its bytes depend on more than the batch")
+    raise _refused(text, "its values depend on data outside the batch")
 
 
 def _refused(text: str, why: str) -> SchemaMismatch:

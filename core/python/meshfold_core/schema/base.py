@@ -1,7 +1,7 @@
-"""`Schema`: how the values of a route are encoded, with an identity that readers compare.
+"""The `Schema` class, which encodes the values of a route and has an identity that readers compare.
 
 The identity is the hash of the schema's descriptor, so two processes that declare the same type agree without
-a registry. Decoding never runs code from the data: there is no pickle, YAML or marshal codec.
+a schema registry. Decoding never runs code from the data: there is no pickle, YAML or marshal codec.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 __all__ = ("Schema",)
 
 T = TypeVar("T")
-#: For class methods. With `T`, pyright would take the type from the class, which has none.
+#: Used by class methods. With `T`, pyright would infer the type from the unparameterized class.
 Value = TypeVar("Value")
 Old = TypeVar("Old")
 Result = TypeVar("Result")
@@ -48,14 +48,14 @@ Bytes: TypeAlias = bytes
 Integer: TypeAlias = int
 Boolean: TypeAlias = bool
 MergeRule = Literal["last_writer", "max", "union", "counter"]
-#: Converters that one schema remembers.
+#: The maximum number of converters that a schema caches.
 CONVERTERS_MAX: Final = 64
 
 
 class Schema(Generic[T]):
     """The type of a route's values and their encoding. Immutable.
 
-    Make one with `Schema.of(type)`, or with `Schema.float()` and the other class methods.
+    Create one with `Schema.of(type)`, or with `Schema.float()` and the other class methods.
 
     >>> from dataclasses import dataclass
     >>> @dataclass
@@ -66,17 +66,16 @@ class Schema(Generic[T]):
     >>> Schema.float("°C") == Schema.float("°F"), Schema.float("°C").id == Schema.float("°C").id
     (False, True)
 
-
     :param kind: bytes, float, int, bool, str, json, protobuf, numpy, tensor or arrow
-    :param name: a name for listings and messages.
-        For a scalar it also says what the values mean, so readers compare it
+    :param name: the name shown in listings and messages. For a scalar it also conveys the meaning of the
+        values, so readers compare it
     :param unit: the unit of the values, such as `°C`. Part of the identity
-    :param version: the version of the type, from 1. Raise it for a change that is not compatible. Readers
-        reject events of other versions, except those registered with `accepts`
+    :param version: the version of the type, starting at 1. Increment it for an incompatible change. Readers
+        reject events of other versions unless they are registered with `accepts`
     :param codec: encodes and decodes values. None for scalars, which the engine encodes itself
     :param merge: see `merged`
-    :raises SchemaMismatch: if the version is not an int from 1 to 2^31 - 1,
-        or the merge rule does not fit the type
+    :raises SchemaMismatch: if the version is not an int from 1 to 2^31 - 1, or the merge rule does not apply
+        to the type
     """
 
     def __init__(
@@ -107,14 +106,15 @@ class Schema(Generic[T]):
         #: the schemas whose events are converted to this one, by identity; see `accepts`
         self.upcasters: dict[Bytes, Upcaster] = {}
         descriptor = self.descriptor()
-        #: the descriptor as JSON. Save it with values, so that a later program can get their `converter`
+        #: the descriptor as JSON. Store it with the values, so that a later program can get a `converter` for
+        #: them
         self.description: Bytes = canonical(descriptor)
         #: first 8 bytes of SHA-256 of the canonical descriptor
         self.id: Bytes = identity_of(descriptor)
         self._converters: dict[Bytes, Convert] = {}
 
     def __getstate__(self) -> dict[Text, Any]:
-        """A copy finds its own converters."""
+        """Omit the converter cache from copies."""
         return self.__dict__ | {"_converters": {}}
 
     @classmethod
@@ -153,14 +153,14 @@ class Schema(Generic[T]):
 
     @classmethod
     def str(cls, name: Text = "str", *, version: Integer = 1) -> Schema[str]:
-        """Text, encoded as UTF-8. Text with lone surrogates is not accepted."""
+        """Strings, encoded as UTF-8. Strings with lone surrogates are rejected."""
         return cast("Schema[str]", cls("str", name=name, version=version))
 
     @classmethod
     def json(cls, of: type[Value], *, name: Text | None = None, version: Integer = 1) -> Schema[Value]:
         """JSON of a dataclass, `msgspec.Struct`, `TypedDict` or pydantic model.
 
-        Writers and readers validate it.
+        Both writers and readers validate values.
 
         Only the fields of the declared type are written, not those that a subclass adds.
 
@@ -172,10 +172,9 @@ class Schema(Generic[T]):
         ...
         meshfold_core.errors.DecodeError: not a reading: Expected `float`, got `str` - at `$.celsius`
 
-
         :param of: the type. `typing.Any` accepts any JSON
-        :param name: the name of the schema. None: the name of the type
-        :param version: the version of the type, from 1
+        :param name: the name of the schema. The default is the name of the type
+        :param version: the version of the type, starting at 1
         :raises SchemaMismatch: if the type has no JSON form, or pydantic does not write all its fields,
             such as secrets
         """
@@ -229,12 +228,10 @@ class Schema(Generic[T]):
         name: Text | None = None,
         version: Integer = 1,
     ) -> Schema[NDArray[Any]]:
-        """Arrays of numbers, each with its own shape.
+        """Numeric arrays whose shape may differ from event to event.
 
-        Publishing copies one once, and readers get read-only views.
-
-        Annotate the fields of a dataclass or `msgspec.Struct` with it,
-        to send tensors together with plain fields:
+        Publishing copies the array once, and readers get read-only views. To send tensors together with plain
+        fields, use this schema as an annotation in a dataclass or `msgspec.Struct`:
 
         >>> from dataclasses import dataclass
         >>> from typing import Annotated
@@ -247,10 +244,9 @@ class Schema(Generic[T]):
         >>> sounds.decode(sounds.encode(Sound(numpy.arange(3, dtype="int16"), 8000.0)))
         Sound(samples=array([0, 1, 2], dtype=int16), rate=8000.0)
 
-
         :param dtype: a NumPy dtype of bools, ints, floats or complex numbers
-        :param rank: the number of axes, up to 16.
-            Or the length of each, with None for any length, such as `(None, 3)`
+        :param rank: the number of axes, up to 16, or a tuple with the length of each axis, where None allows
+            any length, such as `(None, 3)`
         :param unit: the unit of the numbers. Part of the identity, except in a record
         :raises SchemaMismatch: if the dtype or the rank is not valid, or NumPy is not installed
         """
@@ -261,10 +257,11 @@ class Schema(Generic[T]):
 
     @staticmethod
     def empty_tensor(shape: Sequence[Integer], dtype: Any) -> NDArray[Any]:
-        """Return an array to fill, like `numpy.empty`. An event takes over its memory, instead of copying it.
+        """Allocate an array, like `numpy.empty`, that can be published without a copy.
 
-        That holds for the only tensor of a value, from 64 KiB. The array is read-only once it is published.
-        Do not write to it through a view that you made earlier, because that would change the event.
+        The event takes ownership of the memory if the array is the only tensor in the value and is at least
+        64 KiB. Once published, the array is read-only. Do not write to it through a view that you created
+        earlier, because that would modify the event.
 
         >>> frames = route("gate", "camera", "frames", schema=Schema.tensor("uint8", 3))
         >>> pixels = Schema.empty_tensor((480, 640, 3), "uint8")
@@ -272,7 +269,6 @@ class Schema(Generic[T]):
         >>> event = graph.publish(frames, pixels)
         >>> pixels.flags.writeable
         False
-
 
         :param shape: the length of each axis
         :param dtype: anything that `numpy.dtype` accepts
@@ -324,7 +320,7 @@ class Schema(Generic[T]):
 
     @classmethod
     def from_descriptor(cls, descriptor: dict[Text, Any]) -> Schema[Any]:
-        """Return the schema that another process described with `descriptor()`. It has the same identity.
+        """Return the schema that another process described with `descriptor()`. The identity is preserved.
 
         JSON values are decoded as dicts, because the Python type is not known. If the library of the schema's
         kind is not installed, the schema has its name and identity but rejects all values.
@@ -359,8 +355,7 @@ class Schema(Generic[T]):
         >>> Schema.float().decode(convert(Schema.int().encode(3)))
         3.0
 
-
-        :param description: the `description` of the schema that wrote the values
+        :param description: the `description` of the writer's schema
         :raises SchemaMismatch: if its values cannot be converted.
             The field `newer` says whether it has a higher version
         """
@@ -378,11 +373,11 @@ class Schema(Generic[T]):
         return convert
 
     def adapt(self, writer: Schema[Any], data: Bytes) -> Bytes:
-        """Return a value of a schema with a compatible shape in this one.
+        """Convert an encoded value from a schema with a compatible shape to this schema.
 
-        Use `converter`, which checks that first.
+        Prefer `converter`, which checks compatibility first.
 
-        :raises DecodeError: if the bytes are not valid, or this schema does not have the value
+        :raises DecodeError: if the bytes are invalid, or this schema cannot represent the value
         """
         unfit: tuple[type[BaseException], ...] = (EncodeError, *_unfit(self.kind))
         try:
@@ -405,10 +400,10 @@ class Schema(Generic[T]):
     ) -> Schema[T]:
         """Return a copy of this schema that also accepts events of another version.
 
-        They are converted when they enter a graph. The identity of the schema stays the same. Versions that
-        `older` accepts are accepted, too. Without a mapper, fields are matched by name: those that are added
-        or removed need defaults, and types may only widen. Between nodes, a compatible schema of the same
-        version needs no `accepts`.
+        Such events are converted when they enter a graph. The identity of the schema does not change, and the
+        versions that `older` accepts are accepted too. Without a mapper, fields are matched by name: added or
+        removed fields need defaults, and types may only widen. Between nodes, a compatible schema of the same
+        version does not need `accepts`.
 
         >>> from dataclasses import dataclass
         >>> @dataclass
@@ -423,15 +418,15 @@ class Schema(Generic[T]):
         >>> readings.upcast(Schema.of(OldReading).id, b'{"fahrenheit":212.0}')
         b'{"celsius":100.0}'
 
-
         :param older: the schema of the events, or its type
         :param mapper: converts a value of `older` to a value of this schema.
             If it raises, the event is rejected
-        :param keep_state: let operators go on with a state that was saved with `older`. The mapper converts
-            the values that wait in windows and joins. Sums, keys and the states of functions stay as they
-            are, so they must still be right. By default such a state is refused. Not for scalars
+        :param keep_state: let operators resume from state that was saved with `older`. The mapper converts
+            the values that are buffered in windows and joins. Sums, keys and the state of functions are not
+            converted, so they must still be valid. By default such state is rejected. Not supported for
+            scalars
         :raises SchemaMismatch: with reason `compat` if the versions are not compatible without a mapper, or
-            `older` is registered already
+            `older` is already registered
         """
         require_plain("a schema", mapper)
         from meshfold_core.schema.compatibility import register
@@ -442,17 +437,17 @@ class Schema(Generic[T]):
         return accepting
 
     def merged(self, rule: MergeRule) -> Schema[T]:
-        """Return a copy for a `latest` route whose keys several sites write. `Node.merge` applies the rule.
+        """Return a copy for a `latest` route whose keys are written by several sites. `Node.merge` applies
+        the rule.
 
         The rule is part of the identity, so sites cannot disagree about it.
 
         >>> Schema.int().merged("counter").merge
         'counter'
 
-
-        :param rule: `last_writer` by the hybrid clock, the `max` of numbers, the `union` of lists or sets, or
-            `counter`: the sum of the sites' numbers
-        :raises SchemaMismatch: if the rule is unknown, or does not fit the type
+        :param rule: `last_writer` (last writer wins, by the hybrid clock), `max` for numbers, `union` for
+            lists or sets, or `counter` for the sum of all sites' numbers
+        :raises SchemaMismatch: if the rule is unknown, or does not apply to the type
         """
         combined: Schema[T] = Schema(
             self.kind,
@@ -466,7 +461,7 @@ class Schema(Generic[T]):
         return combined
 
     def upcast(self, identity: Bytes, data: Bytes) -> Bytes:
-        """Convert the bytes of an event from the schema with this identity to the present schema.
+        """Convert the bytes of an event from the schema with this identity to this schema.
 
         :raises SchemaMismatch: if this schema does not accept the other one
         :raises DecodeError: if the bytes are not valid for the other schema, or its mapper raises
@@ -486,7 +481,7 @@ class Schema(Generic[T]):
     def descriptor(self) -> dict[Text, Any]:
         """Return the kind, name, version, unit, merge rule and shape as plain JSON data.
 
-        The identity is made from it.
+        The identity is derived from it.
         """
         described: dict[Text, Any] = {"kind": self.kind, "name": self.name, "version": self.version}
         if self.unit is not None:
@@ -501,7 +496,7 @@ class Schema(Generic[T]):
         """Encode a value.
 
         :param where: the route, for error messages
-        :raises EncodeError: if the value does not fit the schema, or has more than 64 MiB
+        :raises EncodeError: if the value does not match the schema, or is larger than 64 MiB
         """
         if self.codec is None:
             return encode_scalar(self.kind, where or self.name, value)
@@ -516,7 +511,7 @@ class Schema(Generic[T]):
         return data
 
     def encode_parts(self, value: T, where: Text) -> object:
-        """Encode a value with tensors as buffers that the engine joins or takes over.
+        """Encode a value with tensors as buffers that the engine concatenates or takes ownership of.
 
         Raises the errors of `encode`.
         """
@@ -526,13 +521,13 @@ class Schema(Generic[T]):
     def rows(self, values: Any, where: Text = "") -> Rows | None:
         """Encode many values as one buffer, with a row width or offsets.
 
-        None if they have to be encoded one by one.
+        Returns None if they have to be encoded one by one.
 
         NumPy arrays and objects with the Arrow PyCapsule interface are encoded without a Python object
         for each value.
 
         :param where: the route, for error messages
-        :raises EncodeError: if one of the values does not fit
+        :raises EncodeError: if one of the values does not match the schema
         """
         if self.codec is not None:
             return self._guard(self.codec.rows, values, where)
@@ -553,7 +548,7 @@ class Schema(Generic[T]):
             raise
         except _unfit(self.kind) as error:
             raise EncodeError(
-                f"{where or 'the route'} does not take this value: {said(error)}",
+                f"{where or 'the route'} does not accept this value: {said(error)}",
                 fix=f"publish a valid {self.name}",
                 route=where,
                 schema=self.name,
@@ -584,7 +579,7 @@ class Schema(Generic[T]):
     def plain(self, value: T) -> Any:
         """Return a value as plain JSON data for display and logs.
 
-        Bytes are hex text; NaN and infinities are their names.
+        Bytes become hex strings, and NaN and infinities become their names.
         """
         return finite(value) if self.codec is None else self.codec.plain(value)
 
@@ -599,7 +594,7 @@ def _check_merge(rule: object, kind: str, codec: Codec | None) -> None:
         rule == "last_writer" or (rule == "union" and is_list) or (rule in ("max", "counter") and is_number)
     ):
         raise SchemaMismatch(
-            f"{rule!r} is not a merge rule for this type",
+            f"{rule!r} is not a valid merge rule for this type",
             fix="use last_writer for any type, max or counter for numbers, union for lists and sets",
             expected=", ".join(get_args(MergeRule)),
             found=str(rule)[:80],

@@ -1,10 +1,8 @@
-"""`Changes`: how the schema that reads differs from the one that wrote.
+"""Schema evolution: the differences between a reader's schema and a writer's schema.
 
-It compares descriptors, so it needs no library.
-
-A schema reads another one by itself if every value of that one means the same in it: fields with defaults
-were added or removed, but not both, and numbers, enums, unions and limits only widen. Descriptors may come
-from other nodes, so the work is bounded.
+The comparison works on descriptors, so it needs no codec library. A reader converts automatically if every
+writer value keeps its meaning: fields with defaults were added or removed (but not both), and numbers, enums,
+unions and limits only widen. Descriptors may come from other nodes, so the cost of a comparison is bounded.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ __all__ = ("Changes", "StepBudget", "compare")
 #: and a pair of JSON types takes `PAIR_STEPS`.
 STEPS_MAX: Final = 200_000
 PAIR_STEPS: Final = 10
-#: Differences of one sort that are kept.
+#: The maximum number of differences of each kind that are listed.
 LISTED_MAX: Final = 8
 #: The numbers of protobuf's types: written, and read with the same bytes.
 #: int32 and uint32 to 64 bits, and sint32 to sint64.
@@ -57,7 +55,7 @@ class StepBudget:
 
 @dataclass(slots=True)
 class Changes:
-    """The differences, as phrases for people."""
+    """The differences between two schemas, as human-readable phrases."""
 
     #: what only a mapper can convert
     breaking: list[str] = field(default_factory=list[str])
@@ -69,7 +67,7 @@ class Changes:
 
     @property
     def obstacles(self) -> list[str]:
-        """Why the values are not read without `accepts`. Empty if they are."""
+        """The reasons why the values cannot be read without `accepts`. Empty if they can."""
         reasons = [*self.renamed, *self.breaking]
         if self.added and self.removed:
             reasons.append(f"field {self.removed[0]} is removed while {self.added[0]} is added")
@@ -173,7 +171,7 @@ class _JsonComparison:
         return changes
 
     def _enum(self, shape: Shape) -> dict[str, Any]:
-        """Return the values of an enum by their texts."""
+        """Return the values of an enum by their strings."""
         if id(shape) not in self._enums:
             self._budget.spend(len(shape["enum"]))
             self._enums[id(shape)] = {_text_of(value): value for value in shape["enum"]}
@@ -239,7 +237,7 @@ _JSON_TYPES: Final[dict[type, tuple[str, ...]]] = {
 
 
 def _text_of(value: Any) -> str:
-    """Return a text that differs for values of different types, such as 1, 1.0 and True."""
+    """Return a string that differs for values of different types, such as 1, 1.0 and True."""
     return repr(value) if type(value) in _JSON_TYPES else json.dumps(value, sort_keys=True)
 
 

@@ -1,5 +1,6 @@
-"""The interface between `Schema` and the codecs of its kinds:
-encode, decode, and a shape for the identity.
+"""The interface between `Schema` and its codecs.
+
+A codec encodes and decodes values, and provides the shape that is part of the schema's identity.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ def canonical(descriptor: dict[str, Any]) -> bytes:
 def identity_of(descriptor: dict[str, Any]) -> bytes:
     """Return the identity of a schema.
 
-    The name of a record is usually that of a class, and is no part of it.
+    The name of a record is usually that of a class, and is not part of the identity.
     """
     if descriptor["kind"] in ("json", "tensor"):
         descriptor = {key: part for key, part in descriptor.items() if key != "name"}

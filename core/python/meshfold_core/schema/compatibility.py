@@ -1,8 +1,8 @@
-"""Conversions between versions of a schema: which events a reader accepts in addition to its own version.
+"""Conversion between versions of a schema.
 
-Rules: events are converted when they enter the reader's graph, so everything behind that sees one schema. A
-compatible schema is converted by itself (`meshfold_core.schema.changes`). Any other one must be registered,
-or be compatible with one that is.
+Events are converted when they enter the reader's graph, so everything downstream sees a single schema. A
+compatible schema is converted automatically (`meshfold_core.schema.changes`). Any other schema must be
+registered with `Schema.accepts`, or be compatible with one that is.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ __all__ = (
     "rewrite_payloads",
 )
 
-#: Largest number of other schemas that one schema accepts, including indirect ones.
+#: Maximum number of other schemas that one schema accepts, including indirect ones.
 UPCASTERS_MAX: Final = 64
 _UINT_BYTES_MAX: Final = 10
 
@@ -58,7 +58,7 @@ class Upcaster:
 
     schema: Version
     mapper: Callable[[Any], Any]
-    #: whether what operators have computed from its values stays right
+    #: whether operator state that was computed from its values remains valid
     keeps_state: bool
 
     def upcast(self, to: Version, data: bytes) -> bytes:
@@ -100,7 +100,7 @@ def register(
         raise _refused(to, older, "it is registered already", "keep one of the two")
     if keep_state and mapper is not None and older.codec is None:
         why = "operators save a scalar without its route, so they cannot convert it"
-        raise _refused(to, older, why, "leave out keep_state")
+        raise _refused(to, older, why, "omit keep_state")
     keeps_state = keep_state or mapper is None
     step = mapper or _without_mapper(to, older)
     updated = dict(known)
@@ -172,7 +172,7 @@ def find_converter(
 
 
 def keeps_state_of(to: Version, written: dict[str, Any]) -> bool:
-    """Return whether what was computed from values of the schema with a descriptor stays right for `to`."""
+    """Return whether state that was computed under the described schema remains valid for `to`."""
     if (way := to.upcasters.get(identity_of(written))) is not None:
         return way.keeps_state
     if not compare(to.descriptor(), written).obstacles:
@@ -184,9 +184,10 @@ def keeps_state_of(to: Version, written: dict[str, Any]) -> bool:
 def check_successor(
     route: str, new: dict[str, Any], earlier: Iterable[dict[str, Any]], budget: StepBudget | None = None
 ) -> None:
-    """Check the descriptor of a producer against those that its route has had.
+    """Check a producer's descriptor against the earlier schemas of its route.
 
-    It may be one of them, as after a rollback. Otherwise it must read all of them that have its version.
+    The descriptor may equal an earlier one, as after a rollback. Otherwise it must be able to read all
+    earlier schemas that have the same version.
 
     :param budget: for all comparisons together. None gives each its own
     :raises SchemaMismatch: with reason `compat` if it does not

@@ -1,4 +1,4 @@
-"""Makes schemas from the descriptors of other processes, such as those in manifests and catalogs."""
+"""Reconstruction of schemas from the descriptors of other processes, as found in manifests and catalogs."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def _codec(kind: str, name: str, shape: dict[str, Any]) -> Codec:
 class _Absent:
     """The codec of a schema whose library is not installed.
 
-    It has a name and identity, and refuses all values.
+    It has a name and identity, and rejects all values.
     """
 
     def __init__(self, name: str, shape: dict[str, Any], why: SchemaMismatch) -> None:

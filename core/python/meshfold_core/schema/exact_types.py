@@ -1,8 +1,8 @@
-"""Describes a type for `native/src/records.rs`, which checks that a value has exactly that type.
+"""Exact type descriptions for the fast path in `native/src/records.rs`.
 
-Invariant: msgspec writes such a value as JSON that passes `check_json`, and that it reads as an equal value.
-A type for which that does not always hold has no description: one with constraints, with `__post_init__`, or
-with parts that may be anything.
+The native code checks that a value has exactly the described type. For such a value, msgspec writes JSON that
+passes `check_json` and decodes to an equal value. A type for which this is not guaranteed has no description:
+one with constraints, with `__post_init__`, or with untyped parts.
 """
 
 from __future__ import annotations

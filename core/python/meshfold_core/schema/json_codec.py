@@ -1,8 +1,8 @@
-"""JSON of dataclasses, msgspec structs, typed dicts and pydantic models.
+"""The JSON codec for dataclasses, msgspec structs, typed dicts and pydantic models.
 
 Invariant: writers and readers apply the same strict check before a library parses the bytes (`check_json`,
 native): UTF-8, no duplicate keys, depth at most 128, ints within 64 bits, finite numbers. Values that JSON
-would silently change, such as NaN to null, are refused when they are published. Published JSON has exactly
+would silently change, such as NaN to null, are rejected when they are published. Published JSON has exactly
 the fields of the declared type, even if the value has a subclass.
 """
 
@@ -41,10 +41,11 @@ class JsonCodec:
         builtins: Callable[[Any], Any],
         exact: Description | None = None,
     ) -> None:
-        #: what routes try first. It leaves unusual values and all errors to `encode` and `decode`
+        #: the fast path that routes try first. It falls back to `encode` and `decode` for unusual values and
+        #: all errors
         self.records = RecordCodec(exact, write, read)
         self.shape = given if declared is None else normal_form(given)
-        #: whether the type refuses a field that it does not have
+        #: whether the type rejects a field that it does not have
         self.is_closed = declared is not None and _is_closed(given)
         #: the Python type; None if only the shape is known
         self.declared = declared
@@ -78,7 +79,7 @@ class JsonCodec:
             _refuse_nonfinite(self._builtins(value))
         data = self._write(value)
         check_json(data)
-        # Decoding and encoding again refuses values that a reader could not decode,
+        # Decoding and encoding again rejects values that a reader could not decode,
         # and removes fields of subclasses.
         return self._write(self._read(data))
 
@@ -88,7 +89,7 @@ class JsonCodec:
         return self._read(data)
 
     def adapt(self, data: bytes, writer: Codec) -> bytes:
-        """Add the defaults of new fields, and leave out those that this type does not have."""
+        """Add the defaults of new fields, and omit those that this type does not have."""
         if self.is_closed:
             data = _ENCODER.encode(_known_fields(_plain_json(data), self.shape, self.shape))
         return self._write(self.decode(data))
@@ -103,7 +104,7 @@ class JsonCodec:
 
 
 def json_codec(of: Any) -> Codec:
-    """Make the codec of a type. pydantic encodes the types that have one of its models,
+    """Create the codec of a type. pydantic encodes the types that have one of its models,
     and msgspec all other types.
 
     :raises SchemaMismatch: if the type has no JSON form, or one that lacks a field
@@ -122,7 +123,7 @@ def json_codec(of: Any) -> Codec:
         ) from None
     if omitted := list(_omitted_defaults(msgspec.inspect.type_info(of), set())):
         raise SchemaMismatch(
-            f"{', '.join(omitted[:8])} would be left out of the JSON, and be null in tables and exports",
+            f"{', '.join(omitted[:8])} would be omitted from the JSON, and be null in tables and exports",
             fix="remove omit_defaults=True, or use None as the default",
             expected="fields that are written",
             found=repr(of),
@@ -131,7 +132,7 @@ def json_codec(of: Any) -> Codec:
 
 
 def _omitted_defaults(part: object, seen: set[int]) -> Iterator[str]:
-    """Yield the fields with a default other than None that `omit_defaults` leaves out,
+    """Yield the fields with a default other than None that `omit_defaults` omits,
     in a part of a `type_info`.
     """
     if id(part) in seen:
@@ -173,7 +174,7 @@ def _pydantic(of: Any) -> Codec:
     if lost:
         raise SchemaMismatch(
             f"{name} does not keep all its fields as JSON: {'; '.join(lost[:8])}",
-            fix="use plain types on a sealed route, or give the field a serializer",
+            fix="use plain types on an encrypted route, or give the field a serializer",
             expected="fields that are written",
             found=name,
         )

@@ -1,9 +1,8 @@
-"""The normal form of a JSON type: the part of JSON Schema that says which values there are,
-written in one way only.
+"""The normal form of a JSON type: a canonical subset of JSON Schema.
 
-Libraries and their versions describe one type in different words. The normal form has no documentation, no
-names of classes and no values of defaults, so none of that is part of a schema's identity.
-docs/reference/schemas.md lists its keywords.
+Libraries, and their versions, describe the same type differently. The normal form omits documentation, class
+names and default values, so none of these affect a schema's identity. docs/reference/schemas.md lists its
+keywords.
 """
 
 from __future__ import annotations
@@ -114,7 +113,7 @@ class _Normaliser:
         return unique[0] if len(unique) == 1 else {"anyOf": unique}
 
     def _outline(self, member: Shape) -> str:
-        """Return a text that orders the members of a union, whatever their classes are called."""
+        """Return a string that orders the members of a union, whatever their classes are called."""
         node = _unwrapped(member)
         node = self._target(node) if "$ref" in node else node
         fields = sorted(node.get("properties", {}).items())

@@ -1,7 +1,7 @@
-"""NumPy arrays of one dtype and shape: the bytes of the array in C order, little-endian.
+"""The codec for NumPy arrays of a fixed dtype and shape, stored in C order and little-endian.
 
 Invariants: the bytes contain only the values, without objects, padding (which could leak old memory) or
-big-endian numbers. Decoding refuses values that would make NumPy fail later: bools other than 0 and 1, and
+big-endian numbers. Decoding rejects values that would make NumPy fail later: bools other than 0 and 1, and
 text beyond Unicode.
 """
 
@@ -52,7 +52,9 @@ class NumpyCodec:
     def _fits(self, value: Any, lead: int = 0) -> Any:
         """Return `value` as a contiguous array of this dtype and shape, with `lead` further axes in front."""
         if isinstance(value, numpy.ma.MaskedArray):
-            raise TypeError("a masked array; fill it first, the mask does not travel")
+            raise TypeError(
+                "masked arrays are not supported, because the mask is not encoded; fill the array first"
+            )
         if not isinstance(value, numpy.ndarray | numpy.generic):
             raise TypeError(f"expected an array, got {type(value).__name__}")
         if value.dtype != self.dtype:
@@ -98,7 +100,7 @@ class NumpyCodec:
         return self.encode(numpy.asarray(writer.decode(data)).astype(self.dtype))
 
     def column(self, data: bytes, count: int) -> Any:
-        """Return many values as one read-only array with one further axis in front."""
+        """Return many values as one read-only array with an additional leading axis."""
         if self._free:
             return None
         if len(data) != count * self.width:
@@ -117,7 +119,7 @@ class NumpyCodec:
             check(part)
 
     def rows(self, values: Any) -> Rows | None:
-        """Return the rows of an array with one further axis in front,
+        """Return the rows of an array with an additional leading axis,
         or of an Arrow batch for a structured dtype.
         """
         if isinstance(values, numpy.ndarray) and not self._free:
@@ -156,7 +158,9 @@ def _dtype(given: Any) -> Any:
         dtype = numpy.dtype(given)
     except (TypeError, ValueError, SyntaxError) as error:
         raise SchemaMismatch(
-            f"{str(given)[:80]!r} is no dtype: {said(error)}", expected="a NumPy dtype", found=str(given)[:80]
+            f"{str(given)[:80]!r} is not a dtype: {said(error)}",
+            expected="a NumPy dtype",
+            found=str(given)[:80],
         ) from None
     why = _unfit(dtype)
     if why:
@@ -166,11 +170,11 @@ def _dtype(given: Any) -> Any:
 
 
 def _unfit(dtype: Any) -> str:
-    """Return why a dtype has no fixed layout, or an empty text if it has one."""
+    """Return why a dtype has no fixed layout, or an empty string if it has one."""
     if dtype.hasobject:
-        return "Python objects have no bytes; name the fields' types"
+        return "Python objects have no binary layout; declare the types of the fields"
     if dtype.subdtype is not None:
-        return "an axis inside the dtype; say it in shape"
+        return "the dtype contains an axis; declare it in shape instead"
     if dtype.names is not None:
         offset = 0
         for name in dtype.names:
@@ -198,7 +202,7 @@ def _axes(shape: Any) -> tuple[int | None, ...]:
     )
     if not fits:
         raise SchemaMismatch(
-            f"{str(shape)[:80]} is no shape",
+            f"{str(shape)[:80]} is not a valid shape",
             fix="axes of at least 1; the first may be None",
             expected=f"up to {DIMENSIONS_MAX} axes",
             found=str(shape)[:80],
@@ -262,7 +266,9 @@ def scalar_rows(kind: str, values: Any) -> Rows | None:
     if not isinstance(values, numpy.ndarray):
         return None
     if isinstance(values, numpy.ma.MaskedArray):
-        raise TypeError("a masked array; fill it first, the mask does not travel")
+        raise TypeError(
+            "masked arrays are not supported, because the mask is not encoded; fill the array first"
+        )
     if values.ndim != 1:
         raise ValueError(f"an array of shape {values.shape}; a {kind} route takes one axis")
     return _converted_rows(kind, values)
@@ -278,7 +284,7 @@ def _converted_rows(kind: str, values: Any) -> Rows | None:
         return _bytes(values.astype("<f8")), 8
     if kind == "int" and have in "iu":
         if have == "u" and values.size and int(values.max()) >= 2**63:
-            raise ValueError("an integer beyond 64 bits with sign")
+            raise ValueError("an integer is outside the signed 64-bit range")
         return _bytes(values.astype("<i8")), 8
     if kind == "bool" and have == "b":
         _check_booleans(values)

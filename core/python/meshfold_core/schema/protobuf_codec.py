@@ -1,8 +1,8 @@
-"""Protobuf messages: deterministic encoding, and a descriptor from which another process can
-rebuild the class.
+"""The codec for Protobuf messages.
 
-Invariants: the identity covers the numbers, names, types and labels of all reachable fields, but no options.
-Bytes with unknown fields are refused, because equal identities mean equal fields.
+Encoding is deterministic, and the descriptor lets another process rebuild the message class. The identity
+covers the numbers, names, types and labels of all reachable fields, but not their options. Messages with
+unknown fields are rejected, because equal identities imply equal fields.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ except ImportError:
 
 __all__ = ("ProtobufCodec", "from_shape")
 
-#: Largest number of message types in one schema. Typical ones have fewer than a hundred.
+#: Maximum number of message types in one schema. Typical ones have fewer than a hundred.
 TYPES_MAX: Final = 1024
 
 
@@ -49,7 +49,7 @@ class ProtobufCodec:
         return data
 
     def decode(self, data: bytes) -> Any:
-        """Decode a message. Unknown fields, missing required fields and deep nesting are refused."""
+        """Decode a message. Unknown fields, missing required fields and deep nesting are rejected."""
         message = self._of.FromString(data)
         if not message.IsInitialized():
             raise ValueError(f"required fields are missing: {', '.join(message.FindInitializationErrors())}")
@@ -60,7 +60,7 @@ class ProtobufCodec:
         return message
 
     def adapt(self, data: bytes, writer: Codec) -> bytes:
-        """Leave out the fields that this class does not have."""
+        """Omit the fields that this class does not have."""
         writer.decode(data)
         message = self._of.FromString(data)
         message.DiscardUnknownFields()

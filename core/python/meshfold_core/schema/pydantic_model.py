@@ -1,6 +1,6 @@
-"""The JSON Schema of a type with pydantic models, and the fields that it does not write.
+"""Support for pydantic models: their JSON Schema, and the fields that pydantic does not serialize.
 
-Both are found when the schema is made.
+Both are determined when the schema is created.
 """
 
 from __future__ import annotations
@@ -91,10 +91,7 @@ def _inside(kind: Any, path: str, seen: set[Any]) -> Iterator[str]:
 
 
 def _is_masked(kind: Any) -> bool:
-    """Return whether it is a class of secrets.
-
-    A subclass that tells pydantic itself how it is written is none.
-    """
+    """Return whether the type is a secret that pydantic masks. Subclasses with a custom schema are not."""
     for base in getattr(kind, "__mro__", ()):
         if base in (Secret, SecretStr, SecretBytes):
             return True

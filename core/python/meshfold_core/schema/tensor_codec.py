@@ -1,4 +1,4 @@
-"""Tensors, and records of tensors and plain fields. Each value has its own shapes.
+"""The codec for tensors, and for records of tensors and plain fields. Shapes may vary by value.
 
 A value is the length of its header (4 bytes, little-endian), the header, and the numbers of each tensor in C
 order. The header is MessagePack: a list of the shapes, and a map of the plain fields. Tensors are ordered by
@@ -42,7 +42,7 @@ _ALIGNMENT: Final = 16
 _LARGE_BYTES: Final = 64 * 1024
 _HEADER_ROOM: Final = 256
 _PAYLOADS: Final = (PayloadDraft, PayloadView)
-#: The name of the only tensor of a value that is no record.
+#: The name of the only tensor of a value that is not a record.
 _BARE: Final = ""
 _Shapes: Final[Any] = tuple[tuple[Annotated[int, msgspec.Meta(ge=0, lt=2**31)], ...], ...]
 
@@ -98,7 +98,7 @@ def empty_tensor(shape: Sequence[int], dtype: Any) -> numpy.ndarray[Any, Any]:
 class TensorCodec:
     """Encodes one tensor, or records.
 
-    :param tensors: by the name of the field. A value that is no record has one, with an empty name
+    :param tensors: by the name of the field. A value that is not a record has one, with an empty name
     :param declared: the class of the records. None: they are dicts
     :param fields: a struct of its plain fields. Without a class, the normal form of that struct
     """
@@ -137,13 +137,10 @@ class TensorCodec:
         return b"".join(self._parts(*self._split(value)))
 
     def encode_parts(self, value: Any) -> object:
-        """Return buffers that the engine joins.
-
-        Or return the payload in which the only tensor already lies.
-        """
+        """Return buffers for the engine to concatenate, or the payload that already holds the only tensor."""
         header, arrays = self._split(value)
         array = arrays[0]
-        # Only the array that was made of a payload has it as its base. A part of it has that array.
+        # Only the array that was created of a payload has it as its base. A part of it has that array.
         payload: Any = array.base
         if type(payload) in _PAYLOADS and len(arrays) == 1 and len(payload) == len(header) + array.nbytes:
             view = memoryview(payload)
@@ -174,7 +171,7 @@ class TensorCodec:
             size += array.nbytes
         header = _ENCODER.encode((shapes, fields))
         if self._names:
-            # This refuses what a reader could not decode.
+            # This rejects what a reader could not decode.
             header = _ENCODER.encode(self._header.decode(header))
         if len(header) > HEADER_BYTES_MAX or size + len(header) + _HEADER_ROOM * 2 > VALUE_BYTES_MAX:
             raise ValueError(f"{size} bytes of numbers and {len(header)} of other fields are too many")
@@ -197,7 +194,7 @@ class TensorCodec:
         length = _LENGTH.unpack_from(data)[0] if total >= _LENGTH.size else total
         at = _LENGTH.size + length
         if length > HEADER_BYTES_MAX or at > total:
-            raise ValueError("the header is cut off or too long")
+            raise ValueError("the header is truncated or too long")
         shapes, plain = self._header.decode(memoryview(data)[_LENGTH.size : at])
         fields = msgspec.structs.asdict(plain) if self._is_typed else plain
         rules = self._rules
@@ -217,7 +214,7 @@ class TensorCodec:
         return fields if self.declared is None else self.declared(**fields)
 
     def adapt(self, data: bytes, writer: Codec) -> bytes:
-        """Add the defaults of new fields, leave out those that this type does not have,
+        """Add the defaults of new fields, omit those that this type does not have,
         and widen the numbers.
         """
         fields = fields_of(writer.decode(data))
@@ -232,12 +229,12 @@ class TensorCodec:
     def from_lists(self, lists: list[Any]) -> Any:
         """Return nested lists as a tensor that is in no record.
 
-        Numbers that its dtype would cut off are refused.
+        Numbers that its dtype would cut off are rejected.
         """
         dtype, axes = self.tensors[_BARE]
         tensor = numpy.array(lists, dtype, ndmin=len(axes))
         if dtype.kind in "biu" and not numpy.array_equal(tensor.ravel(), numpy.ravel(lists)):
-            raise ValueError(f"it has numbers that are no {dtype}")
+            raise ValueError(f"it contains numbers that are not {dtype}")
         return tensor
 
     def rows(self, values: Any) -> Rows | None:

@@ -1,4 +1,4 @@
-"""Decodes messages of a device, and counts those that are not valid."""
+"""Decoding of device messages, with a count of the invalid ones."""
 
 from __future__ import annotations
 

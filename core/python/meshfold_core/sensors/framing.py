@@ -1,6 +1,6 @@
-"""Splits a stream of bytes into messages.
+"""Message framing for byte streams.
 
-Memory is bounded, and invalid data is skipped up to the next valid message.
+Memory use is bounded, and invalid data is skipped up to the next valid message.
 """
 
 from __future__ import annotations
@@ -78,8 +78,8 @@ def crc16(data: bytes) -> int:
 class FrameAssembler:
     """Frames with a start marker, a length of 2 bytes (big-endian), the payload, and a checksum of 2 bytes.
 
-    After garbage, a frame that is too long or one with a wrong checksum, the search continues one byte later.
-    So a false start marker inside a payload hides no later frame.
+    After garbage, an oversized frame or a bad checksum, the search resumes one byte later, so a false start
+    marker inside a payload cannot hide a later frame.
 
     :param start: the start marker
     :param max_bytes: the largest payload, 1 to 65535

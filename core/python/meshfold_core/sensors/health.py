@@ -1,4 +1,4 @@
-"""Publishes on a route whether a sensor still sends samples."""
+"""Sensor health, which reports on a route whether a sensor is still sending samples."""
 
 from __future__ import annotations
 

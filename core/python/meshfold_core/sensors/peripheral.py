@@ -73,7 +73,7 @@ class PeripheralAdapter(Closing, Generic[T]):
                 data = os.read(self._fd, READ_BYTES)
             except BlockingIOError:
                 continue
-            except OSError as error:  # a pseudo-terminal says EIO when its other end is closed
+            except OSError as error:  # a pseudo-terminal reports EIO when its other end is closed
                 self.last_error = error
                 data = b""
             if not data:

@@ -1,7 +1,7 @@
-"""Device profiles: measure whether a device keeps the limits of its class.
+"""Device profiles, which measure whether a device stays within the limits of its class.
 
-Sizes, rate, order, timestamps and retention are measured on the route of the running device.
-The device declares nothing itself.
+Sizes, rate, order, timestamps and retention are measured on the route of the running device, which declares
+nothing itself.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from meshfold_core.model.route import Route
 
 __all__ = ("EmbeddedDeviceProfile", "Finding")
 
-#: Largest number of events in one inspection.
+#: Maximum number of events in one inspection.
 INSPECT_EVENTS_MAX = 4096
 
 
@@ -41,7 +41,7 @@ class Finding:
 
 @dataclass(frozen=True)
 class EmbeddedDeviceProfile:
-    """The limits of a class of devices. Make one with `scalar_sensor` or `bulk_sensor`.
+    """The limits of a class of devices. Create one with `scalar_sensor` or `bulk_sensor`.
 
     :param inline_bytes_max: the largest payload inside an event, in bytes
     :param rate_hz_max: events per second, by device time

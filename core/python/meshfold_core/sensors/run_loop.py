@@ -1,4 +1,4 @@
-"""`ManagedRunLoop`: calls a function periodically on its own thread."""
+"""A loop that calls a function periodically in its own thread."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ STOP_S = 10.0
 
 
 class ManagedRunLoop:
-    """Calls `step` once in each `period` on its own thread,
-    between `start` and `stop` or inside a `with` block.
+    """Calls `step` once per `period` in its own thread.
 
-    Calls never overlap. If a call takes longer than the period, the missed calls are skipped and counted.
-    If a call raises, it is counted, the exception is in `last_error`, and the loop continues.
+    The loop runs between `start` and `stop`, or inside a `with` block. Calls never overlap. If a call takes
+    longer than the period, the missed calls are skipped and counted. If a call raises, the failure is
+    counted, the exception is stored in `last_error`, and the loop continues.
 
     :raises WiringError: if the period is not above 0
     """

@@ -22,9 +22,9 @@ class LocalSensorSource(Generic[T]):
     """Reads a device and publishes the sample, once for each `poll`.
 
     :param read: reads the device. If it raises, it is retried
-    :param retry: how often a failed read is repeated. None: `Retry(2)`
+    :param retry: the retry policy for failed reads. The default is `Retry(2)`
     :param health: a watchdog that is informed of every sample
-    :param clock: sleeps between attempts. None: the system clock
+    :param clock: sleeps between attempts. The default is the system clock
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class LocalSensorSource(Generic[T]):
 
         :param envelope: as for `Graph.publish`
         :raises Exception: the error of the last attempt; nothing was published
-        :raises EncodeError: if the sample does not fit the route; nothing was published
+        :raises EncodeError: if the sample does not match the route; nothing was published
         """
         return self._source.emit(self._retry.call(self._attempt, self._clock), **envelope)
 
@@ -78,7 +78,7 @@ class ReactiveSensorSource(Generic[T]):
         """Publish one sample.
 
         :param envelope: as for `Graph.publish`
-        :raises EncodeError: if the sample does not fit the route; nothing was published
+        :raises EncodeError: if the sample does not match the route; nothing was published
         """
         event = self._graph.publish(self._route, value, **envelope)
         if self._health is not None:

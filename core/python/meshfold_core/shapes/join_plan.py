@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 __all__ = ("JoinExplanation", "JoinInput", "JoinPlan", "JoinRecord", "Joins")
 
-#: Largest number of join plans that a graph stores.
+#: Maximum number of join plans that a graph stores.
 _JOINS_MAX: Final = 1024
 
 
@@ -30,7 +30,7 @@ _JOINS_MAX: Final = 1024
 class JoinInput:
     """One side of a join, and what is known about its events.
 
-    :param key: an expression for the partition key. None: the key of the event
+    :param key: an expression for the partition key. The default is the key of the event
     :param partitioned_by: a name for the existing partitioning of the events. None: they are not partitioned
     :param materialized: the route is a state: its latest event for each key is sufficient
     :param bounded: the route ends, or only its latest events matter
@@ -147,7 +147,7 @@ class Joins:
 
 
 class JoinPlan:
-    """A plan for a join. Made by `graph.shapes.plan_join`.
+    """A plan for a join. Created by `graph.shapes.plan_join`.
 
     `install` runs the join. `explain` returns what was measured, like the query `explain_join`.
     """
@@ -190,10 +190,12 @@ class JoinPlan:
 
         :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. None:
             the tuple of both
-        :raises WiringError: if a join with this name is running, or it would close a cycle
+        :raises WiringError: if a join with this name is running, or it would create a cycle
         """
         if self._operators or self._joins.runs(self.name):
-            raise WiringError(f"the join {self.name} runs already", fix="close it first", item=self.name)
+            raise WiringError(
+                f"the join {self.name} is already running", fix="close it first", item=self.name
+            )
         self._joins.remember(self.record)
         left = self.left
         right = self.right

@@ -1,7 +1,7 @@
-"""`graph.shapes`: patterns that distribute, merge and replicate the events of several routes.
+"""The `graph.shapes` API: patterns that distribute, merge and replicate the events of several routes.
 
-They work on routes. If the mesh carries one of the routes to another node,
-the pattern extends over both nodes.
+The patterns operate on routes, so if the mesh carries one of the routes to another node, the pattern spans
+both nodes.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Shapes:
         The order is kept for each sink, but not between sinks.
 
         :raises SchemaMismatch: if a sink has another schema
-        :raises WiringError: without a sink, for a sink that is given twice, or if it would close a cycle;
+        :raises WiringError: without a sink, for a sink that is given twice, or if it would create a cycle;
             nothing was installed
         """
         _some(sinks, "sinks")
@@ -94,16 +94,16 @@ class Shapes:
           for `wait`. An event that arrives after that goes to `late` and is counted as `late`.
         - `priority`: among events within `wait` of each other, those of earlier sources go first.
         - `partition`: a partition key belongs to the source that it first came from. Events with this key
-          from another source are refused and counted. Of more than 65,536 keys, the one without an event for
-          the longest time is forgotten.
+          from another source are rejected and counted. Of more than 65,536 keys, the least recently used one
+          is evicted.
         - `unsafe`: in the order of arrival, tainted ORDER_POSSIBLY_OUT_OF_ORDER.
 
         :param budget: the number of events that may wait.
             Beyond that, the first in order is emitted early, with a taint
-        :param late: the route for late events. None: they are only counted
+        :param late: the route for late events. Without it, they are only counted
         :raises SchemaMismatch: if a source has another schema than the sink
         :raises WiringError: for an unknown order, for no sources or more than 64,
-            or if it would close a cycle
+            or if it would create a cycle
         """
         wait = to_seconds(wait, "wait")
         _some(sources, "sources")
@@ -146,10 +146,10 @@ class Shapes:
 
         :param by: how to choose the sink. `key` and `value` use a stable hash of the partition key or the
             value, so a key stays with its sink after restarts and on every host; an event without a key is
-            refused and counted as a failure. `turns` uses the sinks in rotation. A function returns the
+            rejected and counted as a failure. `turns` uses the sinks in rotation. A function returns the
             index of the sink
         :raises SchemaMismatch: if a sink has another schema
-        :raises WiringError: for an unknown `by`, for no sinks or more than 64, or if it would close a cycle
+        :raises WiringError: for an unknown `by`, for no sinks or more than 64, or if it would create a cycle
         """
         require_plain("a split", by)
         _some(sinks, "sinks")
@@ -178,17 +178,17 @@ class Shapes:
         by: Literal["correlation", "key"] = "correlation",
         name: str | None = None,
     ) -> Operator:
-        """Publish the last vote when enough members have voted for the same proposal.
+        """Publish the last vote once enough members have voted for the same proposal.
 
         A vote is an event on the route of a member. Its correlation id (or key) identifies the proposal. Each
         proposal ends once: with the result, which has all votes as parents, or with the number of its votes
-        on `timed_out`. Second votes of a member and votes after the end have no effect.
+        on `timed_out`. Duplicate votes from a member, and votes after the end, have no effect.
 
         :param threshold: the required number of different members
         :param timeout: seconds after the first vote
         :raises SchemaMismatch: if a member has another schema than `result`
         :raises WiringError: for no members or more than 64, for a threshold above their number,
-            or if it would close a cycle
+            or if it would create a cycle
         """
         timeout = to_seconds(timeout, "timeout")
         _some(members, "members")

@@ -1,8 +1,7 @@
-"""`Keyspace`: a durable key-value store in one file.
+"""A durable key-value store in a single file.
 
-Invariants: keys are sorted by their parts, ints numerically; a transaction is applied completely or
-not at all; every write gets a new version, so a compare-and-set also notices a value that was changed
-and changed back.
+Keys are sorted by their parts, with ints in numeric order. Transactions are atomic. Every write gets a new
+version, so a compare-and-set also detects a value that was changed and then changed back.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ Key: TypeAlias = Part | tuple[Part, ...]
 
 #: Rows that a scan reads at a time.
 _PAGE_ROWS: Final = 256
-#: Largest number of changes in one transaction.
+#: Maximum number of changes in one transaction.
 CHANGES_MAX: Final = 65_536
 #: The key of the format's version, as a big-endian number. A file without it has version 1.
 VERSION_KEY: Final = "\0format-version"
@@ -43,10 +42,10 @@ class Entry(NamedTuple):
 class Keyspace(Closing):
     """A durable key-value store in one file. One process can open it at a time; its threads can share it.
 
-    A write is on the disk when the call returns.
+    A write is on disk when the call returns.
 
     :param path: the file; created if it does not exist
-    :raises StoreUnavailable: if another process has it open, or the system refuses access
+    :raises StoreUnavailable: if another process has it open, or the system denies access
     :raises StoreDamaged: if the file is not a keyspace
     :raises NewerFormat: if a newer version has written it
     """
@@ -86,7 +85,7 @@ class Keyspace(Closing):
         return None if stored is None else Entry(_parts(key), stored[1], stored[0])
 
     def put(self, key: Key, value: bytes) -> int:
-        """Set a value and return its version. The value is on the disk when this returns.
+        """Set a value and return its version. The value is on disk when this returns.
 
         :raises TooLarge: if the key is above 4 KiB or the value above 64 MiB
         :raises StoreUnavailable: if the disk is full (nothing was written) or the store is closed
@@ -157,7 +156,7 @@ class Keyspace(Closing):
         expected = next(row[2] for row in rows if row[0] == key and row[2] is not None)
         raise VersionConflict(
             f"{key!r} has version {actual}, not {expected}",
-            fix="read the key again and repeat the transaction",
+            fix="read the key again and retry the transaction",
             key=key,
             expected=expected,
             found=actual,

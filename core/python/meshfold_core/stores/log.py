@@ -1,9 +1,9 @@
-"""`EventLog`: a durable, append-only log of events in files.
+"""A durable, append-only log of events in segment files.
 
-A writer holds a lease that ends with its process, and a fencing token that is never reused. Records contain a
-length, checksums, the schema, the time and the lineage of their event. Opening a log distinguishes an
-unfinished last write, which is cut off and reported, from damage, which is an error
-(`core/stores/src/segment.rs` describes the rule).
+A writer holds a lease that ends with its process, and a fencing token that is never reused. Each record
+contains a length, checksums, and the schema, time and lineage of its event. When a log is opened, a torn
+final write is truncated and reported, whereas corruption is an error (`core/stores/src/segment.rs` describes
+the rule).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ SEGMENT_BYTES: Final = 64 * 1024 * 1024
 #: Records that a replay reads at a time.
 _PAGE_RECORDS: Final = 1024
 _PAGE_BYTES: Final = 8 * 1024 * 1024
-#: Largest number of events that share one fsync.
+#: Maximum number of events that share one fsync.
 _COMMIT_EVENTS: Final = 4096
 #: Seconds between attempts to write to a full disk.
 _RETRY_S: Final = 0.5
@@ -61,7 +61,7 @@ class LogReplay:
 
 
 def _check_format(folder: Path) -> None:
-    """Refuse a newer log before the engine takes it over, or calls it damaged.
+    """Reject a newer log before the engine takes it over or reports it as corrupt.
 
     Other faults are left to the engine.
     """
@@ -83,9 +83,9 @@ class EventLog(EventLogBase, Closing, Generic[T]):
     :param take_over: write even if another writer is running. That writer is fenced:
         it cannot append any more
     :param segment_bytes: the size of one file
-    :raises StoreUnavailable: if another writer has it open, or the system refuses access
+    :raises StoreUnavailable: if another writer has it open, or the system denies access
     :raises StoreDamaged: if acknowledged records are damaged or missing
-    :raises SchemaMismatch: if the log was made with another schema
+    :raises SchemaMismatch: if the log was created with another schema
     :raises NewerFormat: if a newer version has written it
     """
 
@@ -124,13 +124,13 @@ class EventLog(EventLogBase, Closing, Generic[T]):
 
     @property
     def torn_bytes(self) -> int:
-        """The number of bytes of an unfinished write that were cut off when the log was opened."""
+        """The number of bytes of a torn write that were truncated when the log was opened."""
         return self.state()[3]
 
     def append(self, *events: Event[T]) -> int:
         """Append all events or none, and return the number of the first.
 
-        They are on the disk (fsync) when this returns.
+        They are on disk (fsync) when this returns.
 
         :raises Fenced: if there is a newer writer; nothing was appended
         :raises StoreUnavailable: with `because` `full`: nothing was appended, try again later; `unsure`:
@@ -164,7 +164,7 @@ class EventLog(EventLogBase, Closing, Generic[T]):
         tainted DELIVERY_DUPLICATED, and its `operator` is `replay`. Requested records that were removed are
         reported as `missing`.
 
-        :param sink: the route to publish on. None: the route of the log
+        :param sink: the route to publish on. The default is the route of the log
         """
         first = 0
         last = 0
@@ -192,8 +192,8 @@ class EventLog(EventLogBase, Closing, Generic[T]):
         Events that wait together share one fsync. If the disk is full, writing is retried in order and each
         attempt is counted as a failure. A fenced writer stops.
 
-        :param source: the route to read. None: the route of the log
-        :param committed: a route that receives each event after it is on the disk,
+        :param source: the route to read. The default is the route of the log
+        :param committed: a route that receives each event after it is on disk,
             with the source event as parent
         :raises SchemaMismatch: if a route has another schema than the log
         """
@@ -205,7 +205,7 @@ class EventLog(EventLogBase, Closing, Generic[T]):
 
 
 class Appender(Edge, Generic[T]):
-    """Appends the events of a route to a log, on its own thread. Made by `EventLog.attach`.
+    """Appends the events of a route to a log, on its own thread. Created by `EventLog.attach`.
 
     Closing it first appends the waiting events.
     """
@@ -258,7 +258,7 @@ class Appender(Edge, Generic[T]):
 
     @property
     def uncommitted(self) -> int:
-        """The number of events of the route that are not on the disk yet."""
+        """The number of events of the route that are not on disk yet."""
         return len(self._waiting) + self._queue.pending
 
     def close(self) -> None:

@@ -1,8 +1,8 @@
-"""`Memory`: restores the latest events of a graph after a restart.
+"""Persistence of a graph's latest events across restarts.
 
-Invariants: restored events keep their producer, incarnation and number, which identify them. After an orderly
-close, a graph can continue with the same incarnation and numbers. After a crash it cannot know which numbers
-were already seen by others, so it begins a new incarnation.
+Restored events keep the producer, incarnation and sequence number that identify them. After a clean shutdown,
+a graph can continue with the same incarnation and sequence numbers. After a crash it cannot know which
+numbers others have already seen, so it starts a new incarnation.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ __all__ = ("Memory",)
 
 #: Default number of events that are stored for each route.
 HISTORY: Final = 8
-#: Largest number of events that share one fsync.
+#: Maximum number of events that share one fsync.
 _WRITE_EVENTS: Final = 4096
-#: Largest number of events that wait to be written. Beyond that, the oldest are dropped and counted.
+#: Maximum number of events that wait to be written. Beyond that, the oldest are dropped and counted.
 _WAITING_MAX: Final = 65_536
 _LOOK_S: Final = 0.2
 
@@ -39,7 +39,7 @@ class Memory(Closing):
     """Stores the newest events of routes in a file, and restores them after a restart.
 
     :param path: the file; created if it does not exist
-    :raises StoreUnavailable: if another process has it open, or the system refuses access
+    :raises StoreUnavailable: if another process has it open, or the system denies access
     :raises StoreDamaged: if the file is damaged or has another format
     """
 
@@ -57,7 +57,7 @@ class Memory(Closing):
     def resume(self, graph: Kernel, *routes: Route[Any]) -> int:
         """Restore the stored events of these routes without delivering them. Return their number.
 
-        If the graph was made with the producer and incarnation in `life`, its event numbers continue.
+        If the graph was created with the producer and incarnation in `life`, its sequence numbers continue.
 
         :raises WiringError: if the graph has already published on a route, or it continues an incarnation
             that ended with a crash
@@ -67,7 +67,7 @@ class Memory(Closing):
         if self._store.get("life") == life and self.life is None and self._graph is None:
             raise WiringError(
                 "the graph continues an incarnation that ended without an orderly close",
-                fix="make it with a new incarnation, because the last event numbers are not known",
+                fix="create it with a new incarnation, because the last sequence numbers are unknown",
                 item="incarnation",
             )
         count = 0
@@ -95,7 +95,7 @@ class Memory(Closing):
     def remember(self, graph: Kernel, *routes: Route[Any], history: int = HISTORY) -> None:
         """Store the events of these routes from now on, on another thread.
 
-        `flush` waits until they are on the disk.
+        `flush` waits until they are on disk.
 
         :param history: the number of events stored for each route
         :raises WiringError: if this memory stores another graph, or `history` is below 1
@@ -118,7 +118,7 @@ class Memory(Closing):
         return (entry.value for entry in self._store.prefix("route", r.address).scan("event"))
 
     def flush(self) -> None:
-        """Wait until all events published so far are on the disk.
+        """Wait until all events published so far are on disk.
 
         :raises StoreUnavailable: if they cannot be written
         """

@@ -1,4 +1,4 @@
-"""`SnapshotStore`: one durable value with a version, changed by compare-and-set."""
+"""A single durable, versioned value that is updated by compare-and-set."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class SnapshotStore(Generic[T]):
 
     :param store: the keyspace
     :param route: the route with the schema. `publish_latest` publishes there
-    :param key: the key in the keyspace. None: the address of the route
+    :param key: the key in the keyspace. The default is the address of the route
     """
 
     def __init__(self, store: Keyspace, route: Route[T], key: Key | None = None) -> None:
@@ -75,10 +75,10 @@ class SnapshotStore(Generic[T]):
 
         Return the new version, or None otherwise.
 
-        The value is on the disk when this returns.
+        The value is on disk when this returns.
         Of two writers with the same `expected`, at most one succeeds.
 
-        :raises EncodeError: if the value does not fit the schema
+        :raises EncodeError: if the value does not match the schema
         :raises StoreUnavailable: if it cannot be written; nothing was changed
         """
         schema = self._route.schema

@@ -1,11 +1,11 @@
-"""Write bindings: the routes of one device parameter, and the shadow that relates them.
+"""Write bindings: the routes of one device parameter, and the device shadow that relates them.
 
     request --> desired      what was requested
     reported --> effective   what the device reports, and the value that is therefore in effect
 
-The id of a request identifies the write. A report or acknowledgement has the request as its (last) parent. So
-a device may report another value than the requested one, for instance because it clamps it, and a late answer
-to an older request is recognized.
+The id of a request identifies the write, and a report or acknowledgement has the request as its last parent.
+A device may therefore report a value other than the requested one, for example because it clamps it, and a
+late response to an older request is still recognized.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ O = TypeVar("O")
 class WriteBinding(Generic[I, O]):
     """The routes of one device parameter.
 
-    Make one with `WriteBinding.logical`, and install it with `graph.writes.bind`.
+    Create one with `WriteBinding.logical`, and install it with `graph.writes.bind`.
 
     >>> setpoint = WriteBinding.logical("kiln-7", "thermal", "setpoint", schema=Schema.float())
     >>> shadow = graph.writes.bind(setpoint)
@@ -48,10 +48,9 @@ class WriteBinding(Generic[I, O]):
     >>> graph.latest(setpoint.effective).value
     1150.0
 
-
     :param reconcile: converts a reported value to the schema of requests. Required if the schemas differ
-    :param write_ids: whether the device names the request that it answers.
-        If not, answers are recognized by equal values
+    :param write_ids: whether the device identifies the request that it responds to. If not, responses are
+        matched by value
     :param fire_and_forget: the device never reports. The desired value counts as effective and stays tainted
         COHERENCE_WRITE_PENDING
     :param report_within: seconds after a request without a report until the reported value counts as stale
@@ -109,7 +108,7 @@ class WriteBinding(Generic[I, O]):
         the request on the logical layer, the others on the shadow layer.
 
         :param schema: the schema of requested values
-        :param observation_schema: the schema of reported values. None: the same
+        :param observation_schema: the schema of reported values. The default is the same
         :param acknowledged: whether there is an acknowledgement route
         :param options: `reconcile`, `write_ids`, `fire_and_forget`, `report_within`
         :raises WiringError: as `WriteBinding`
@@ -133,8 +132,8 @@ class WriteBinding(Generic[I, O]):
 class ShadowState(Generic[I, O]):
     """The state of a device parameter at one moment.
 
-    `write` is the id of the newest request. `coherence` contains the taints that describe disagreements.
-    `by` is how answers are recognized.
+    `write` is the id of the newest request. `coherence` contains the taints that describe disagreements. `by`
+    is how responses are matched to requests.
     """
 
     write: str | None
@@ -151,7 +150,7 @@ class ShadowState(Generic[I, O]):
 class Shadow(Operator, Generic[I, O]):
     """An installed write binding. Only it may publish on the reported and effective routes.
 
-    Made by `graph.writes.bind`. After it is closed, others may publish on the routes.
+    Created by `graph.writes.bind`. After it is closed, others may publish on the routes.
     """
 
     def __init__(self, graph: Kernel, edge: int, binding: WriteBinding[I, O]) -> None:
@@ -172,15 +171,15 @@ class Shadow(Operator, Generic[I, O]):
 
         The route `desired` has it when this returns. The id of the returned event identifies the write.
 
-        :raises EncodeError: if the value does not fit the schema; nothing was requested
+        :raises EncodeError: if the value does not match the schema; nothing was requested
         """
         return self._graph.publish(self.binding.request, value, **envelope)
 
     def report(self, value: O, *, cause: Event[I] | str | None = None, **envelope: Any) -> Event[O]:
         """Publish the value that the device reports.
 
-        :param cause: the request that the device answers. None: the device reports by itself
-        :raises EncodeError: if the value does not fit the schema
+        :param cause: the request that the device responds to. None means an unsolicited report
+        :raises EncodeError: if the value does not match the schema
         """
         return publish_owned(self._graph, self.binding.reported, value, parents=_parents(cause), **envelope)
 
@@ -192,7 +191,7 @@ class Shadow(Operator, Generic[I, O]):
         if self.binding.ack is None:
             raise WiringError(
                 f"{self.binding.request.text} has no acknowledgement route",
-                fix="make the binding with acknowledged=True",
+                fix="create the binding with acknowledged=True",
                 item="ack",
             )
         return publish_owned(self._graph, self.binding.ack, accepted, parents=_parents(cause))
@@ -200,7 +199,7 @@ class Shadow(Operator, Generic[I, O]):
     def set_effective(self, value: I, *, parents: Iterable[Event[Any] | str] = ()) -> Event[I]:
         """Set the effective value, whatever the device reported.
 
-        :raises EncodeError: if the value does not fit the schema
+        :raises EncodeError: if the value does not match the schema
         """
         return publish_owned(self._graph, self.binding.override, value, parents=list(parents))
 
@@ -222,14 +221,14 @@ class Shadow(Operator, Generic[I, O]):
 
         The function runs as an operator, so cycles through it are detected.
 
-        :raises WiringError: if it would close a cycle without a mailbox or epoch step
+        :raises WiringError: if it would create a cycle without a mailbox or epoch step
         """
         b = self.binding
         pipe: Pipeline[I, Operator] = Pipeline(self._graph, b.request, label="device")
         return pipe.map(apply).into(b.reported, name=f"device {b.request.text}")
 
     def state(self) -> ShadowState[I, O]:
-        """Return the present state of the parameter.
+        """Return the current state of the parameter.
 
         :raises WiringError: if the shadow was closed
         """
@@ -262,12 +261,12 @@ class Shadow(Operator, Generic[I, O]):
 def install(graph: Kernel, binding: WriteBinding[I, O]) -> Shadow[I, O]:
     """Install a binding. A retained request that was not processed yet is processed once.
 
-    :raises WiringError: if the request route is bound already
+    :raises WiringError: if the request route is already bound
     """
     for info in operators(graph):
         if any(stage.kind == "shadow" for stage in info.stages) and info.sink == binding.effective:
             raise WiringError(
-                f"{binding.request.text} is bound already",
+                f"{binding.request.text} is already bound",
                 fix="use the existing binding",
                 item=binding.request.text,
             )

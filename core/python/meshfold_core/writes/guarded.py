@@ -1,9 +1,8 @@
-"""Guarded writes: published when their guards hold, retried until they are acknowledged,
-dropped when they expire.
+"""Guarded writes, which are published once their preconditions hold.
 
-The scheduler runs in epochs, which only move forward. An epoch is run by a call, or by an epoch route that
-the scheduler follows. A write that ends without success is reported on the debug plane with the reason, and
-published on its dead-letter route if it has one.
+A write is retried until it is acknowledged, and dropped when it expires. The scheduler runs in epochs, which
+only move forward. An epoch is triggered by a call, or by an epoch route that the scheduler follows. A failed
+write is reported on the debug plane with its reason, and published on its dead-letter route if it has one.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ if TYPE_CHECKING:
 __all__ = ("Scheduler", "SchedulerRun", "SchedulerSnapshot")
 
 T = TypeVar("T")
-#: Largest number of waiting writes.
+#: Maximum number of waiting writes.
 PENDING_MAX: Final = 2048
 Outcome = Literal["sent", "acknowledged", "expired", "exhausted"]
 
@@ -47,7 +46,7 @@ class SchedulerRun:
 
 @dataclass(frozen=True, slots=True)
 class SchedulerSnapshot:
-    """The present state of the scheduler.
+    """The current state of the scheduler.
 
     Each row of `pending` has the number of the write, its target, the guards that do not hold, its attempts,
     and the earliest epoch of the next attempt.
@@ -160,9 +159,9 @@ class Scheduler:
 
         A write is finished when it is acknowledged, expired or out of attempts.
 
-        Writes are processed in the order they were made.
+        Writes are processed in the order they were created.
 
-        :param epoch: the number of the epoch. None: the next one
+        :param epoch: the number of the epoch. The default is the next one
         :raises WiringError: if the number is not greater than the last one
         """
         with self._lock:

@@ -1,4 +1,4 @@
-"""A write that waits for its guards, and when it is tried again."""
+"""A pending guarded write and its retry schedule."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ T = TypeVar("T")
 class GuardedWrite(Generic[T]):
     """A waiting write.
 
-    `baseline` is the newest acknowledgement when the write was made; only newer ones count.
+    `baseline` is the newest acknowledgement when the write was created; only newer ones count.
     """
 
     number: int
@@ -48,7 +48,7 @@ class GuardedWrite(Generic[T]):
 
     @property
     def pause_ends(self) -> int:
-        """When the pause after the last attempt ends, in ns of the graph's clock."""
+        """When the backoff after the last attempt ends, in ns of the graph's clock."""
         return self.last_time + int(self.retry.pause(self.attempts) * 1e9)
 
 

@@ -1,8 +1,8 @@
-"""Stores guarded writes on disk, so that they continue after a restart.
+"""Persistence of guarded writes across restarts.
 
-A write is on the disk when the call that made it returns. Before it is published, it is marked as `sending`.
-A write with this mark after a crash is published again, tainted DELIVERY_DUPLICATED, because it may have been
-published before.
+A write is on disk when the call that created it returns. It is marked as `sending` before it is published.
+After a crash, a write with this mark may already have been published, so it is published again with the taint
+DELIVERY_DUPLICATED.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class KeptWrites:
     def save(self, writes: Iterable[tuple[GuardedWrite[Any], bool]], gone: Iterable[int], epoch: int) -> None:
         """Store and remove writes, and store the epoch, in one transaction.
 
-        It is on the disk when this returns.
+        It is on disk when this returns.
 
         :param writes: the writes to store, each with whether it is being sent
         :param gone: the numbers of the writes to remove

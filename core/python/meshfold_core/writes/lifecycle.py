@@ -31,7 +31,7 @@ Phase = Literal["idle", "converged", "converging", "failed"]
 
 @dataclass(frozen=True, slots=True)
 class LifecycleStatus(Generic[I, O]):
-    """The present state of a supervisor: its target, the newest report,
+    """The current state of a supervisor: its target, the newest report,
     and the attempts of the current step.
     """
 
@@ -39,20 +39,21 @@ class LifecycleStatus(Generic[I, O]):
     target: I | None
     observed: O | None
     attempts: int
-    #: when the pause after the last request ends, in ns of the graph's clock; None if there was no request
+    #: when the backoff after the last request ends, in ns of the graph's clock; None if there was no request
     pause_ends: int | None
 
 
 class Lifecycle(Generic[I, O]):
-    """Sends requests to a device until it reports the target.
+    """Sends requests to a device until it reports the target state.
 
-    Retries by a policy, and fails when the attempts are used up.
+    It retries according to a policy, and fails once the attempts are exhausted.
 
     :param matches: whether a reported value fulfils the target
     :param plan: returns the next request, given the target and the reported value (None before the first
         report). None: always request the target
-    :param retry: how often the request of a step is repeated, in the first epoch after each pause. None:
-        `Retry(7, backoff=1.0)`. A new report that does not fulfil the target begins the next step
+    :param retry: the retry policy for the request of a step. Each retry happens in the first epoch after its
+        backoff. The default is `Retry(7, backoff=1.0)`.
+        A new report that does not fulfil the target begins the next step
     """
 
     def __init__(
@@ -73,7 +74,7 @@ class Lifecycle(Generic[I, O]):
         self._target: list[I] = []
         self._epoch = 0
         self._attempts = 0
-        #: when the pause after the last request ends, in ns of the graph's clock
+        #: when the backoff after the last request ends, in ns of the graph's clock
         self._pause_ends = 0
         self._step: str | None = None
         self._failed = False
@@ -81,7 +82,7 @@ class Lifecycle(Generic[I, O]):
     def target(self, value: I) -> None:
         """Set a new target and clear an earlier failure.
 
-        :raises EncodeError: if the value does not fit the schema
+        :raises EncodeError: if the value does not match the schema
         """
         self._shadow.binding.request.encode_value(value)
         self._target = [value]
@@ -92,7 +93,7 @@ class Lifecycle(Generic[I, O]):
     def step(self, epoch: int | None = None) -> Event[I] | None:
         """Run one epoch: send the request that is due and return its event, or None if none is due.
 
-        :param epoch: the number of the epoch. None: the next one
+        :param epoch: the number of the epoch. The default is the next one
         :raises WiringError: if the number is not greater than the last one
         """
         now = self._epoch = epoch_after(self._epoch, epoch)
@@ -115,7 +116,7 @@ class Lifecycle(Generic[I, O]):
         return self._shadow.request(request, epoch=now, parents=parents)
 
     def status(self) -> LifecycleStatus[I, O]:
-        """Return the present state."""
+        """Return the current state."""
         observed = self._graph.latest(self._shadow.binding.reported)
         value = None if observed is None else observed.value
         if not self._target:

@@ -29,7 +29,7 @@ __all__ = ("ControlLoop", "Frame", "LoopRun", "ReadThenWriteNextEpochStep")
 T = TypeVar("T")
 U = TypeVar("U")
 Missing = Literal["hold", "skip", "expire"]
-#: Largest number of waiting results of a next-epoch step.
+#: Maximum number of waiting results of a next-epoch step.
 WAITING_MAX: Final = 1024
 
 
@@ -79,7 +79,7 @@ class LoopStatus:
 
 @dataclass
 class ControlLoop(Closing):
-    """A function that runs once in each epoch. Made by `graph.writes.control_loop`.
+    """A function that runs once in each epoch. Created by `graph.writes.control_loop`.
 
     In epoch n the loop freezes its inputs, calls `step`, and publishes the results, tagged with n.
     The loop itself reads them in epoch n + 1 at the earliest.
@@ -114,11 +114,11 @@ class ControlLoop(Closing):
         Epochs never run at the same time. If another epoch is running,
         this one is skipped and counted as `busy`.
 
-        :param epoch: the number of the epoch. None: the next one
+        :param epoch: the number of the epoch. The default is the next one
         :raises WiringError: if the number is not greater than the last one, or the loop was closed
         """
         if not self._open:
-            raise WiringError(f"the loop {self.name} was closed", fix="make a new loop", item=self.name)
+            raise WiringError(f"the loop {self.name} was closed", fix="create a new loop", item=self.name)
         if not self._running.acquire(blocking=False):
             self._counts["busy"] += 1
             return LoopRun(epoch or self._epoch, "busy")
@@ -146,7 +146,7 @@ class ControlLoop(Closing):
         try:
             values = self.step(frame)
             encoded = [(r, self._checked(r, value)) for r, value in values.items()]
-        except Exception as error:  # noqa: BLE001 - a failing loop is counted and goes on with the next epoch
+        except Exception as error:  # noqa: BLE001 - a failing loop is counted and continues with the next epoch
             return LoopRun(epoch, "failed", error=error)
         parents = [event.id for event in events.values()]
         guard = [f"not_before_epoch:{epoch + 1}"]

@@ -1,4 +1,4 @@
-"""`graph.writes`: write bindings of devices, guarded writes and control loops."""
+"""The `graph.writes` API: write bindings of devices, guarded writes and control loops."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Writes:
     def bind(self, binding: WriteBinding[I, O]) -> Shadow[I, O]:
         """Install a write binding. A retained request that was not processed yet is processed now.
 
-        :raises WiringError: if the request route is bound already, or it would close a cycle without a
+        :raises WiringError: if the request route is already bound, or it would create a cycle without a
             mailbox or epoch step
         """
         shadow = install(self._graph, binding)
@@ -75,14 +75,14 @@ class Writes:
         ack: bool | None = None,
         cause: Event[I] | str | None = None,
     ) -> ShadowState[I, O]:
-        """Publish the answer of a device: its report, the effective value and the acknowledgement.
+        """Publish the response of a device: its report, the effective value and the acknowledgement.
 
-        Publishes all of them or none.
+        Either all of them are published or none is.
 
         :param reported: the value that the device reports
         :param effective: the value that is in effect
         :param ack: whether the device accepted the request
-        :param cause: the request that the device answers. None: the newest request
+        :param cause: the request that the device responds to. The default is the newest request
         :raises WiringError: if the binding is not installed;
             with `ack`, if it has no acknowledgement route or there is no request
         :raises EncodeError: if a value does not fit its schema
@@ -93,7 +93,7 @@ class Writes:
             raise WiringError(
                 f"{binding.request.text} has no"
                 f" {'acknowledgement route' if binding.ack is None else 'request'}",
-                fix="leave ack out",
+                fix="omit ack",
                 item="ack",
             )
         if reported is not None:
@@ -133,7 +133,7 @@ class Writes:
         :param target: a binding, its shadow or its request route
         :param guards: keyword arguments of `Writes.publish`, or of `Graph.publish`
         :raises WiringError: if the route is not bound, because the request would not reach a device
-        :raises EncodeError: if the value does not fit the schema; nothing was requested
+        :raises EncodeError: if the value does not match the schema; nothing was requested
         :raises QueueFull: if 2048 guarded writes are waiting
         """
         if isinstance(target, Shadow):
@@ -172,11 +172,12 @@ class Writes:
         :param needs_credit: wait until the route has room
         :param expires_at_epoch: the last epoch in which the value may be published
         :param ack_route: the route of acknowledgements. Only events that arrive after this call count
-        :param retry: how often the value is published again until it is acknowledged: in the first epoch
-            after each pause. The last attempt gets a pause, too, before the write is given up
+        :param retry: the policy for republishing the value until it is acknowledged. Each retry happens in
+            the first epoch after its backoff. The last attempt is also followed by a backoff before the write
+            fails
         :param dead_letter: receives the value if it expires or is never acknowledged
         :param parents: the events that caused the write
-        :raises EncodeError: if the value does not fit the schema
+        :raises EncodeError: if the value does not match the schema
         :raises QueueFull: if 2048 writes are waiting
         :raises WiringError: if `retry` allows several attempts and there is no `ack_route`,
             or if it has a `then`
@@ -197,13 +198,11 @@ class Writes:
         )
 
     def persist(self, store: Keyspace, *routes: Route[Any]) -> int:
-        """Store guarded writes durably from now on, and continue with those in the store.
+        """Persist guarded writes from now on, resume the stored ones, and return their count.
 
-        Return the number of the latter.
-
-        From now on, a write is on the disk when `publish` returns, and a graph of the same name continues it
+        After this call, a write is on disk when `publish` returns, and a graph with the same name resumes it
         after a restart. A write that may have been sent before a crash is sent again, tainted
-        DELIVERY_DUPLICATED. The epoch is stored, too.
+        DELIVERY_DUPLICATED. The epoch is stored too.
 
         :param routes: the routes of stored writes that the graph does not know yet
         :raises WiringError: if writes are waiting already, or a stored write uses an unknown route
@@ -236,7 +235,7 @@ class Writes:
         missing: Missing = "skip",
         max_age: Duration | None = None,
     ) -> ControlLoop:
-        """Make a control loop. Run it with its method `run`, or let it `follow` an epoch route.
+        """Create a control loop. Run it with its method `run`, or let it `follow` an epoch route.
 
         :param reads: the routes whose values `step` receives
         :param writes: the routes that `step` may write
@@ -249,7 +248,7 @@ class Writes:
         require_plain("a control loop", step)
         check_choice("policy", missing, get_args(Missing))
         if name in self._state.loops:
-            raise WiringError(f"a loop named {name} exists already", fix="use another name", item=name)
+            raise WiringError(f"a loop named {name} already exists", fix="use another name", item=name)
         loop = ControlLoop(
             self._graph, name, tuple(reads), tuple(writes), step, missing, max_age, self._state.loops
         )
@@ -281,7 +280,7 @@ class Writes:
         if binding.ack is None:
             raise WiringError(
                 f"{binding.request.text} has no acknowledgement route",
-                fix="make the binding with acknowledged=True",
+                fix="create the binding with acknowledged=True",
                 item="ack",
             )
         stage = Stage(

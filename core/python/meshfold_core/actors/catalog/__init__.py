@@ -1,4 +1,7 @@
-"""The catalog of templates: actors that are ready to use. The README of this folder says how to add one."""
+"""The catalog of templates, which are ready-made actors.
+
+The README in this folder explains how to add one.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +35,10 @@ _GROUPS: Final = (
 
 
 def template(name: str, /, **parameters: Any) -> Blueprint:
-    """Return an actor of the catalog, to be added to networks any number of times.
+    """Return a ready-made actor from the catalog. It can be added to networks any number of times.
 
-    `docs/reference/templates.md` describes those that are built in. A name with a dot, such as
-    `signal.filter`, is that of the standard library (`docs/reference/library.md`) or of another
-    installed package.
+    `docs/reference/templates.md` describes the built-in templates. A dotted name such as `signal.filter`
+    refers to the standard library (`docs/reference/library.md`) or to another installed package.
 
     >>> net = Network(graph, "desk")
     >>> net.add("double", template("multiply", b=2.0))
@@ -44,7 +46,6 @@ def template(name: str, /, **parameters: Any) -> Blueprint:
     >>> net.publish("double.a", 21.0)
     >>> graph.latest(net.route("double.out")).value
     42.0
-
 
     :param parameters: plain data, expressions and paths. `Network.add` checks their values
     :raises WiringError: if there is no such template or parameter, a value is not plain data, or the template
@@ -58,11 +59,10 @@ def template(name: str, /, **parameters: Any) -> Blueprint:
 
 
 def templates(family: str | None = None) -> tuple[TemplateInfo, ...]:
-    """Return the descriptions of the templates that are built in, group by group. No actor is made.
+    """Return the descriptions of the built-in templates, by group, without creating any actors.
 
     >>> next(info.outputs for info in templates() if info.name == "branch")
     {'yes': 'T', 'no': 'T'}
-
 
     :param family: describe the installed templates of this family instead, such as `signal`.
         This imports their libraries

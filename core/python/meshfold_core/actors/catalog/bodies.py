@@ -1,4 +1,4 @@
-"""The bodies and headers of HTTP messages as values of events, and back."""
+"""Conversion between HTTP bodies and headers and the values of events."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ _OWN: Final = ("content-length", "transfer-encoding", "connection", "host")
 
 
 def body_of(event: Event[Any]) -> tuple[bytes, str]:
-    """Return the value of an event as bytes, and their content type.
-    What is neither bytes nor a text is JSON.
+    """Return the value of an event as bytes, and their content type. Values other than bytes and strings are
+    encoded as JSON.
     """
     value = event.value
     schema = event.route.schema
@@ -43,7 +43,7 @@ def body_of(event: Event[Any]) -> tuple[bytes, str]:
 def fill_url(url: str, event: Callable[[], Event[Any]]) -> str:
     """Return a URL with the quoted fields of an event in place of each `{name}`.
 
-    :raises ValueError: if a field is missing, is no text, number or bool, or would lead to another path
+    :raises ValueError: if a field is missing, is not a string, number or bool, or would lead to another path
     """
     query_at = url.find("?") if "?" in url else len(url)
 
@@ -51,7 +51,7 @@ def fill_url(url: str, event: Callable[[], Event[Any]]) -> str:
         plain = event().route.schema.plain(event().value)
         value = (plain if isinstance(plain, dict) else {"value": plain}).get(place[1])
         if not isinstance(value, str | int | float):
-            raise ValueError(f"the URL needs the field {place[1]} as a text, a number or a bool")  # noqa: TRY004
+            raise ValueError(f"the URL needs the field {place[1]} as a string, a number or a bool")  # noqa: TRY004
         text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
         # Some servers unquote a path before they resolve its dots.
         if place.start() < query_at and {"", ".", ".."} & set(re.split(r"[/\\]", text)):
@@ -62,7 +62,7 @@ def fill_url(url: str, event: Callable[[], Event[Any]]) -> str:
 
 
 def read_body(data: bytes, content_type: str, *, strict: bool) -> Any:
-    """Return a body as JSON if its content type says so, or as a text, or else as `{"base64": ...}`.
+    """Return a body as JSON if its content type says so, or as a string, or else as `{"base64": ...}`.
 
     :raises ValueError: with `strict`, if it should be JSON and is not
     """
@@ -91,11 +91,11 @@ def read_headers(pairs: Iterable[tuple[str, str]]) -> dict[str, str]:
 def headers_to_send(given: object) -> dict[str, str]:
     """Return headers by their names in lower case, without those that the templates set.
 
-    :raises ValueError: if they are not an object of texts, or one could break the message
+    :raises ValueError: if they are not an object of strings, or one could break the message
     """
     headers = msgspec.convert(msgspec.to_builtins(given), dict[str, str])
     for name, value in headers.items():
         if not _NAME.fullmatch(name) or not _VALUE.fullmatch(value):
             raise ValueError(f"the header {name!r:.100} has a character that HTTP does not allow")
-    # h11 refuses spaces around a value, with an error that would show a login.
+    # h11 rejects spaces around a value, with an error that would show a login.
     return {name.lower(): value.strip(" \t") for name, value in headers.items() if name.lower() not in _OWN}

@@ -1,6 +1,4 @@
-"""The certificate of `http_listen`. It is read again when its files change,
-so that a renewal needs no restart.
-"""
+"""The TLS certificate of `http_listen`, which is reloaded on change so that renewals need no restart."""
 
 from __future__ import annotations
 
@@ -18,8 +16,10 @@ __all__ = ("Certificate",)
 
 
 class Certificate:
-    """Raises `OSError` if the files cannot be used at first.
-    Later that is a problem, and the last certificate stays.
+    """A certificate that reloads itself.
+
+    The constructor raises `OSError` if the files cannot be used. A later failure is reported as a problem,
+    and the last good certificate stays in use.
 
     :param files: returns the paths of the certificate and of its key
     """
@@ -45,14 +45,12 @@ class Certificate:
         return self._context
 
     def _select(self, connection: ssl.SSLSocket | ssl.SSLObject, name: str | None, context: object) -> None:
-        """OpenSSL calls this in each handshake, also if the client names no server."""
+        """OpenSSL calls this in each handshake, even if the client names no server."""
         try:
             self._load()
         except (OSError, EffectDenied) as error:
             text = f"the certificate cannot be read again: {error}"
-            self._problems.report(
-                "certificate", text, fix="write a certificate and a key that belong together"
-            )
+            self._problems.report("certificate", text, fix="provide a matching certificate and key")
         else:
             self._problems.clear("certificate")
         connection.context = self._context

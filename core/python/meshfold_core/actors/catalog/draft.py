@@ -1,5 +1,6 @@
-"""`Draft`: replaces a file or appends to it, completely or not at all.
-Paths come from `Effects.check_path`.
+"""Atomic replacement of files, and atomic appends.
+
+Paths must come from `Effects.check_path`.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ __all__ = ("Draft", "repair")
 
 #: Files are copied and compared in parts of this size.
 _PART_BYTES: Final = 1 << 20
-#: A journal has what is being appended, and then in so many bytes where it begins.
+#: A journal holds the data being appended, followed by its start offset in this many bytes.
 _OFFSET_BYTES: Final = 8
 
 
@@ -37,9 +38,7 @@ def _journal_of(name: str) -> str:
 
 @contextlib.contextmanager
 def _whole(folder: Folder, name: str) -> Generator[int]:
-    """Open and lock a file to append to it. Before and afterwards,
-    take back an append that is not complete.
-    """
+    """Open and lock a file for appending, and roll back any incomplete append before and after."""
     with contextlib.ExitStack() as stack:
         target = stack.enter_context(folder.open(name, "a+b")).fileno()
         fcntl.flock(target, fcntl.LOCK_EX)

@@ -46,7 +46,7 @@ _DEPTH_MAX: Final = 32
 class Parameter(msgspec.Struct, frozen=True):
     """A parameter of a template.
 
-    :param type: its annotation as a text
+    :param type: its annotation as a string
     :param default: None if it is required
     """
 
@@ -57,12 +57,12 @@ class Parameter(msgspec.Struct, frozen=True):
 
 
 class TemplateInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """What the catalog says about a template.
+    """The catalog's description of a template.
 
     :param inputs: the type of each input, in words.
         Some parameters add or remove ports, as the description says
-    :param state_parameters: those that its state depends on.
-        All others can be edited in a gateway, which keeps the state
+    :param state_parameters: the parameters that its state depends on. A gateway keeps the state when any
+        other parameter is edited
     :param effects: the fields of `Effects` that it needs
     :param native: whether it runs in the engine, without Python
     :param example: parameters with which it can be added
@@ -81,7 +81,7 @@ class TemplateInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def port_words(ports: str) -> dict[str, str]:
-    """Return the type of each port in a text such as `in list, flush pulse`."""
+    """Return the type of each port in a string such as `in list, flush pulse`."""
     return dict(port.split(" ", 1) for port in ports.split(", ") if port)
 
 

@@ -1,15 +1,13 @@
-"""Templates of installed packages. Each is an entry point of the group `meshfold.templates`,
-with a name such as `signal.filter`.
+"""Templates from installed packages.
 
-It names a subclass of `Actor` with a `Config` that is a `msgspec.Struct`.
-The class may have these attributes:
+Each template is an entry point in the group `meshfold.templates`, with a name such as `signal.filter`. The
+part before the dot is its family. The entry point names a subclass of `Actor` whose `Config` is a
+`msgspec.Struct`. Its module is imported only when the template is requested. The class may have these
+attributes:
 
 - `example`: parameters with which it can be added;
 - `needs`: the fields of `Effects` that it needs;
-- `described_ports`: its inputs and its outputs in words, if they depend on the parameters.
-
-The part of the name before the dot is the family.
-A module is imported only when one of its templates is asked for.
+- `described_ports`: a description of its inputs and outputs, if they depend on the parameters.
 """
 
 from __future__ import annotations

@@ -34,11 +34,11 @@ _ENDED_MAX: Final = 256
 
 
 class ReadFile(Actor):
-    """Reads the file `path` for each trigger, or the file that an event on `path` names.
-    `info` gets `{path, size, type}`.
+    """Reads a file: the `path` parameter on each trigger, or the file named by an event on `path`.
 
-    The file must be within `Effects.files` after links are resolved. A file above `bytes_max` goes to
-    `stream`, and is a failure if that is not connected. If only `stream` is connected, all files go there.
+    `info` receives `{path, size, type}`. The file must be within `Effects.files` after symbolic links are
+    resolved. A file larger than `bytes_max` is sent to `stream`, and the tick fails if that output is not
+    connected. If only `stream` is connected, all files are sent there.
     """
 
     optional_inputs = ("trigger", "path")
@@ -57,7 +57,7 @@ class ReadFile(Actor):
         bytes_max: Size = VALUE_BYTES_MAX
 
     def check_effects(self) -> None:
-        """Refuse to start if the file is not allowed."""
+        """Fail to start if the file is not allowed."""
         if self.config.path is not None:
             (self.effects or Effects()).check_path(self.config.path)
 
@@ -65,7 +65,7 @@ class ReadFile(Actor):
         """Read one file."""
         given: object = tick[self.path] if tick.port == "path" else self.config.path
         if not isinstance(given, str):
-            return tick.fail("there is no path: set the parameter, or send a text to the input path")
+            return tick.fail("there is no path: set the parameter, or send a string to the input path")
         path = (self.effects or Effects()).check_path(given)
         most = self.config.bytes_max
         content_type = mimetypes.guess_type(path.as_uri())[0] or "application/octet-stream"
@@ -86,13 +86,13 @@ class ReadFile(Actor):
 
 
 class WriteFile(Actor):
-    """Writes each value or byte stream to the file `path`, within `Effects.files`.
-    Then it emits `{path, size}`.
+    """Writes each value or byte stream to the file `path`, and emits `{path, size}`.
 
-    Bytes and texts are written as they are, and other values as a line of JSON. The file is replaced
-    atomically and is on disk before `info` is emitted. A stream that breaks, or is unfinished when the
-    network stops, is a failure and changes nothing. With `append`, the next start removes a value that a
-    crash has cut off. A tick that runs again appends again.
+    The file must be within `Effects.files`. Bytes and strings are written unchanged, and other values as a
+    line of JSON. The file is replaced atomically and is on disk before `info` is emitted. A stream that
+    breaks, or is unfinished when the network stops, is a failure and leaves the file unchanged. With
+    `append`, the next start removes any value that a crash left partially written. A retried tick appends
+    again.
     """
 
     in_ = In[Any](port_type("in", "value or bytes"))
@@ -112,7 +112,7 @@ class WriteFile(Actor):
         self._ended: deque[bytes] = deque(maxlen=_ENDED_MAX)
 
     def check_effects(self) -> None:
-        """Refuse to start if the file is not allowed."""
+        """Fail to start if the file is not allowed."""
         self._path()
 
     def _path(self) -> Path:

@@ -1,4 +1,4 @@
-"""Templates that send and answer HTTP requests."""
+"""Templates that send and serve HTTP requests."""
 
 from __future__ import annotations
 
@@ -36,31 +36,34 @@ __all__ = ("HttpListen", "HttpReply", "HttpRequest")
 Status: TypeAlias = Annotated[int, msgspec.Meta(ge=200, le=599)]
 Retries: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=100)]
 
-#: The pause before the first retry, and the longest one, in seconds.
+#: The initial and the maximum backoff between retries, in seconds.
 _PAUSE_S: Final = 0.1
 _PAUSE_MAX_S: Final = 2.0
-#: For how many requests `http_reply` keeps parts of an answer. It is more than a server has connections.
+#: The maximum number of requests for which `http_reply` buffers partial responses. It exceeds a server's
+#: connection limit.
 _PARTLY_MAX: Final = 1024
 
 
 class HttpRequest(Actor):
-    """Sends a request for each event on `body`, and emits the response `{status, headers, body, url}`,
-    whatever its status. Needs the extra `web`.
+    """Sends an HTTP request for each event on `body`, and emits the response `{status, headers, body, url}`.
 
-    `error` gets the reason if there was no complete response within `timeout`, also after `retries`. A
-    response above `bytes_max` is a failure. Redirects are not followed, and no proxy is used. The last object
-    on `headers` is put over the parameter.
+    The response is emitted regardless of its status. This template requires the `web` extra.
 
-    If `error` is neither connected nor exposed, the tick fails instead, so `on_failure` applies.
-    The same holds for `out` and a status from 300.
+    If there is no complete response within `timeout`, even after `retries`, the reason is sent to `error`. A
+    response larger than `bytes_max` fails the tick. Redirects are not followed, and no proxy is used. The
+    most recent object on `headers` is merged over the parameter of that name.
 
-    `{name}` in the path or the query of `url` stands for that field of the event, and `{value}` for an event
-    that is no object. Values are quoted, so they cannot change the path or add a parameter. With `parallel`
-    there is no input `headers`, and `workers=8` in `Network.add` sends eight requests at once.
+    If `error` is neither connected nor exposed, the tick fails instead, so `on_failure` applies. The same is
+    true of `out` for a status of 300 or above.
 
-    GET and HEAD send no body. Other methods send bytes and texts as they are and other values as JSON, with
-    the id of the tick as `idempotency-key`. A body that arrives is JSON if its content type says so, or a
-    text, or else `{base64}`.
+    In the path or query of `url`, `{name}` is replaced with that field of the event, and `{value}` with the
+    whole value if it is not an object. Values are percent-encoded, so they cannot change the path or add a
+    parameter. With `parallel` there is no `headers` input, and `workers=8` in `Network.add` sends eight
+    requests concurrently.
+
+    GET and HEAD send no body. Other methods send bytes and strings unchanged and other values as JSON, with
+    the tick id as the `idempotency-key` header. A received body is parsed as JSON if its content type says
+    so. Otherwise it is a string, or `{base64}` if it is not text.
     """
 
     optional_inputs = ("headers",)
@@ -96,7 +99,7 @@ class HttpRequest(Actor):
         headers: dict[str, str] = field(default_factory=dict[str, str])
 
     def ports(self) -> Mapping[str, In[Any] | Out[Any]]:
-        """Ticks that run at once can have no state, so they cannot remember headers."""
+        """Omit `headers` in parallel mode, because concurrent ticks cannot have state."""
         ports = dict(super().ports())
         if self.config.parallel:
             vars(self)["State"] = None
@@ -104,7 +107,7 @@ class HttpRequest(Actor):
         return ports
 
     def check_effects(self) -> None:
-        """Refuse to start if the server is not allowed, or the extra is missing."""
+        """Fail to start if the server is not allowed, or the extra is missing."""
         (self.effects or Effects()).check_url(self.config.url)
         require_extra("http_request", "web", "httpx")
 
@@ -166,21 +169,23 @@ def _exchanges(actor: Actor) -> Exchanges:
 
 
 class HttpListen(Actor):
-    """Listens for HTTP requests, and emits each as `{id, method, path, query, headers, body}`,
-    with its id as the key. Needs the extra `web`.
+    """Listens for HTTP requests, and emits each as `{id, method, path, query, headers, body}`.
 
-    An `http_reply` of the same network and process answers it. Without credit the client gets the status 503,
-    and without an answer in `timeout` 504. Another path gets 404, another method 405, a larger body 413, and
-    wrong JSON 400. Bodies are read as in `http_request`. `address` gets `host:port` at each start, which
-    tells the free port that 0 stands for.
+    The event's key is the request id. An `http_reply` in the same network and process sends the response.
+    This template requires the `web` extra.
 
-    With `raw`, a request also has `raw.body`, its bytes in base64, and `raw.query`, the text after the `?`.
-    Use them to check the signature of a webhook, or to read all values of a repeated parameter: `query` has
-    only the last.
+    The client receives 503 if there is no credit, and 504 if there is no response within `timeout`. A
+    different path gets 404, a different method 405, an oversized body 413, and invalid JSON 400. Bodies are
+    parsed as in `http_request`. On each start, `address` receives `host:port`, which tells you the port that
+    was chosen for port 0.
 
-    With `certificate` and `key`, two PEM files within `Effects.secrets`, it speaks HTTPS. They are read again
-    when they change. There is no login, and there are at most 256 connections. Put a reverse proxy before it
-    on a public network.
+    With `raw`, a request also includes `raw.body`, its bytes in base64, and `raw.query`, the string after the
+    `?`. Use them to verify a webhook signature, or to read all values of a repeated parameter, since `query`
+    has only the last.
+
+    With `certificate` and `key`, two PEM files within `Effects.secrets`, it serves HTTPS. The files are
+    reloaded when they change. There is no authentication, and the limit is 256 connections, so put a reverse
+    proxy in front of it on a public network.
     """
 
     request = Out[Any](port_type("request", "object"))
@@ -189,7 +194,7 @@ class HttpListen(Actor):
     _server: Server | None = None
 
     def check_effects(self) -> None:
-        """Refuse to start if the address is not allowed, or the extra is missing."""
+        """Fail to start if the address is not allowed, or the extra is missing."""
         (self.effects or Effects()).check_listen(self.config.listen)
         self._tls_files()
         require_extra("http_listen", "web", "starlette", "uvicorn")
@@ -229,12 +234,12 @@ class HttpListen(Actor):
 
 
 class HttpReply(Actor):
-    """Answers a request of `http_listen`, as soon as each connected input has an event for it.
+    """Responds to a request from `http_listen` once every connected input has an event for it.
 
-    `request` is matched by its `id`, and the other inputs by their key, which everything made from a
-    request inherits. So ticks that fail or overtake each other do not mix up the answers. `type` replaces
-    the content type that follows from the body. `sent` is false if the request no longer waits. A second
-    answer is a failure.
+    `request` is matched by its `id`, and the other inputs by their key, which every event derived from a
+    request inherits. Responses therefore cannot be mixed up by ticks that fail or overtake each other. `type`
+    overrides the content type that is inferred from the body. `sent` is false if the request is no longer
+    waiting. A second response to the same request fails the tick.
     """
 
     optional_inputs = ("body", "status", "headers")
@@ -254,12 +259,12 @@ class HttpReply(Actor):
             headers_to_send({"content-type": self.type or ""})
 
     def __init__(self) -> None:
-        #: the parts of the answer to each request.
-        #: They are no state, because connections do not outlive the process
+        #: the partial response to each request. This is not actor state, because connections do not outlive
+        #: the process
         self._partly: dict[str, dict[str, Any]] = {}
 
     def run(self, tick: Tick[None]) -> None:
-        """Keep a part of an answer, and send the answer if it is complete."""
+        """Buffer one part of a response, and send the response once it is complete."""
         name, part = self._part(tick)
         if name is None:
             return tick.fail(

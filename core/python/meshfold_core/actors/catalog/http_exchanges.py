@@ -1,4 +1,4 @@
-"""What `http_listen`, its server and `http_reply` share. It needs no extra."""
+"""The state shared by `http_listen`, its server and `http_reply`. This module requires no extra."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ("Exchanges", "Listening", "Method", "Response")
 
 Method: TypeAlias = Literal["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"]
 
-#: How many answered requests are remembered, to tell a second answer from a late one.
+#: The number of completed requests that are remembered, to distinguish a duplicate response from a late one.
 _ANSWERED_MAX: Final = 4096
 
 
@@ -48,8 +48,9 @@ class Response:
 
 
 class Exchanges:
-    """The requests of a network that wait for their answer.
-    Whoever removes a request decides about its answer.
+    """The requests of a network that are waiting for a response.
+
+    The caller that removes a request decides its response.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""The listening socket of `http_listen`. It limits the number of connections and their time.
+"""The listening socket of `http_listen`. It limits the number and duration of connections.
 
 uvicorn has no such limits for clients that have not finished their TLS handshake or their headers,
 or that do not read their response.

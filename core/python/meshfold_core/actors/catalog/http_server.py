@@ -35,7 +35,7 @@ _HEADER_BYTES_MAX: Final = 64 * 1024
 
 
 class Server:
-    """Listens from the moment when it is made, and serves in a thread of its own.
+    """An HTTP server that listens as soon as it is created, and runs in its own thread.
 
     :param send: passes a request to the network without waiting for credit
     :raises OSError: if the address cannot be used

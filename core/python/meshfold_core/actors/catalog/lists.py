@@ -1,4 +1,4 @@
-"""Templates that make lists, change them, and take them apart."""
+"""Templates that build, transform and split lists."""
 
 from __future__ import annotations
 
@@ -32,34 +32,35 @@ _STEPS_MAX: Final = 64
 
 @native("in list", "item object, done int")
 def each() -> Program:
-    """Emits `{value, index}` for each item in order, as fast as there is credit.
-    Then it emits their number, also if it is 0.
+    """Emits `{value, index}` for each item of a list, in order, as fast as credit allows.
+
+    It then emits the number of items on `done`, even if that is 0.
     """
     return Program("each", window=CAPACITY_EVENTS)
 
 
 @native("in any, count int", "out list", state=())
 def gather(timeout: Seconds = 60.0) -> Program:
-    """Joins what was made from the items of `each` into a list, in the order of arrival.
-    Connect `each.done` to `count`.
+    """Collects the results derived from the items of `each` into a list, in order of arrival.
 
-    Events belong together if they have the same key and the same first cause, so lists that overlap in time
-    stay apart. A list that is not complete after `timeout`, as when the tick of one item has failed, is given
-    up and reported as a failure.
+    Connect `each.done` to `count`. Events belong to the same list if they have the same key and the same root
+    cause, so lists that overlap in time stay separate. A list that is still incomplete after `timeout`, for
+    example because the tick for one item failed, is dropped and reported as a failure.
     """
     return Program("gather", {"wait": positive_ns(timeout, "timeout")})
 
 
 @native("in any, flush pulse", "out list or array, count int", state=(), count=100, seconds=5)
 def collect(count: Count = 10, seconds: Seconds | None = None) -> Program:
-    """Gathers the events of each key in a list, and emits it with its length. An empty list is never emitted.
+    """Batches the events of each key into a list, and emits the list and its length.
 
-    That happens at `count` events, at `flush`, `seconds` after its first event, and when the network drains.
-    A `flush` with a key leaves the lists of other keys. The oldest list goes early if all together would
-    exceed 64 MiB or 65,536 keys. To join what `each` has split, use `gather`.
+    A list is emitted when it reaches `count` events, on `flush`, `seconds` after its first event, and when
+    the network drains. An empty list is never emitted. A `flush` with a key affects only that key. The oldest
+    list is emitted early if all lists together would exceed 64 MiB or 65,536 keys. To rejoin what `each` has
+    split, use `gather`.
 
-    NumPy arrays of a fixed shape become one array with a further axis in front.
-    Other values without a JSON form become a `list[bytes]`.
+    NumPy arrays of a fixed shape are stacked into one array with an additional leading axis. Other values
+    without a JSON form become a `list[bytes]`.
     """
     return Program(
         "collect", {"count": count, "wait": seconds and positive_ns(seconds, "seconds")}, gathers=True
@@ -68,8 +69,8 @@ def collect(count: Count = 10, seconds: Seconds | None = None) -> Program:
 
 @native("in list", "head value, tail list, count int")
 def split() -> Program:
-    """Emits the first item of a list, the others, and the length of the whole list.
-    An empty list has no `head`.
+    """Emits the first item of a list, the remaining items, and the length of the whole list. An empty list
+    has no `head`.
     """
     return formulas(Formula(0, value[0], when=value[0].exists()), call("tail", value), value.length())
 
@@ -78,9 +79,9 @@ def split() -> Program:
 def map_items(
     do: Expression | None = None, field_: str | None = None, to: Literal["text", "number"] | None = None
 ) -> Program:
-    """Replaces each item by an expression or by one of its fields, and converts that `to` a text or a float.
+    """Maps each item of a list to an expression or to one of its fields.
 
-    If that fails for one item, it fails for the list.
+    `to` converts the result to a string or a float. If one item fails, the whole list fails.
     """
     require(do is None or field_ is None, "both do and field are given", "use one of them")
     made = expression("value" if do is None else do) if field_ is None else field(field_)
@@ -92,7 +93,7 @@ def map_items(
 
 @native("in list", "kept list, rejected list", when="value > 0")
 def filter_items(when: Expression = "to_bool(value)") -> Program:
-    """Splits a list into the items for which a condition holds, and the others. Both keep their order."""
+    """Splits a list into the items that match a condition and those that do not, preserving their order."""
     return Program("filter_items", {"when": expression(when)})
 
 
@@ -100,8 +101,10 @@ def filter_items(when: Expression = "to_bool(value)") -> Program:
 def reduce_items(
     do: Literal["sum", "product", "min", "max", "mean", "count", "concat", "first", "last"] = "sum",
 ) -> Program:
-    """Reduces a list to one value. An empty list has the sum 0, the product 1, the count 0 and the text "".
-    The others fail.
+    """Reduces a list to one value.
+
+    For an empty list, `sum` is 0, `product` is 1, `count` is 0 and `concat` is an empty string. The other
+    operations fail.
     """
     return formulas(call("length" if do == "count" else do, value))
 
@@ -136,13 +139,13 @@ class Step(msgspec.Struct, forbid_unknown_fields=True):
 
 @native("in list", "out value", steps=[{"filter": "stock > 0"}, {"sort": "price"}, {"map": "name"}])
 def query_items(steps: list[Step]) -> Program:
-    """Applies up to 64 steps to a list, in order.
-    Each step is an object with one operation and its expression.
+    """Applies up to 64 steps to a list, in order. Each step is an object with one operation and its
+    expression.
 
-    - `map` replaces each item, and `filter` keeps some.
-    - `sort` is stable and puts missing values last. Add `descending` to begin with the greatest.
+    - `map` replaces each item, and `filter` keeps the matching items.
+    - `sort` is stable and puts missing values last. Add `descending` to reverse the order.
     - `transform` has an expression for each field that it sets.
-    - `group` makes a list of `{key, items}`, in the order in which the keys first occur.
+    - `group` produces a list of `{key, items}`, in the order in which the keys first occur.
     - `aggregate` is an expression over the whole list, such as `sum(value)`.
     """
     require(len(steps) <= _STEPS_MAX, f"there are {len(steps)} steps", f"use at most {_STEPS_MAX}")
@@ -161,12 +164,12 @@ def sequence(
     rows: int = 1,
     columns: int = 1,
 ) -> Program:
-    """Emits a list of at most 1,000,000 items, and `{kind, count}`.
-    An object on `params` does that once with other parameters.
+    """Emits a list of at most 1,000,000 items, and `{kind, count}`. An object on `params` emits one list with
+    those parameters overridden.
 
     - `range` is `start + i * step`, up to but not including `end`.
-    - `linspace` is `count` floats at equal distances, from `start` to `end`.
-    - `repeat` is `count` times `value`, and `index` the first `count` ints.
+    - `linspace` is `count` evenly spaced floats from `start` to `end`.
+    - `repeat` is `count` copies of `value`, and `index` the first `count` ints.
     - `grid` is `{row, column}` for each cell of `rows` and `columns`, row by row.
     """
     numbers = {"start": start, "end": end, "step": step, "count": count, "rows": rows, "columns": columns}

@@ -119,22 +119,25 @@ def machine(
     guards: dict[str, Expression] | None = None,
     context: dict[str, Any] | None = None,
 ) -> Program:
-    """Runs a state machine. An event is a name or `{type, payload}`.
-    One without a transition counts in the gauge `ignored`.
+    """Runs a state machine.
 
-    A transition is the name of a state, `{target, guard}`, or a list of which the first with a true guard is
-    taken. Guards are conditions on `context`, `event.type` and `event.payload`. A state can have:
+    An event is a name or `{type, payload}`. An event without a matching transition is counted in the gauge
+    `ignored`.
+
+    A transition is the name of a state, `{target, guard}`, or a list of these, in which case the first with a
+    true guard is taken. Guards are conditions on `context`, `event.type` and `event.payload`. A state can
+    have:
 
     - `on`: a transition for each type of event.
-    - `after`: `{seconds, target, guard}`, or a list of them.
+    - `after`: a timeout `{seconds, target, guard}`, or a list of them.
     - `always`: a transition without an event. More than 10 in a row are a failure.
-    - `entry` and `exit`: they `set`, `add` to, `multiply` and `toggle` fields of the context, and `emit` a
-      list of `{id, data}`.
-    - `final`: its name goes to `done`.
+    - `entry` and `exit`: actions that `set`, `add` to, `multiply` and `toggle` fields of the context, and
+      `emit` a list of `{id, data}`.
+    - `final`: when the state is entered, its name is sent to `done`.
 
-    A transition runs `exit`, emits `change` (`{from, to, event}`) and `state`, and runs `entry`. `context`
-    is emitted when it has changed. An object on `data` is put over the context. The controls are `reset`
-    and `set:NAME`.
+    A transition runs `exit`, emits `change` (`{from, to, event}`) and `state`, and then runs `entry`.
+    `context` is emitted whenever it changes. An object on `data` is merged into the context. The `control`
+    input accepts `reset` and `set:NAME`.
     """
     conditions = {name: expression(text) for name, text in (guards or {}).items()}
 

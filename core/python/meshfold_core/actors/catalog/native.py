@@ -1,4 +1,4 @@
-"""Native templates: a function from parameters to a `Program` becomes a class of actors."""
+"""Native templates, which turn a function from parameters to a `Program` into an actor class."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ __all__ = ("State", "members_of", "native")
 
 _Definition = Callable[..., Program]
 #: The parameters that the state of a template depends on. In a mapping, each may have a function that gets
-#: the saved value and the present one, and returns whether the state fits although they differ.
+#: the saved value and the current one, and returns whether the state fits although they differ.
 State: TypeAlias = Sequence[str] | Mapping[str, Callable[[Any, Any], bool] | None]
 #: The kinds of schemas that the engine can encode.
 _CODECS: Final = {kind: kind.title() for kind in ("bytes", "float", "int", "bool", "str", "json")}
@@ -42,12 +42,13 @@ _CODECS: Final = {kind: kind.title() for kind in ("bytes", "float", "int", "bool
 def native(
     inputs: str, outputs: str, /, *, state: State | None = None, **example: Any
 ) -> Callable[[_Definition], Entry]:
-    """Make a template of a function. It has the name, the parameters and the docstring of the function,
-    without a final `_`.
+    """Return a decorator that turns a function into a template.
+
+    The template takes its name, parameters and description from the function, without any trailing `_`.
 
     :param inputs: names and types, such as `in list, flush pulse`.
         The behavior knows the ports by their position
-    :param state: required if its behavior has a state, also if that depends on no parameter
+    :param state: required if its behavior has a state, even if that depends on no parameter
     """
 
     def entry(define: _Definition) -> Entry:
@@ -118,7 +119,7 @@ class _Template(NativeActor):
         }
 
     def _compile(self) -> None:
-        """Make the program, and let the engine check it."""
+        """Create the program, and let the engine check it."""
         define, inputs, outputs = self.definition
         self._program = program = define(**msgspec.structs.asdict(self.config))
         self._inputs = program.inputs or port_words(inputs)

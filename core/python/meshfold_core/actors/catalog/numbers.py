@@ -41,7 +41,7 @@ def _rounded(result: Expr, digits: int | None) -> Expr:
 def _operands(**constants: Number | None) -> tuple[Expr, Expr, dict[str, Any]]:
     """Return two operands, and the options of their program. An operand without a constant is an input."""
     wired = [name for name, constant in constants.items() if constant is None]
-    require(wired, f"both {' and '.join(constants)} are constants", "leave one out, so that it is an input")
+    require(wired, f"both {' and '.join(constants)} are constants", "omit one, so that it becomes an input")
     options = {"inputs": dict.fromkeys(wired, "num"), "outputs": {"out": _type_with(*constants.values())}}
     if len(wired) > 1:
         return value[0], value[1], {**options, "wait": "zip"}
@@ -61,9 +61,10 @@ def _always_defined(operation: str, a: Number | None, b: Number | None, digits: 
 
 @native("a num, b num", "out num", b=273.15)
 def add(a: Number | None = None, b: Number | None = None, digits: int | None = None) -> Program:
-    """Adds the events of `a` and `b` in pairs. Ints stay ints, and one beyond 64 bits is a failure.
+    """Adds the events of `a` and `b` pairwise.
 
-    The parameter `a` or `b` is a constant in place of that input. `digits` rounds the result.
+    Ints stay ints, and a result beyond 64 bits is a failure. Setting the parameter `a` or `b` replaces that
+    input with a constant. `digits` rounds the result.
     """
     return _always_defined("+", a, b, digits)
 
@@ -86,7 +87,8 @@ def divide(
 ) -> Program:
     """Divides `a` by `b`. Inputs and parameters are as in `add`.
 
-    A division by zero is a failure. With `error_port`, it is a text on a further output, `error`.
+    A division by zero is a failure. With `error_port`, the error message is sent to an additional output,
+    `error`, instead.
     """
     left, right, options = _operands(a=a, b=b)
     options["outputs"] = {"out": "float"}
@@ -101,7 +103,7 @@ def modulo(
     truncated: bool = False,
     error_port: bool = False,
 ) -> Program:
-    """Emits the remainder of `a` by `b`. Inputs, parameters and failures are as in `divide`.
+    """Emits the remainder of `a` divided by `b`. Inputs, parameters and failures are as in `divide`.
 
     It has the sign of `b`, so -7 and 3 give 2. With `truncated`, it has the sign of `a`.
     """
@@ -126,8 +128,8 @@ def power(base: Number | None = None, exponent: Number | None = None, digits: in
 
 @native("a num, b num", "min num, max num")
 def min_max(a: Number | None = None, b: Number | None = None, digits: int | None = None) -> Program:
-    """Emits the smaller and the greater of `a` and `b`. NaN is passed over.
-    Inputs and parameters are as in `add`.
+    """Emits the smaller and the greater of `a` and `b`. NaN is ignored. Inputs and parameters are as in
+    `add`.
     """
     left, right, options = _operands(a=a, b=b)
     options["outputs"] = dict.fromkeys(("min", "max"), _type_with(a, b))
@@ -136,21 +138,23 @@ def min_max(a: Number | None = None, b: Number | None = None, digits: int | None
 
 @native("in num", "out float")
 def sqrt(digits: int | None = None, error_port: bool = False) -> Program:
-    """Emits the square root. A number below 0 is a failure,
-    or with `error_port` a text on a further output, `error`.
+    """Emits the square root.
+
+    A negative number is a failure. With `error_port`, the error message is sent to an additional output,
+    `error`, instead.
     """
     return _results(value.sqrt(), digits=digits, error_port=error_port, outputs={"out": "float"})
 
 
 @native("in num", "out num")
 def absolute() -> Program:
-    """Emits the number without its sign."""
+    """Emits the absolute value of a number."""
     return formulas(abs(value), on_floats=abs(value))
 
 
 @native("in num", "out num", min=0, max=100)
 def clamp(min_: Number | None = None, max_: Number | None = None) -> Program:
-    """Limits a number to the range from `min` to `max`. Either can be left out. NaN stays NaN."""
+    """Limits a number to the range from `min` to `max`. Either can be omitted. NaN stays NaN."""
     low = -math.inf if min_ is None else min_
     high = math.inf if max_ is None else max_
     require(low <= high, f"there is no range from {low} to {high}", "use a min that is not above max")
@@ -163,18 +167,17 @@ def clamp(min_: Number | None = None, max_: Number | None = None) -> Program:
 def round_(digits: int = 0, to: Rounding = "even") -> Program:
     """Rounds to decimal digits. With 0 digits, the result is an int.
 
-    `to` is even (as in Python), away (a half goes away from zero), up, down or zero.
+    `to` is even (as in Python), away (ties round away from zero), up, down or zero.
     """
     return formulas(value.round(digits or None, to), outputs={"out": "num" if digits else "int"})
 
 
 @native("trigger pulse", "out float", state=["seed"], min=0, max=10, seed=7)
 def random(min_: float = 0.0, max_: float = 1.0, seed: int | None = None) -> Program:
-    """Draws a number from `min` up to, but not including, `max`. All are equally likely.
-    Do not use it for secrets.
+    """Emits a uniformly distributed random number from `min` up to, but not including, `max`.
 
-    Results have the taint DET_SEEDED_ENTROPY, or without a seed DET_NONREPLAYABLE.
-    A restart continues the series.
+    Do not use it for secrets. Results are tainted DET_SEEDED_ENTROPY, or DET_NONREPLAYABLE if there is no
+    seed. After a restart, the sequence continues.
     """
     require(min_ < max_, f"there is no range from {min_} to {max_}", "use a min below max")
     return Program("random", {"min": min_, "max": max_, "seed": seed})
@@ -188,14 +191,14 @@ def average(digits: int | None = None) -> Program:
 
 @native("in list", "out num")
 def sum_(digits: int | None = None) -> Program:
-    """Emits the exact sum of a list of numbers. That of an empty list is 0."""
+    """Emits the exact sum of a list of numbers. The sum of an empty list is 0."""
     return _results(value.sum(), digits=digits)
 
 
 @native("in list", "mean float, median float, deviation float, min num, max num, count int", digits=3)
 def statistics(digits: int | None = None) -> Program:
-    """Describes a list of numbers. `deviation` is the population standard deviation.
-    An empty list has only a `count`.
+    """Computes statistics of a list of numbers. `deviation` is the population standard deviation. An empty
+    list has only a `count`.
     """
     metrics = (value.mean(), value.median(), value.std(), value.min(), value.max(), value.length())
     return formulas(

@@ -1,4 +1,4 @@
-"""Templates that are the stream operators of `Pipeline`. Each keeps a state for each key."""
+"""Templates for the stream operators of `Pipeline`. Each keeps separate state for each key."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ class _OperatorTemplate(NativeActor):
 def _operator(
     inputs: str, outputs: str, /, *, state: State, **example: Any
 ) -> Callable[[Callable[..., _Operator]], Entry]:
-    """Make a template of a function, as `native` does."""
+    """Create a template of a function, as `native` does."""
 
     def entry(define: Callable[..., _Operator]) -> Entry:
         @functools.cache
@@ -145,7 +145,7 @@ def _same_aggregates(saved: str | dict[str, str], present: str | dict[str, str])
     return isinstance(saved, dict) and isinstance(present, dict) and [*saved.values()] == [*present.values()]
 
 
-#: A longer `grace` would open windows again whose values are forgotten.
+#: A longer `grace` would reopen windows whose values have been discarded.
 _WINDOW_STATE: Final[State] = {
     "aggregate": _same_aggregates,
     **dict.fromkeys(("width", "slide", "gap", "grace"), _same_duration),
@@ -167,13 +167,15 @@ def window(  # noqa: PLR0917 - these are the settings of the template, which are
     grace: str = "0s",
     idle: str | None = None,
 ) -> _Operator:
-    """Emits an aggregate of each key's values, for windows of a `width`, of the calendar (`every`), of
-    sessions (`gap`), or of a `size`.
+    """Aggregates the values of each key over windows.
 
-    `aggregate` is `count`, `sum`, `mean`, `min`, `max`, `std`, `median`, `first` or `last`, alone or as in
-    `sum(value.cents)`. A table of them gives a record. The other parameters are those of `Pipeline.window`.
-    A window fires when a later value arrives, and its result has the time of its end. Values that come too
-    late go to `late`.
+    Choose time windows with `width`, calendar windows with `every`, session windows with `gap`, or count
+    windows with `size`. `aggregate` is `count`, `sum`, `mean`, `min`, `max`, `std`, `median`, `first` or
+    `last`, either alone or with an expression, as in `sum(value.cents)`. A table of aggregates produces a
+    record. The other parameters are those of `Pipeline.window`.
+
+    A window fires when a later value arrives, and its result is timestamped with the end of the window. Late
+    values are sent to `late`.
     """
     named = {"": aggregate} if isinstance(aggregate, str) else aggregate
     require(named, "a window needs an aggregate", "name one")
@@ -200,11 +202,11 @@ def window(  # noqa: PLR0917 - these are the settings of the template, which are
 def join(
     within: str | None = None, by_key: bool = True, out_of_orderness: str = "0s", idle: str | None = None
 ) -> _Operator:
-    """Emits `{left, right}` for values with the same key:
-    for each pair whose times are at most `within` apart.
+    """Joins two inputs by key, and emits `{left, right}`.
 
-    Without `within` it emits the latest value of both sides when one changes. `by_key = false` ignores keys,
-    as for two different tags or values without a key. `out_of_orderness` and `idle` are those of
+    With `within`, it emits each pair of values whose times are at most that far apart. Without `within`, it
+    emits the latest values of both sides whenever one changes. `by_key = false` ignores keys, which is useful
+    for two different tags or for values without a key. `out_of_orderness` and `idle` are the same as in
     `Pipeline.interval_join`.
     """
     pair = record({"left": value[0], "right": value[1]})
@@ -232,30 +234,30 @@ def throttle(seconds: Seconds) -> _Operator:
 
 @_operator("in T", "out T", state=(), seconds=0.5)
 def debounce(seconds: Seconds) -> _Operator:
-    """Emits the newest value of a key when that has had no other for `seconds`."""
+    """Emits the newest value of a key once no other value has arrived for `seconds`."""
     return _Operator(lambda values, _: values.debounce(seconds))
 
 
 @_operator("in T", "out T", state=(), every=10)
 def resample(every: Seconds) -> _Operator:
-    """Emits the newest value of each key when the clock is at a multiple of `every`.
-    It repeats none, so a silent key stays silent.
+    """Emits the newest value of each key at every multiple of `every`.
+
+    Values are never emitted twice, so a silent key stays silent.
     """
     return _Operator(lambda values, _: values.sample(every))
 
 
 @_operator("in T", "out T", state=(), seconds=30)
 def watchdog(seconds: Seconds) -> _Operator:
-    """Emits the last value of a key when that has had no other for `seconds`, once for each silence."""
+    """Emits the last value of a key once the key has been silent for `seconds`, once for each silence."""
     return _Operator(lambda values, _: values.silent_for(seconds))
 
 
 @_operator("in value", "out bool", state=(), low=80, high=90)
 def hysteresis(low: Number, high: Number, of: Expression | None = None) -> _Operator:
-    """Emits true when a key's number reaches `high`, and false when it falls to `low`:
-    the first state, and each change.
+    """Emits true when a key's number reaches `high`, and false when it falls to `low`.
 
-    `of` is an expression for the number in a record.
+    It emits the initial state and every change. `of` is an expression that selects the number in a record.
     """
     number = None if of is None else expression(of)
     return _Operator(lambda values, _: values.hysteresis(low, high, of=number))
@@ -263,7 +265,7 @@ def hysteresis(low: Number, high: Number, of: Expression | None = None) -> _Oper
 
 @_operator("in T", "out T", state=())
 def distinct() -> _Operator:
-    """Discards a value that equals the one before it with the same key."""
+    """Discards a value that equals the previous value with the same key."""
     return _Operator(lambda values, _: values.distinct())
 
 
@@ -296,10 +298,9 @@ def _field_of(given: Any, name: str | None) -> Any:
 
 @_operator("in T", "out T", state=["field"], by=0.5)
 def deadband(by: Number, field: str | None = None) -> _Operator:
-    """Passes the first number of a key, and each that differs by at least `by` from the last one
-    that has passed.
+    """Passes a number only if it differs by at least `by` from the last one passed for its key.
 
-    `field` names the number in a record. NaN never passes.
+    The first number of a key always passes, and NaN never does. `field` names the number in a record.
     """
     require(by > 0, f"a deadband cannot be {by}", "use more than 0, or the template distinct")
 
@@ -313,9 +314,9 @@ def deadband(by: Number, field: str | None = None) -> _Operator:
 
 @_operator("in T", "out T", state=["field"], field="id")
 def dedupe(field: str | None = None, ids_max: Count = 4096) -> _Operator:
-    """Discards a record whose `field` equals that of one of the last `ids_max` with the same key.
+    """Discards duplicate records, by comparing `field` with the last `ids_max` records of the same key.
 
-    Without `field` it passes each event once, by its own id.
+    Without `field`, it deduplicates events by their event id.
     """
 
     def dedupe(seen: dict[Any, None] | None, given: Any) -> dict[Any, None] | None:

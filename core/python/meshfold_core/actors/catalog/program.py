@@ -1,4 +1,4 @@
-"""Programs: what a native template tells the engine, and the pieces that they are made of."""
+"""Programs, which describe a native template to the engine, and their building blocks."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Program:
     :param on_floats: an expression that does the same from one float port to another, and cannot fail.
         The engine can evaluate it for many events at once
     :param gathers: its first output has the values of its inputs, whose types decide its own
-    :param unwired: further settings for the case that no input is connected
+    :param unwired: additional settings for the case that no input is connected
     """
 
     behavior: str
@@ -53,7 +53,7 @@ class Program:
 
     @property
     def remembers(self) -> bool:
-        """Whether it has a state apart from the events that wait in it."""
+        """Whether it has state besides its queued events."""
         return self.behavior not in _STATELESS or (self.behavior == "formulas" and "once" in self.settings)
 
 
@@ -76,7 +76,7 @@ def formulas(*each: Formula | Expr, **options: Any) -> Program:
     """Return the program that applies formulas in order.
     A plain expression is for the output at its position.
 
-    :param options: further fields of `Program`
+    :param options: additional fields of `Program`
     """
     made = [
         formula if isinstance(formula, Formula) else Formula(number, formula)
@@ -110,7 +110,7 @@ def data(constant: object) -> Expr:
 def named_outputs(first: Mapping[str, str], then: Mapping[str, str]) -> dict[str, str]:
     """Return two sets of outputs as one. Raise `WiringError` if a name is in both."""
     both = sorted(first.keys() & then.keys())
-    require(not both, f"the output {', '.join(both)} exists already", "use another name")
+    require(not both, f"the output {', '.join(both)} already exists", "use another name")
     return {**first, **then}
 
 

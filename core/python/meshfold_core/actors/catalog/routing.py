@@ -54,10 +54,11 @@ def switch(cases: dict[str, Any], on: Expression = "value") -> Program:
 
 @native("in T, control bool or num", "out T, blocked T", state=["invert", "paired"], open=False)
 def gate(open_: bool = True, invert: bool = False, paired: bool = False) -> Program:
-    """Sends events to `out` while the gate is open, and to `blocked` while it is not.
+    """Sends events to `out` while the gate is open, and to `blocked` while it is closed.
 
-    A control other than false and 0 opens it, or with `invert` closes it. That holds until the next control,
-    and `open` before the first. With `paired`, each event waits for a control of its own.
+    A `control` value other than false or 0 opens the gate, or closes it if `invert` is set. The gate keeps
+    that state until the next control value, and `open` sets its initial state. With `paired`, each event
+    waits for its own control value.
     """
     if paired:
         opened = Formula(0, value[0], when=value[1].to_bool() != invert, last=True)
@@ -71,11 +72,11 @@ def merge(
     wait: Literal["any", "zip", "latest"] = "any",
     as_: Literal["object", "list"] = "object",
 ) -> Program:
-    """Joins the values of several inputs: in an object by their names, or in a list in their order.
+    """Merges the values of several inputs into an object keyed by input name, or into a list.
 
-    `inputs` is their names, or their number, up to 64. Then they are a to z, aa, ab and so on. With `wait` =
-    any, each result has one value. A value without a JSON form, such as an array, is there as its bytes. In
-    Python, write `as_`.
+    `inputs` is a list of names, or a number up to 64, in which case the inputs are named a to z, aa, ab and
+    so on. With `wait` = any, each result contains one value. A value without a JSON form, such as an array,
+    is included as its bytes. In Python, write `as_` for `as`.
     """
     count = inputs if isinstance(inputs, int) else len(set(inputs))
     letters = [first + second for first in ("", "a", "b") for second in string.ascii_lowercase]
@@ -97,8 +98,8 @@ def merge(
 
 @native("in pulse", "out object", event="alarm", data={"level": 1})
 def signal(event: str, data_: dict[str, Any] | None = None) -> Program:
-    """Emits the signal `{id, data}` with the id `event`.
-    If the input is an object, its fields are put over `data`.
+    """Emits the signal `{id, data}` with the id `event`. If the input is an object, its fields are merged
+    over `data`.
     """
     given = data(data_ or {})
     merged = if_else(call("type_of", value) == "object", call("merge", given, value), given)
@@ -107,8 +108,9 @@ def signal(event: str, data_: dict[str, Any] | None = None) -> Program:
 
 @native("in object", "data value, trigger bool", event="alarm")
 def subscribe(event: str = "*") -> Program:
-    """Takes signals `{id, data}`. For those with the id `event`, it emits their data if they have any, and
-    true. `*` is any id.
+    """Receives `{id, data}` signals, and selects those whose id is `event`.
+
+    For each match, it emits the signal's data, if there is any, and true on `trigger`. `*` matches any id.
     """
     wanted = (field("id") == event) | (event == "*")
     return formulas(
@@ -123,11 +125,10 @@ def rules(
     set_: dict[str, Any] | None = None,
     outputs: dict[str, Any] | None = None,
 ) -> Program:
-    """Sends an object to `matched` if all rules hold, or with `combine` = or one of them.
-    Other objects go to `unmatched`.
+    """Sends an object to `matched` if all rules are true, and to `unmatched` otherwise.
 
-    A matched object gets the fields of `set`. Each name in `outputs` is a further output, which gets its
-    value for each match.
+    With `combine` = or, one true rule is enough. The fields of `set` are merged into a matched object. Each
+    name in `outputs` is an additional output, which receives its value on each match.
     """
     holds = call(combine, *map(expression, rules), combine == "and")
     return formulas(
@@ -148,10 +149,10 @@ def within(
     size: tuple[Expression | float, ...],
     scale: Expression | float = 1.0,
 ) -> Program:
-    """Tells whether a point is in a box, edges included. `enter` and `leave` emit true when that changes.
+    """Reports whether a point is inside a box, including its edges.
 
-    Each coordinate is a field or a number. A missing one keeps its last value.
-    Nothing is emitted until all are known.
+    `enter` and `leave` emit true when the point crosses the boundary. Each coordinate is a field or a number,
+    and a missing coordinate keeps its last value. Nothing is emitted until all coordinates are known.
     """
     require(
         len(point) == len(centre) == len(size) > 0,

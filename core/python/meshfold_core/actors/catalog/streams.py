@@ -31,14 +31,14 @@ _VALUES_WAITING: Final = 4
 
 @native("in bytes or text", "out stream", content_type="image/png")
 def to_stream(chunk: FrameSize = 65_536, content_type: str | None = None) -> Program:
-    """Sends each value as a byte stream, in frames of `chunk` bytes, as fast as there is credit."""
+    """Sends each value as a byte stream, in frames of `chunk` bytes, as fast as credit allows."""
     require(len(content_type or "") <= _CONTENT_TYPE_MAX, "the content type is too long", "shorten it")
     return Program("to_stream", {"chunk": chunk, "content_type": content_type}, window=_VALUES_WAITING)
 
 
 @native("in stream", "out bytes, info object", state=(), bytes_max=1_000_000)
 def from_stream(bytes_max: Size = VALUE_BYTES_MAX) -> Program:
-    """Emits the bytes of each stream at its end, and `{size, type}`.
+    """When a stream ends, emits its bytes and `{size, type}`.
 
     A stream that is too large, has a gap or ends with an error is a failure. There is never a partial result.
     """
@@ -47,34 +47,33 @@ def from_stream(bytes_max: Size = VALUE_BYTES_MAX) -> Program:
 
 @native("in stream", "a stream, b stream")
 def tee(buffer: Count = _FRAMES_WAITING) -> Program:
-    """Sends each frame to both outputs. The slower reader holds up the other,
-    and after `buffer` frames the writer.
+    """Copies each frame to both outputs.
+
+    The slower reader holds back the faster one, and blocks the writer after `buffer` frames.
     """
     return formulas(value, value, window=buffer)
 
 
 @native("in stream", "out stream", state=(), bytes=4096)
 def rebatch(bytes_: FrameSize = 65_536) -> Program:
-    """Cuts each stream into frames of exactly `bytes`. The last one may be smaller."""
+    """Splits each stream into frames of exactly `bytes`. The last one may be smaller."""
     return Program("rebatch", {"bytes": bytes_}, window=_FRAMES_WAITING)
 
 
 @native("in stream", "out stream", state=(), bytes_per_second=125_000)
 def pace(bytes_per_second: float | None = None, seconds: Seconds | None = None) -> Program:
-    """Limits all its streams together to `bytes_per_second`, or to one data frame in `seconds`.
-    The writer waits.
+    """Limits the total rate of all its streams to `bytes_per_second`, or to one data frame per `seconds`.
 
-    The rate does not drift: frames that were sent late, up to 64, do not delay the next ones.
+    It applies backpressure to the writer. The rate does not drift: up to 64 frames that were sent late do not
+    delay the following ones.
     """
     valid = seconds is not None if bytes_per_second is None else seconds is None and bytes_per_second > 0
-    require(valid, "there is no rate", "give either bytes_per_second, above 0, or seconds")
+    require(valid, "there is no rate", "set either bytes_per_second, above 0, or seconds")
     slot = {"ns_per_byte": 1e9 / (bytes_per_second or math.inf), "ns_per_frame": round((seconds or 0) * 1e9)}
     return Program("pace", slot, window=_FRAMES_WAITING)
 
 
 @native("in stream", "out stream, stats object", state=())
 def measure() -> Program:
-    """Passes each frame on at once. At the end of a stream, it emits
-    `{bytes, frames, seconds, type, error}`.
-    """
+    """Forwards each frame, and emits `{bytes, frames, seconds, type, error}` when a stream ends."""
     return Program("measure")

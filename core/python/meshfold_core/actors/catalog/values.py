@@ -1,4 +1,4 @@
-"""Templates that make and convert values: constants, texts and JSON."""
+"""Templates that create and convert values: constants, strings and JSON."""
 
 from __future__ import annotations
 
@@ -74,11 +74,10 @@ def _filled(template: str) -> Expr:
 
 @native("trigger pulse", "out value", state=(), value={"mode": "eco"})
 def constant(value_: Any, once: bool = True) -> Program:
-    """Emits a value for the first trigger, or without `once` for each.
-    It can be bytes, a dataclass, or any value of JSON.
+    """Emits a constant on the first trigger, or on every trigger if `once` is false.
 
-    If nothing is connected to `trigger`, it emits at the start.
-    A restart repeats that only with another value.
+    The value can be bytes, a dataclass, or any JSON value. If nothing is connected to `trigger`, the value is
+    emitted at startup. After a restart, it is emitted again only if it has changed.
     """
     outputs = {"out": _WORDS.get(type(value_), "value")}
     return formulas(
@@ -101,35 +100,37 @@ def convert(
 ) -> Program:
     """Converts a value.
 
-    - `upper` and `lower` change the case of a text.
-    - `to_json` makes a text, and `from_json` reads one. Wrong JSON is a failure.
-    - `field` takes what is at `path`, and `set` puts `value` there.
-    - `template` fills `{value}` and `{value.name}` in the text `template`. Other braces stay.
+    - `upper` and `lower` change the case of a string.
+    - `to_json` serializes the value, and `from_json` parses a string. Invalid JSON is a failure.
+    - `field` extracts the value at `path`, and `set` stores `value` there.
+    - `template` substitutes `{value}` and `{value.name}` in the string `template`. Other braces are left
+      unchanged.
     """
     if do == "set":
         return formulas(_with_field(_steps(path), data(value_)), outputs={"out": "object"})
     if do == "field":
         require(path, "field needs a path", "write a.b[0].c")
         return formulas(_at(value, _steps(path)))
-    require(do != "template" or template is not None, "the template is missing", "give it as template=")
+    require(do != "template" or template is not None, "the template is missing", "pass it as template=")
     result = _filled(template or "") if do == "template" else call(do, value)
     return formulas(result, outputs={"out": "value" if do == "from_json" else "text"})
 
 
 @native("in text or bytes", "out value", path="readings[0].temp")
 def parse_json(path: str | None = None) -> Program:
-    """Reads JSON, and emits it or what is at `path`.
-    Wrong JSON, duplicate keys and a path that is not there are failures.
+    """Parses JSON, and emits the result or the value at `path`.
+
+    Invalid JSON, duplicate keys and a missing path are failures.
     """
     return formulas(_at(call("from_json", value), _steps(path or "")))
 
 
 @native("in text", "matched bool, matches list, groups object", pattern="(?P<code>E[0-9]+)")
 def match(pattern: str, all_: bool = False) -> Program:
-    """Searches a text for the first match of a regular expression, or for `all`, up to 65,536.
+    """Searches a string for the first match of a regular expression, or with `all` for up to 65,536.
 
-    Each match is `{text, start, end, groups}`, with places in characters. `groups` has those of the
-    first match, by name or number. A search takes linear time, so patterns have no backreferences and
-    no lookaround.
+    Each match is `{text, start, end, groups}`, with positions in characters. `groups` receives the groups of
+    the first match, by name or number. Searches run in linear time, so backreferences and lookaround are not
+    supported.
     """
     return Program("match", {"pattern": pattern, "all": all_})

@@ -1,3 +1,3 @@
-"""What a network declares: its actors, their types and their connections. Nothing here runs."""
+"""The definition of a network: its actors, their types and their connections. Nothing here runs."""
 
 __all__ = ()

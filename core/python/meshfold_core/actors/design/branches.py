@@ -1,8 +1,8 @@
-"""Branches that part and meet again at an actor that takes its events in pairs.
+"""Analysis of branches that fork and then rejoin at an actor that zips its inputs.
 
-If each branch makes exactly one event of each that it gets, a missing event means that a tick has failed. The
-actor then pairs events by their first cause, so the failure does not shift later pairs. In other branches a
-missing event may be intended.
+If each branch produces exactly one event for each input event, a missing event means that a tick failed. The
+actor then pairs events by their root cause, so that the failure does not misalign later pairs. In other
+branches, a missing event may be intentional.
 """
 
 from __future__ import annotations
@@ -47,9 +47,7 @@ class Branches:
         return name in self._fork and self._zips(name)
 
     def may_shift(self, name: str) -> bool:
-        """Return whether an actor takes pairs from branches of one source,
-        and a failure there would shift them.
-        """
+        """Return whether a failure upstream could misalign the pairs that an actor zips from one source."""
         if not self._zips(name):
             return False
         upstream = [self._upstream(port) for port in self._inputs(name)]

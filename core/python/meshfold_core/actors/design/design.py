@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 __all__ = ("EVENTS_MAX", "Design", "Use")
 
-#: The most events that wait for a network.
+#: The maximum number of events that may be buffered for a network.
 EVENTS_MAX: Final = 1 << 20
 
 
@@ -37,9 +37,9 @@ class Use:
 
 
 class Design:
-    """What was declared, with the names that were used, and the topology that follows from it.
+    """The declarations of a network, under their original names, and the topology derived from them.
 
-    Calls that add one thing change nothing if they raise. Make all other edits on a `copy`.
+    Methods that add a single item change nothing if they raise. Make all other edits on a `copy`.
     """
 
     def __init__(self, name: str, effects: Effects | None) -> None:
@@ -98,11 +98,11 @@ class Design:
             check_type("flow", connection.flow, FlowPolicy)
         if connection.durable and connection.flow is not None:
             raise WiringError(
-                "a durable connection has no flow policy", fix="leave out flow=", item=connection.sink
+                "a durable connection has no flow policy", fix="omit flow=", item=connection.sink
             )
         if connection.queued and not connection.lossy and not connection.durable:
             raise WiringError(
-                f"a connection to {connection.sink} that loses nothing has no queue of its own",
+                f"the connection to {connection.sink} is lossless, so it has no queue of its own",
                 fix="give the input a capacity and run its actor in a thread, or use durable=True",
                 item=connection.sink,
             )
@@ -190,7 +190,7 @@ class Design:
         self._rename(lambda text: to + text[len(name) :] if text.partition(".")[0] == name else text, set())
 
     def replace(self, name: str, use: Use) -> None:
-        """Put another actor in the place of one. It takes over the state and the events that wait."""
+        """Replace an actor. The new one takes over its state and queued events."""
         before = _members(name, self._actors[name][1])
         made = self._make(name, use)
         for full, member in _members(name, made).items():
@@ -212,8 +212,7 @@ class Design:
             member.actor.added_as = f"{self.name}/{name}"
 
     def _rename(self, new: Callable[[str], str], gone: set[str]) -> None:
-        """Change every text that begins with the name of an actor,
-        and remove those for which `new` returns nothing.
+        """Rewrite every reference to an actor with `new`, and remove those for which it returns "".
 
         :param gone: the exposed names that are removed
         """
@@ -246,7 +245,7 @@ class Design:
         self._rebuild()
 
     def _rebuild(self) -> None:
-        """Make the topology from the declarations.
+        """Create the topology from the declarations.
 
         Generic ports whose routes are in use keep their schemas.
         """
@@ -286,7 +285,9 @@ class Design:
         inner = use.source
         outer = use.spec
         if (outer.run, outer.workers, outer.parallel, outer.deadline) != (None, 1, 1, None):
-            raise WiringError(f"{name} is a network", fix="say how each of its actors runs", item=name)
+            raise WiringError(
+                f"{name} is a network", fix="set the run options on each of its actors instead", item=name
+            )
         settings: dict[str, dict[str, Any]] = {}
         for parameter, value in outer.config.items():
             if parameter not in inner._parameters:

@@ -1,7 +1,6 @@
-"""Finds the schemas of generic ports.
+"""Type inference for generic ports.
 
-Ports that must have one schema form a group: those that are connected,
-and those of one actor with the same `Var`.
+Ports that must share a schema form a group: connected ports, and ports of one actor with the same `Var`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Members: actors with their ports and with the way they run, checked."""
+"""Validated members of a network: actors with their ports and execution settings."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ __all__ = ("DEAD_LETTERS", "Member", "another", "make_member", "settings_of")
 
 #: The output that an actor gets if its policy ends with `DeadLetter`.
 DEAD_LETTERS: Final = "dead_letters"
-#: The most threads or processes of an actor, and the most ticks that run at once in a loop.
+#: The maximum number of threads or processes of an actor, and the most ticks that run concurrently in a loop.
 _CONCURRENCY_MAX: Final = 1024
 _NO_MEMORY: Final = Memory(None, {})
 
 
 @dataclass(slots=True, eq=False)
 class Member:
-    """An actor in a network. It has no name, so that it can get another one.
+    """An actor in a network. It does not store its name, so that it can be renamed.
 
     :param spec: how it was added, with what it inherits from subgraphs
     :param ports: the inputs, then the outputs
@@ -66,14 +66,12 @@ class Member:
 
     @property
     def concurrency(self) -> int:
-        """How many ticks may run at once."""
+        """How many ticks may run concurrently."""
         return self.spec.workers * self.spec.parallel
 
     @property
     def in_turn(self) -> bool:
-        """Whether its results follow its inputs at once,
-        so that a cycle of such actors would never return.
-        """
+        """Whether it emits synchronously, so that a cycle of such actors would never return."""
         return not self.actor.cuts_cycles if isinstance(self.actor, NativeActor) else self.run == "inline"
 
     @property
@@ -97,7 +95,7 @@ class Member:
 def make_member(
     name: str, source: object, spec: ActorSpec, types: Mapping[str, Schema[Any]], effects: Effects | None
 ) -> Member:
-    """Make and check an actor.
+    """Create and check an actor.
 
     :raises WiringError: if it, its settings, its state or the way to run it is not valid
     """
@@ -182,7 +180,7 @@ def _instance(source: object, name: str) -> Actor:
     try:
         made = kind() if isinstance(kind, type) and issubclass(kind, Actor) else kind
     except TypeError as error:
-        raise WiringError(f"{name} cannot be made: {error}", fix="add an instance", item=name) from error
+        raise WiringError(f"{name} cannot be created: {error}", fix="add an instance", item=name) from error
     if not isinstance(made, Actor):
         raise WiringError(
             f"{source!r:.100} is not an actor",
@@ -192,7 +190,7 @@ def _instance(source: object, name: str) -> Actor:
     if made.added_as:
         raise WiringError(
             f"this {type(made).__name__} was already added as {made.added_as}",
-            fix="add the class, or make another instance",
+            fix="add the class, or create another instance",
             item=name,
         )
     return made
@@ -221,7 +219,7 @@ def _memory(actor: Actor, name: str) -> Memory:
         dataclasses.fields(kind)
     except TypeError as error:
         raise WiringError(
-            f"the state of {name} cannot be made: {error}",
+            f"the state of {name} cannot be created: {error}",
             fix="use a dataclass with a default for every field",
             item=name,
         ) from None
@@ -260,7 +258,7 @@ def _check_run(name: str, member: Member, awaits: bool) -> None:
             "use a thread, loop or process",
         )
     if run == "native":
-        refuse(spec.run not in (None, "inline"), "runs in the engine", "leave out run=")
+        refuse(spec.run not in (None, "inline"), "runs in the engine", "omit run=")
         return
     refuse(
         member.streams and run not in ("thread", "loop"), "has byte streams", "run it in a thread or a loop"
@@ -274,7 +272,9 @@ def _check_run(name: str, member: Member, awaits: bool) -> None:
     refuse(not member.inputs and not actor.defines("start"), "has no input", "declare one, or define start")
     if member.concurrency > 1:
         refuse(
-            member.memory.state is not None, "has a state, so its ticks cannot run at once", "use one worker"
+            member.memory.state is not None,
+            "has a state, so its ticks cannot run concurrently",
+            "use one worker",
         )
         restarts = any(isinstance(policy, Restart) for policy in member.policies)
         refuse(

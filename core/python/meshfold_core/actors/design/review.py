@@ -1,4 +1,4 @@
-"""Finds what is allowed in a network, but probably a mistake."""
+"""Lint checks for constructs that are valid in a network but probably mistakes."""
 
 from __future__ import annotations
 

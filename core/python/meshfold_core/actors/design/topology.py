@@ -1,4 +1,4 @@
-"""The actors and connections of a network, with its subgraphs taken apart."""
+"""The flattened actors and connections of a network, with its subgraphs expanded."""
 
 from __future__ import annotations
 

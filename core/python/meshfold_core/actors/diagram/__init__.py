@@ -1,3 +1,3 @@
-"""Describes networks as plain text or Mermaid. See `Network.diagram`."""
+"""Plain-text and Mermaid diagrams of networks. See `Network.diagram`."""
 
 __all__ = ()

@@ -11,7 +11,7 @@ from meshfold_core.actors.spec import ActorInfo, ConnectionSpec, NetworkSpec
 
 __all__ = ("Box", "Line", "Picture", "picture_of")
 
-#: Of a larger network the first ones are drawn, with a note.
+#: A larger network is truncated, and the diagram says so.
 BOXES_MAX: Final = 500
 LINES_MAX: Final = 2000
 

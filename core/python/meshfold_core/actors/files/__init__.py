@@ -1,3 +1,3 @@
-"""Network files: TOML or JSON that describes a network, and contains no code."""
+"""Network files, which describe a network in TOML or JSON and contain no code."""
 
 __all__ = ()

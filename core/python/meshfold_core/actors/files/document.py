@@ -1,4 +1,4 @@
-"""Converts between the text of a network file and a `NetworkSpec`.
+"""Conversion between the text of a network file and a `NetworkSpec`.
 
 In such a spec, initial events are plain data: JSON values, or the encoded bytes of other schemas.
 """
@@ -57,7 +57,7 @@ def read_network(data: bytes | str, syntax: Syntax, name: str) -> NetworkSpec:
 
 
 def network_of(document: dict[str, Any], name: str) -> NetworkSpec:
-    """As `read_network`, for a file that is parsed."""
+    """Like `read_network`, for a file that is parsed."""
     if not document.keys().isdisjoint(GATEWAY_KEYS):
         raise WiringError(
             f"{name} has routes, sources or sinks, so it needs a node",
@@ -134,7 +134,7 @@ def schema_from(descriptor: dict[str, Any]) -> Schema[Any]:
 def value_from(plain: Any, schema: Schema[Any], port: str) -> Any:
     """Return the value of an initial event.
 
-    :raises EncodeError: if it does not fit the schema
+    :raises EncodeError: if it does not match the schema
     """
     try:
         if schema.kind == "json":
@@ -147,13 +147,15 @@ def value_from(plain: Any, schema: Schema[Any], port: str) -> Any:
 
 
 def _tensor_from(plain: list[Any], schema: Schema[Any], port: str) -> Any:
-    """Return nested lists as a tensor. Axes of the length 1 may be left out at its front."""
+    """Return nested lists as a tensor. Axes of the length 1 may be omitted at its front."""
     codec: Any = schema.codec
     try:
         return codec.from_lists(plain)
     except UNFIT as error:
         raise EncodeError(
-            f"the value for {port} is no {schema.name}: {said(error)}", route=port, schema=schema.name
+            f"the value for {port} is not a valid {schema.name}: {said(error)}",
+            route=port,
+            schema=schema.name,
         ) from None
 
 

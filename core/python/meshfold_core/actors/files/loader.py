@@ -1,6 +1,6 @@
-"""Declares in a network what a file describes, with the calls that a program would make.
+"""The loader, which builds a network from a file's description.
 
-So the same rules are checked.
+It makes the same calls that a program would, so the same validation applies.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class Loader:
 
     def declare(self, net: Declaring, spec: NetworkSpec, where: str) -> None:
         """Declare everything in an empty network. Errors get their path in the file, after `where`."""
-        # What refers to an actor that could not be added is left out, so that one mistake gives one error.
+        # References to an actor that could not be added are skipped, so that one mistake produces one error.
         broken = set(spec.actors)
         for name, actor in spec.actors.items():
             inner = (

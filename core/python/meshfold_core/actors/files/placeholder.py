@@ -1,4 +1,4 @@
-"""The actor that stands for a component that could not be imported."""
+"""The stand-in actor for a component that could not be imported."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PLACEHOLDER: Final = "placeholder"
 
 
 class Placeholder(Actor):
-    """Has the ports of a component and keeps its settings. Each of its ticks fails, until it is replaced."""
+    """Keeps the ports and settings of a component. Every tick fails until the actor is replaced."""
 
     @dataclass
     class Config:

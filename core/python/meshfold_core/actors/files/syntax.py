@@ -1,4 +1,7 @@
-"""Reads TOML and JSON from untrusted sources. Every error is a `WiringError` with a line or a path."""
+"""Parsing of untrusted TOML and JSON.
+
+Every error is a `WiringError` that names a line or a path.
+"""
 
 from __future__ import annotations
 
@@ -39,10 +42,7 @@ def syntax_of(path: str | Path) -> Syntax:
 
 
 def read_file(path: str | Path) -> bytes:
-    """Return the content of a file.
-
-    Of a file that is too large, only enough is read for `parse` to refuse it.
-    """
+    """Return the contents of a file. An oversized file is read only far enough for `parse` to reject it."""
     try:
         with Path(path).open("rb") as file:
             return file.read(FILE_BYTES_MAX + 1)

@@ -1,7 +1,7 @@
-"""Writes a network as TOML: a table for each actor, and a line for each connection.
+"""The TOML writer for networks, with one table for each actor and one line for each connection.
 
-General TOML writers move nested tables behind other values.
-That would change settings whose order matters, such as cases.
+General-purpose TOML writers move nested tables after other values, which would change order-sensitive
+settings such as `cases`.
 """
 
 from __future__ import annotations

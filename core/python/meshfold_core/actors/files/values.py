@@ -30,7 +30,7 @@ def escape(value: Any, syntax: Syntax) -> Any:
         return [escape(item, syntax) for item in value]
     if isinstance(value, dict):
         if not all(isinstance(key, str) for key in value):
-            raise WiringError(f"{value!r:.100} cannot be saved", fix="use texts as keys", item="config")
+            raise WiringError(f"{value!r:.100} cannot be saved", fix="use strings as keys", item="config")
         table = {key: escape(item, syntax) for key, item in value.items()}
         return {"$table": table} if len(table) == 1 and table.keys() <= _KEYS else table
     return value

@@ -1,3 +1,3 @@
-"""Imports graphs that reflow has exported. See `Network.from_reflow`."""
+"""Import of graphs that were exported from reflow. See `Network.from_reflow`."""
 
 __all__ = ()

@@ -67,7 +67,7 @@ def _filled(pattern: Any, share: str) -> str:
         case "$i" | "$t":
             return "value" if pattern == "$i" else share
         case str():
-            # Within a text, the share has six decimals.
+            # Within a string, the share has six decimals.
             digits = [f"round({share} * 1e6) // {10**place} % 10" for place in reversed(range(7))]
             return _text(pattern, {"$i": "value", "$t": ", ".join([digits[0], "'.'", *digits[1:]])})
         case list():

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 __all__ = ("Importer",)
 
 _WHERE: Final = "the reflow export"
-#: How many refusals the message of the error lists. Its field `refused` has all.
+#: How many rejected items the message of the error lists. Its field `refused` has all.
 _LISTED_MAX: Final = 50
 
 

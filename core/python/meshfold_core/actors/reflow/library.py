@@ -1,6 +1,4 @@
-"""The components of reflow 0.2 that are not built in here:
-those that the standard library imports, covers, or lacks.
-"""
+"""The reflow 0.2 components that are not built in, and their status in the standard library."""
 
 from __future__ import annotations
 

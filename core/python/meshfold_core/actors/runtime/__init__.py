@@ -1,3 +1,3 @@
-"""What runs a network: operators, workers, supervision and the store."""
+"""The runtime of a network: operators, workers, supervision and the store."""
 
 __all__ = ()

@@ -1,4 +1,8 @@
-"""The way into a network: values go to their input at once, or wait here until it runs and has room."""
+"""The ingress buffer of a network.
+
+A value goes directly to its input if possible, and is otherwise buffered here until the input is running and
+has capacity.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +36,9 @@ _LOOK_S: Final = 0.05
 
 
 class Backlog:
-    """Each input gets its values in order.
+    """Buffers values for each input, in order.
 
-    One without room does not delay the others, whose values it may need first.
+    A full input does not block the others, because its actor may need their values first.
     """
 
     def __init__(self, host: Host) -> None:
@@ -168,10 +172,7 @@ class Backlog:
             self._changes[number] = entry
 
     def nudge(self) -> None:
-        """Have the values delivered.
-
-        A store does that itself, so that none is on its way during a snapshot.
-        """
+        """Trigger delivery. A store delivers by itself, so that no value is in flight during a snapshot."""
         (self._host.changed or self.deliver)()
 
     def deliver(self) -> bool:

@@ -1,10 +1,12 @@
-"""The program of a worker process. It has no graph: it gets ticks over a pipe, and returns their results.
-Large ones are in shared memory.
+"""The main program of a worker process.
 
-The parent sends a list of packed ticks, or None to stop. The child answers each tick with
-`("ended", ...)`, and skips the rest of the list after a failure. During a tick it may ask the parent to
-`send`, or for `credit`, `now` or `stopping`. Before a tick ends, it sends the `problems` that the actor
-has reported or cleared.
+The process has no graph. It receives ticks over a pipe and returns their results, using shared memory for
+large ones.
+
+The parent sends a list of packed ticks, or None to stop. The child responds to each tick with
+`("ended", ...)`, and skips the rest of the list after a failure. During a tick it may send the requests
+`send`, `credit`, `now` and `stopping` to the parent. Before a tick ends, it sends the `problems` that the
+actor has reported or cleared.
 """
 
 from __future__ import annotations
@@ -40,9 +42,9 @@ _CHANGES_MAX = {"warning": PROBLEMS_MAX, None: 2 * PROBLEMS_MAX, "error": 3 * PR
 
 
 class _ChildProblems(Problems):
-    """Notes each change for the parent.
+    """Records each change for the parent.
 
-    Any thread may make one, but only that of the ticks may use the pipe.
+    Any thread may report a problem, but only the thread that runs ticks may use the pipe.
     """
 
     def __init__(self, owner: str) -> None:
@@ -165,7 +167,7 @@ def _watch_parent() -> None:
     if sys.platform == "linux":
         import fcntl
 
-        # The thread cannot run while native code holds the interpreter lock.
+        # The thread cannot run while native code holds the GIL.
         # SIGIO comes when the pipe closes, and needs no lock.
         fcntl.fcntl(parent.sentinel, fcntl.F_SETOWN, os.getpid())
         fcntl.fcntl(parent.sentinel, fcntl.F_SETFL, fcntl.fcntl(parent.sentinel, fcntl.F_GETFL) | os.O_ASYNC)

@@ -17,8 +17,9 @@ __all__ = ("crossings",)
 
 
 def crossings(topology: Topology, here: Container[str], streams: StreamPorts) -> Iterator[Crossing]:
-    """Yield one for each connection with exactly one end here,
-    and for the way back from such a reader of byte streams.
+    """Yield a crossing for each connection with exactly one local end.
+
+    A remote byte-stream reader also gets a crossing for its return path.
 
     :raises WiringError: if only one end of a connection is placed
     """

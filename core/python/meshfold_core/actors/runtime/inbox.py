@@ -1,4 +1,7 @@
-"""The description of an operator that has an inbox. Actors of the same shape share the work of making it."""
+"""The engine specification of an actor's operator and its input queue.
+
+Specifications are cached, so actors with the same shape share the cost of building one.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Identifies the initial events of an input, so that a later run can tell whether it has the same ones."""
+"""Digests of initial events, which let a later run detect that it has the same ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Installed actors: the operator of each, its worker, and what is left of it when it stops."""
+"""Installed actors: each actor's operator and worker, and the state that it leaves when it stops."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """An actor between two turns.
+    """A snapshot of an actor, taken between two turns.
 
     :param form: only an actor with the same form can load `stages`
     :param waiting: how many events, ticks, results and dead letters wait in it
@@ -105,7 +105,7 @@ class InstalledActor(Background):
         self.step: LocalStep | None = None
         self.worker: Worker | None = None
         self._supervisor: TemplateSupervisor | None = None
-        #: the state that it began with, and the one that this was made from
+        #: the state that it began with, and the one that this was created from
         self._began = (member.memory, member.memory)
         self.number = _NO_OPERATOR
         self._form = ""
@@ -144,7 +144,7 @@ class InstalledActor(Background):
         """Install the operator. Call it between two turns.
 
         :param saved: what it continues with
-        :raises WiringError: if it would close a cycle, or cannot take the events that wait;
+        :raises WiringError: if it would create a cycle, or cannot take the events that wait;
             nothing was installed
         """
         host = self._host
@@ -186,7 +186,7 @@ class InstalledActor(Background):
         return function_of(member.actor) if direct and maps and not has_ticks else None
 
     def _make_step(self, *, queued: bool) -> LocalStep:
-        """Make the step and, unless each tick can run in the turn of its events, the worker."""
+        """Create the step and, unless each tick can run in the turn of its events, the worker."""
         host = self._host
         member = self.member
         kind = StreamStep if member.streams else LocalStep
@@ -263,7 +263,7 @@ class InstalledActor(Background):
 
     def _cannot_continue(self, why: str) -> WiringError:
         return WiringError(
-            f"{self.name} cannot continue with what waits for it: {why}",
+            f"{self.name} cannot continue with its queued events: {why}",
             fix="drain the network first, or remove the actor and add the new one",
             item=self.name,
         )
@@ -315,7 +315,7 @@ class InstalledActor(Background):
         return self._shape
 
     def stays(self, member: Member, wiring: Wiring) -> bool:
-        """Return whether it can run on as it is after an edit."""
+        """Return whether the actor can keep running unchanged after an edit."""
         halted = self.step is not None and self.step.stopping
         if member is not self.member or halted or wiring.routes != self.wiring.routes:
             return False
@@ -325,9 +325,7 @@ class InstalledActor(Background):
         return wiring.connected == self.wiring.connected or not isinstance(member.actor, NativeActor)
 
     def hands_over_to(self, member: Member, wiring: Wiring) -> bool:
-        """Return whether a replacement has a start that can fail,
-        and can collect the events of this actor meanwhile.
-        """
+        """Return whether a replacement has a fallible start, and can buffer this actor's events meanwhile."""
         reads = all(
             own in member.inputs and wiring.routes[own] == self.wiring.routes[own]
             for own in self.member.inputs
@@ -351,14 +349,14 @@ class InstalledActor(Background):
             self._supervisor.resume()
 
     def rest(self) -> None:
-        """Let the actor work off its events, but emit nothing more by itself."""
+        """Let the actor process its queued events, but stop it from emitting on its own."""
         if self.step is not None and self.worker is not None:
             self.step.control("drain")
         elif isinstance(self.member.actor, NativeActor):
             run_timers(self._host.graph, self.number, False)
 
     def redrive(self, *, discard: bool) -> int:
-        """Repeat or discard the dead letters, and return their number."""
+        """Retry or discard the dead letters, and return their number."""
         if self.step is None:
             return redrive_operator(self._host.graph, self.number, discard)
         return self.step.control("discard" if discard else "redrive")
@@ -376,7 +374,7 @@ class InstalledActor(Background):
         detach(self._host.graph, self.number)
 
     def close(self) -> None:
-        """End the worker now, and clear the problems of the actor."""
+        """Stop the worker now, and clear the problems of the actor."""
         self._problems.close()
         if self.worker is not None:
             self.worker.halt()
@@ -400,7 +398,7 @@ def installed_actors(graph: Kernel) -> list[InstalledActor]:
 
 
 def _worker_class(run: str) -> type[Worker]:
-    # A network pays only for the modules that it uses.
+    # Import lazily, so that a network loads only the modules that it uses.
     if run == "thread":
         from meshfold_core.actors.runtime.threads import ThreadWorker
 

@@ -1,6 +1,6 @@
-"""Runs an actor in an asyncio loop.
+"""The worker that runs an actor in an asyncio loop.
 
-The loop has a thread of its own, so an actor that blocks it delays nobody else.
+The loop has its own thread, so an actor that blocks it does not delay any other.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ __all__ = ("LoopWorker",)
 
 
 class LoopWorker(Worker):
-    """Runs up to `parallel` ticks at once, each as a task. A tick that exceeds its deadline is cancelled."""
+    """Runs up to `parallel` ticks concurrently, each as a task. A tick that exceeds its deadline is
+    cancelled.
+    """
 
     def __init__(self, step: LocalStep, member: Member) -> None:
         super().__init__(step, member)

@@ -1,6 +1,6 @@
-"""Runs an actor in processes.
+"""The worker that runs an actor in separate processes.
 
-State, inputs and lineage stay here, so a process can be killed at any moment.
+State, inputs and lineage stay in the parent, so a worker process can be killed at any time.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 __all__ = ("ProcessWorker",)
 
-#: A process gets as many ticks at once as it ran in this many seconds, but at most `_BATCH_MAX`.
+#: The target duration of a batch of ticks, in seconds. A batch has at most `_BATCH_MAX` ticks.
 _BATCH_S: Final = 0.002
 _BATCH_MAX: Final = 64
 #: How long a process may take to start, in seconds.
@@ -99,7 +99,7 @@ class _Child:
         return self._ahead is not None and self._ahead[0] == "ended"
 
     def wait(self, tick: Tick[Any], seconds: float | None) -> Ending:
-        """Answer the questions of the process until a tick has ended, and give the tick its results.
+        """Serve the requests of the process until a tick has ended, and give the tick its results.
 
         :raises TimeoutError: after `seconds`
         :raises ChildProcessError: if the process has ended
@@ -158,7 +158,7 @@ class _Child:
         return self._process.is_alive() and self.memory is self._step.memory
 
     def kill(self) -> None:
-        """End the process now."""
+        """Kill the process."""
         self._process.kill()
 
     def close(self) -> None:
@@ -196,7 +196,7 @@ class ProcessWorker(ThreadWorker):
         atexit.register(self._leave)
 
     def _leave(self) -> None:
-        """End the processes of a program that did not close its network. Otherwise it would wait for them."""
+        """Stop the processes if the program exits without closing its network, or it would hang."""
         self.halt()
         self.join(time.monotonic())
 

@@ -1,16 +1,17 @@
-"""Brings a graph to the state that a topology describes.
+"""The reconciler, which brings a graph to the state that a topology describes.
 
-Starting, editing and stopping are all the same change.
+Starting, editing and stopping a network all follow the same four steps:
 
-1. Additional actors start, and are not installed yet. The workers of actors that leave end their ticks.
-2. Replacements start, but run no tick yet. Those that have the inputs of their predecessors take over
-   their events first.
-3. Between two turns, the other operators and all connections are exchanged. No event is on its way then.
-4. Workers and timers run, and waiting events are delivered.
+- Step 1: New actors start, without being installed. The workers of outgoing actors finish their ticks.
+- Step 2: Replacements start, without running ticks. Those that have the same inputs as their predecessors
+  first take over their events.
+- Step 3: Between two turns, when no event is in flight, the remaining operators and all connections are
+  swapped.
+- Step 4: Workers and timers run, and queued events are delivered.
 
-A network that does not run yet starts its actors after step 3. If an actor cannot start, the change
-is made again in reverse. In the graph of a consumer it stops after step 3, until the consumer has
-restored the states.
+A network that is not running yet starts its actors after step 3. If an actor cannot start, the change is
+reversed. In the graph of a consumer, the change pauses after step 3 until the consumer has restored the
+state.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ _Wire: TypeAlias = "tuple[ConnectionSpec, Route[Any], Route[Any]]"
 
 
 class Runtime:
-    """The running side of a network. The caller lets one thread at a time change it."""
+    """The running side of a network. The caller must serialize changes."""
 
     def __init__(
         self,
@@ -490,9 +491,7 @@ class Runtime:
     # Draining
 
     def drain(self, timeout: float, *, closing: bool) -> bool:
-        """Wait until no actor has work, and tell each to emit what it has collected.
-
-        Return whether that succeeded.
+        """Wait until all actors are idle and have flushed their results. Return whether that succeeded.
 
         :param closing: sources emit nothing more,
             and values that are published from now on wait for the next start
@@ -514,7 +513,7 @@ class Runtime:
         return idle and not any(actor.stopped for actor in self.actors.values())
 
     def _wait(self, end: float) -> bool:
-        """Wait until nothing moves without new events. Actors that a failure has stopped are left out."""
+        """Wait until the network is idle. Actors that were stopped by a failure are ignored."""
         deliver = self.backlog.deliver if self.store is None else self.store.commit
         while True:
             numbers = [actor.number for actor in self.actors.values() if not actor.stopped]
@@ -532,7 +531,7 @@ class Runtime:
                 return False
 
     def _delivered(self) -> tuple[int, int]:
-        """Return figures that change when an event leaves the backlog or a durable connection."""
+        """Return counters that change when an event leaves the backlog or a durable connection."""
         return self.backlog.delivered, sum(
             edge.delivered for edge in self._edges.values() if isinstance(edge, Spool)
         )

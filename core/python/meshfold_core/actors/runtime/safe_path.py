@@ -1,8 +1,8 @@
-"""Keeps a worker process from importing modules of the working directory.
+"""Protection against worker processes importing modules from the working directory.
 
 `multiprocessing` starts it with `python -c`, which looks there first, even for the standard library. The only
-way to pass the option `-P` is a variable. It is set only while the process starts, because programs that an
-actor or an app runs may rely on the default.
+way to pass the option `-P` is an environment variable. It is set only while the process starts, because
+programs that an actor or an app runs may rely on the default.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final
 __all__ = ("end_safe_path", "safe_path")
 
 VARIABLE: Final = "PYTHONSAFEPATH"
-#: Python takes any text. This one tells our setting from the user's.
+#: Python accepts any non-empty value. This one distinguishes our setting from the user's.
 OURS: Final = "meshfold"
 _STARTING: Final = threading.Lock()
 

@@ -1,4 +1,4 @@
-"""A connection whose queue is an operator, so that the checkpoints of a consumer have the events in it."""
+"""A connection whose queue is an operator, so that a consumer's checkpoints include its events."""
 
 from __future__ import annotations
 

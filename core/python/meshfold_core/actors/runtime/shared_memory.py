@@ -1,8 +1,7 @@
-"""`SharedMemory`: carries large ticks to a worker process, or their results back,
-so that they need not pass through its pipe.
+"""Shared memory for passing large ticks and results to and from a worker process.
 
-One process writes, and sends the place through the pipe. The other one copies what is there.
-Then the writer may use the place again.
+One process writes the data and sends its location through the pipe. The other copies the data out, after
+which the writer may reuse the space.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 __all__ = ("Packed", "SharedMemory")
 
-#: Less goes through the pipe, and so does what would make the memory larger than the maximum.
+#: Smaller data goes through the pipe, as does data that would grow the memory beyond the maximum.
 SHARED_BYTES_MIN: Final = 32 * 1024
 SHARED_BYTES_MAX: Final = 256 * 1024 * 1024
 
@@ -67,7 +66,7 @@ class SharedMemory:
         return self._mapped[packed.start : packed.end]
 
     def close(self) -> None:
-        """Give up the memory."""
+        """Release the memory."""
         self._mapped = memoryview(b"")
         os.close(self.descriptor)
 

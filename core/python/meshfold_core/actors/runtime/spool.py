@@ -1,5 +1,6 @@
-"""Durable connections: their events wait in the store of the network,
-so only a full disk holds the sender up.
+"""Durable connections, which queue events in the network's store.
+
+The sender is blocked only if the disk is full.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ __all__ = ("Rows", "Spool")
 #: Changes of a store, by their full keys. None deletes the key.
 Rows: TypeAlias = dict[tuple[str | int | bytes, ...], bytes | None]
 
-#: The most events that wait for the next write, and that are read back at once.
+#: The maximum number of events that wait for the next write, and that are read back at once.
 _BATCH_EVENTS: Final = 1024
 
 

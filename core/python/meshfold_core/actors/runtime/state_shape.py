@@ -1,7 +1,8 @@
-"""`StateShape`: which saved states an actor can continue with.
+"""Compatibility checks between an actor and its saved state.
 
-Its stages say too much: they have formulas and thresholds, which may change. So an actor declares the
-settings that its state depends on (`Actor.state_settings`), and only those are compared.
+Comparing stages would be too strict, because they contain formulas and thresholds that may change. An actor
+therefore declares the settings that its state depends on (`Actor.state_settings`), and only those are
+compared.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _SHOWN_CHARS_MAX: Final = 150
 class StateShape:
     """The shape of the state of an installed actor.
 
-    :param stages: the kinds of its stages, as one text
+    :param stages: the kinds of its stages, as one string
     """
 
     def __init__(self, member: Member, stages: str) -> None:
@@ -40,8 +41,8 @@ class StateShape:
             member.spec.use if is_native else "",
             # The inbox of another actor checks by itself whether the events in it fit the ports.
             repr((stages, actor.wait, *member.inputs)) if is_native else stages,
-            # Those of a native template may all explain why its form has changed.
-            # Those of others may be private.
+            # Any setting of a native template may explain why its form has changed. The settings of other
+            # actors may be private.
             {
                 name: json.dumps(given, ensure_ascii=False)
                 for name, given in settings.items()
@@ -57,11 +58,11 @@ class StateShape:
     def check(self, name: str, saved: ActorShape) -> None:
         """Raise `WiringError` unless the actor can continue with a state of this shape."""
         present = self._shape
-        fix = "undo the change, or give the actor a new name, with which it begins empty"
+        fix = "undo the change, or give the actor a new name to start with empty state"
         if saved.template != present.template:
             before, now = (shape.template or "a Python actor" for shape in (saved, present))
             raise WiringError(
-                f"the saved state of {name} is that of {before}, not of {now}", fix=fix, item=name
+                f"the saved state of {name} belongs to {before}, not to {now}", fix=fix, item=name
             )
         changed = [own for own, text in present.settings.items() if saved.settings.get(own, text) != text]
         unfit = [

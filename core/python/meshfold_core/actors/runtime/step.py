@@ -1,4 +1,7 @@
-"""Steps: what the ticks of one installed actor share. The base class does the work for each event."""
+"""Steps, which hold what all ticks of one installed actor share.
+
+The native base class does the per-event work.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ class Step(StepBase, ABC):
     waits = True
     #: whether the state is saved as bytes, so that each tick must leave one that can be
     stored = False
-    #: whether several ticks may run at once
+    #: whether several ticks may run concurrently
     concurrent = False
     #: whether results can wait in the engine, so that a `Sender` is possible
     queued = False
@@ -123,7 +126,7 @@ class Step(StepBase, ABC):
         if not self.queued:
             raise WiringError(
                 f"{self.name} cannot send outside of ticks",
-                fix="ask for the sender in start, and not in a process",
+                fix="call tick.sender in start, and do not run the actor in a process",
                 item=self.name,
             )
 
@@ -223,7 +226,7 @@ class LocalStep(Step):
         while not (sent := self.offer(tick, result)):
             if sent is None:
                 raise WiringError(
-                    f"{self.name} has stopped, or its tick was given up", fix="stop sending", item=self.name
+                    f"{self.name} has stopped, or its tick was abandoned", fix="stop sending", item=self.name
                 )
             self.reports.full(self.name, self._names(Out)[result[0]])
             left = end - time.monotonic()

@@ -1,8 +1,8 @@
-"""Keeps a network on disk: snapshots of all its actors as of one moment, each written in one transaction.
+"""Persistence of a network, as consistent snapshots that are each written in one transaction.
 
-A tick runs only when its inputs are in a snapshot, and its results are sent only when they are in one,
-together with its state. Ticks continue while a snapshot is written, so one write serves many. Only actors
-that have changed are written.
+A tick runs only once its inputs are in a snapshot, and its results are sent only once they are in one,
+together with its state. Ticks continue while a snapshot is being written, so one write commits many of them.
+Only actors that have changed are written.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ class Store:
 
     def _damaged(self, what: str, why: str) -> StoreDamaged:
         return StoreDamaged(
-            f"what {self._host.network} has stored of {what} cannot be read: {why}",
+            f"the data that {self._host.network} has stored for {what} cannot be read: {why}",
             fix="start the version that wrote it, restore a backup, or use a new store",
             path=str(self._keys.path),
             offset=0,
@@ -150,7 +150,7 @@ class Store:
         self._thread.start()
 
     def stop(self) -> None:
-        """End the thread."""
+        """Stop the thread."""
         thread = self._thread
         self._thread = None
         self._bell.set()
@@ -158,7 +158,7 @@ class Store:
             thread.join()
 
     def commit(self) -> bool:
-        """Write a snapshot, and let go on what waited for it. Return whether events were delivered.
+        """Write a snapshot, and release whatever was waiting for it. Return whether events were delivered.
 
         :raises StoreUnavailable: if it cannot be written. The next call tries again
         """

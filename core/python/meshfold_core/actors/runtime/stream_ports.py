@@ -84,18 +84,18 @@ class StreamPorts:
             )
 
     def cut(self) -> None:
-        """Fail all streams that are on their way, so that their ticks end."""
+        """Fail all in-flight streams, so that their ticks end."""
         for writer, _ in self._writers.copy().values():
             writer.unwanted = True
         for receiver in self.receivers.values():
             receiver.close()
 
     def add(self, port: str, writer: StreamWriter) -> None:
-        """Tell a writer when all readers of its output have left."""
+        """Register a writer, to be notified when all readers of its output have left."""
         self._writers[writer.id] = (writer, set(self._readers.get(port, ())))
 
     def remove(self, writer: StreamWriter) -> None:
-        """Forget a writer."""
+        """Unregister a writer."""
         self._writers.pop(writer.id, None)
 
     def _install(self, port: str, frames: Route[bytes]) -> None:
@@ -146,10 +146,9 @@ def _without_data(data: bytes) -> bytes:
 
 
 def readers_of(topology: Topology) -> Iterator[tuple[str, set[str]]]:
-    """Yield the outputs of the type `ByteStream` with the inputs of this type that they reach,
-    also through templates.
+    """Yield each `ByteStream` output with the `ByteStream` inputs that it reaches, even through templates.
 
-    An output is left out if it also reaches something else, which never leaves.
+    An output is omitted if it also reaches any other kind of reader, because such a reader never leaves.
     """
     outputs = [
         f"{name}.{own}"

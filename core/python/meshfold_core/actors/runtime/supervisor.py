@@ -65,7 +65,7 @@ class Supervisor:
         """Report a failure and apply the policy. Return whether the actor has to restart.
 
         :param fatal: stop the actor, whatever its policy is
-        :param is_rejected: do not repeat the tick
+        :param is_rejected: do not retry the tick
         """
         step = self._step
         failure = step.report_failure(tick, reason)
@@ -109,9 +109,7 @@ class Supervisor:
         report: NetworkEvent,
         letter: tuple[int, bytes, None] | None,
     ) -> None:
-        """Settle and report in one step: a reader of the report may redrive at once,
-        and a drain must not miss it.
-        """
+        """Settle and report atomically, because a reader may redrive immediately and a drain must see it."""
 
         def both() -> None:
             if verdict == "stop":

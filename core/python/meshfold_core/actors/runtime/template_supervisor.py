@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
 __all__ = ("TemplateSupervisor",)
 
-#: The verdict for the engine, and the kind of the report.
-#: A template has nothing to start again, so a restart only repeats.
+#: The verdict for the engine, and the kind of report. A template has nothing to restart, so a restart only
+#: retries the tick.
 _ACTIONS: Final = {
     Skip: ("skip", None),
     Retry: ("retry", "retried"),
@@ -75,9 +75,7 @@ class TemplateSupervisor:
         return Native(stages, native.source, DEAD_LETTERS if isinstance(policies[-1], DeadLetter) else None)
 
     def resume(self) -> None:
-        """Repeat the tick that has stopped the template, or that it has taken over,
-        and run those behind it.
-        """
+        """Retry the tick that stopped the template, or that it inherited, and then run the queued ticks."""
         self.stopped = False
         if waiting_in(self._graph, self.number):
             settle_template(self._graph, self.number, "resume")

@@ -1,6 +1,6 @@
-"""Runs an actor in threads.
+"""The worker that runs an actor in threads.
 
-A thread cannot be interrupted, so one that exceeds its deadline is left behind.
+A thread cannot be interrupted, so one that exceeds its deadline is abandoned.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Workers lease the ticks of an actor, call it, and have the ticks settled. This one needs no thread."""
+"""The base worker, which leases an actor's ticks, runs them inline, and has them settled."""
 
 from __future__ import annotations
 
@@ -84,9 +84,9 @@ class Worker:
     def join(self, end: float) -> None:
         """Wait for the ticks that run, and end the life of the actor.
 
-        Ticks that are given up stay in its inbox.
+        Ticks that are abandoned stay in its inbox.
 
-        :param end: when to give them up, by `time.monotonic`
+        :param end: when to abandon them, by `time.monotonic`
         """
         if not in_turn(self._step.graph):
             between_turns(self._step.graph, lambda: None)

@@ -1,4 +1,4 @@
-"""`ByteStream`: the type of ports that carry byte streams, and what a tick reads from such an input."""
+"""The `ByteStream` port type, which is also what a tick reads from such an input."""
 
 from __future__ import annotations
 
@@ -18,15 +18,14 @@ TIMEOUT_S: Final = 30.0
 
 
 class ByteStream:
-    """Bytes that arrive in chunks.
+    """A stream of bytes that arrives in chunks.
 
-    Declare ports with `In(ByteStream)` and `Out(ByteStream)`, and write with `Tick.open`.
+    Declare ports with `In(ByteStream)` and `Out(ByteStream)`, and write with `Tick.open`. The reading actor
+    gets one tick for each stream, which starts when the first frame arrives. Iterate with `for` or
+    `async for` to receive the chunks in order. The loop ends normally only if the stream is complete. It
+    raises `StreamFailed` if the writer failed, a frame was lost, or nothing arrived for `timeout` seconds.
 
-    An actor has one tick for each stream, which begins with its first frame. Iterate with `for` or
-    `async for`. Chunks come in order. The loop ends only if the stream is complete. It raises `StreamFailed`
-    if the writer failed, a frame was lost, or nothing arrived for `timeout` seconds.
-
-    A stream can be read once, and only during its tick.
+    A stream can be read only once, and only during its tick.
     """
 
     def __init__(self, receiver: Receiver, first: Frame) -> None:
@@ -64,9 +63,9 @@ class ByteStream:
             more.clear()
 
     def close(self) -> None:
-        """Read no more.
+        """Stop reading. This also happens when the tick ends.
 
-        The writer gets `StreamClosed` when all its readers have left. The end of the tick does this, too.
+        The writer gets `StreamClosed` once all its readers have stopped.
         """
         self._receiver.release(self._buffer)
 
@@ -74,5 +73,5 @@ class ByteStream:
         return self._receiver.failure(
             "timeout",
             f"had no frame for {self.timeout:g} s",
-            "see whether its writer runs, or raise stream.timeout",
+            "check that its writer is running, or increase stream.timeout",
         )

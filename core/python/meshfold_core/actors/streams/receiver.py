@@ -1,4 +1,4 @@
-"""Sorts the frames that arrive at one input by stream, and holds them until a tick reads them."""
+"""Demultiplexing and buffering of the stream frames that arrive at one input."""
 
 from __future__ import annotations
 
@@ -13,12 +13,11 @@ from meshfold_core.errors import StreamFailed
 
 __all__ = ("Buffer", "Receiver")
 
-#: Writers are held up when this many bytes wait at an input.
+#: Writers block once this many bytes are buffered at an input.
 WINDOW_BYTES: Final = 1024 * 1024
-#: A tick may wait for frames that come behind those of streams that have no tick yet.
-#: Then this many bytes can wait.
+#: The buffer limit while a tick is waiting for frames that are queued behind those of streams without a tick.
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
-#: What a chunk costs beside its data, so that small chunks are bounded, too.
+#: The per-chunk overhead that is charged, so that the number of small chunks is bounded too.
 CHUNK_BYTES: Final = 64
 #: How many ids of finished streams are remembered, to ignore their late frames.
 FINISHED_MAX: Final = 4096
@@ -78,7 +77,7 @@ class Receiver:
                 buffer.announced = False
 
     def put(self, frame: Frame) -> None:
-        """Take a frame. Waits while the window is full."""
+        """Accept a frame. Blocks while the window is full."""
         with self._room:
             buffer = self._buffer(frame.stream)
             if buffer is None:
@@ -121,7 +120,7 @@ class Receiver:
             return None
 
     def release(self, buffer: Buffer) -> None:
-        """Forget a stream. If it has not ended, its writer is told. Idempotent."""
+        """Discard a stream, and notify its writer if it has not ended. Idempotent."""
         with self._room:
             if self._buffers.get(buffer.stream) is not buffer:
                 return
@@ -135,7 +134,7 @@ class Receiver:
             self._on_left(buffer.stream)
 
     def close(self) -> None:
-        """Take no more frames. Streams that have not ended fail."""
+        """Stop accepting frames. Streams that have not ended fail."""
         with self._room:
             self._closed = True
             for buffer in self._buffers.values():
@@ -164,7 +163,7 @@ class Receiver:
             buffer.error = self.failure("gap", f"has lost the frames {buffer.expected} to {frame.index - 1}")
             return True
         if not buffer.claimed and self._bytes + len(frame.body) > WAITING_BYTES_MAX:
-            fix = "write one stream after the other, or read several at once with parallel="
+            fix = "write one stream after the other, or read several concurrently with parallel="
             self._discard(buffer, self.failure("overflow", "had no room while another one was read", fix))
             return True
         buffer.expected += 1

@@ -1,4 +1,4 @@
-"""`StreamWriter`: writes one byte stream during a tick."""
+"""The writing side of a byte stream."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class _Sending(Protocol):
 
 
 class StreamWriter:
-    """Writes a byte stream. Made by `Tick.open`. Use it with `with`, or in a coroutine with `async with`.
+    """Writes a byte stream. Created by `Tick.open`. Use it with `with`, or in a coroutine with `async with`.
 
     The end of the block ends the stream. If the block raises, or the tick ends first,
     the readers get `StreamFailed`.
@@ -49,10 +49,10 @@ class StreamWriter:
         self.unwanted = False
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Send bytes now, in order. Up to 256 KiB arrive as one chunk. Waits while the readers have no room.
+        """Send bytes now, in order. Up to 256 KiB arrive as one chunk. Blocks while the readers are full.
 
         :raises StreamClosed: if all readers have left, or the stream has ended
-        :raises WouldBlock: if there was no room for the timeout of `Tick.open`; the stream is aborted
+        :raises WouldBlock: if the readers stayed full for the timeout of `Tick.open`; the stream is aborted
         """
         self._send(self._data(data))
 
