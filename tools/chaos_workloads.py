@@ -18,7 +18,7 @@ from typing import Any, ClassVar, Final
 
 from meshfold.core import Event, Schema, route
 from meshfold.mesh import Node
-from meshfold_core.concurrency.tasks import end_jobs
+from meshfold_core.concurrency.tasks import cancel_and_wait
 from meshfold_core.model.registry import Taint
 from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.rpc.voter_client import TRANSIENT
@@ -273,7 +273,7 @@ class Decisions(Workload):
     async def finish(self, *, only_voters_failed: bool) -> tuple[dict[str, Any], list[str]]:
         """Stop writing. Also check that no term had two leaders."""
         wrong = [f"writing failed: {self._job.exception()!r}"] if self._job.done() else []
-        await end_jobs((self._job,))
+        await cancel_and_wait((self._job,))
         leaders = Counter(term for term, _ in {(term, name) for term, _, name in self.mesh.terms()})
         wrong += [f"term {term} had {count} leaders" for term, count in leaders.items() if count > 1]
         wrong += [f"{self._lost} reads missed a decision"] if self._lost else []

@@ -24,7 +24,7 @@ import psutil
 from playwright.async_api import Page
 
 from meshfold.core import Schema, route
-from meshfold_core.concurrency.tasks import end_jobs
+from meshfold_core.concurrency.tasks import cancel_and_wait
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_ops.console.survey import WATCH_S
 from tools.screenshots import WAIT_MS, chromium, visit
@@ -69,7 +69,7 @@ async def fill(stack: contextlib.AsyncExitStack, mesh: LocalMesh, options: argpa
             publish(time.monotonic())
             await asyncio.sleep(0.02)
 
-    stack.push_async_callback(end_jobs, [asyncio.create_task(keep_publishing())])
+    stack.push_async_callback(cancel_and_wait, [asyncio.create_task(keep_publishing())])
 
 
 async def sample(page: Page, console: psutil.Process, seconds: int) -> dict[str, float]:

@@ -21,7 +21,7 @@ from meshfold.core import Schema, key, mean, route, value
 from meshfold.core.actors import Network, Stop, actor, template
 from meshfold.core.errors import GrantDenied, NotLeader
 from meshfold.mesh import Node
-from meshfold_core.concurrency.tasks import end_jobs
+from meshfold_core.concurrency.tasks import cancel_and_wait
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
@@ -114,7 +114,7 @@ async def running_plant(folder: Path) -> AsyncGenerator[Plant]:
         await store_earlier_parts(plant.nodes["press-1"])
         pair_parts(stack.enter_context(Network(plant.nodes["archive"].graph, "quality")))
         jobs = [asyncio.create_task(work(plant.nodes)) for work in (measure, lead)]
-        stack.push_async_callback(end_jobs, jobs)
+        stack.push_async_callback(cancel_and_wait, jobs)
         await link_office(stack, plant.mesh, folder)
         operator = await stack.enter_async_context(Node("operator", plant.mesh.context, quiet=True))
         console = serve(operator, listen_on("127.0.0.1:0"), plant.links.append)
@@ -138,7 +138,7 @@ async def link_office(stack: contextlib.AsyncExitStack, plant: LocalMesh, folder
     for mesh in (plant, office):
         with mock.patch("socket.gethostname", return_value="gateway-2"):
             end = await stack.enter_async_context(mesh.node("link-1"))
-        stack.push_async_callback(end_jobs, [asyncio.create_task(end.admin.run_links())])
+        stack.push_async_callback(cancel_and_wait, [asyncio.create_task(end.admin.run_links())])
 
 
 @contextlib.contextmanager

@@ -10,11 +10,11 @@ import pytest
 from meshfold.core.errors import TransportClosed
 from meshfold_core.concurrency import tasks
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.concurrency.tasks import end_jobs
+from meshfold_core.concurrency.tasks import cancel_and_wait
 
 
 async def test_a_job_that_lost_one_cancellation_is_cancelled_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tasks, "AGAIN_S", 0.01)
+    monkeypatch.setattr(tasks, "RECANCEL_S", 0.01)
     lost = 0
 
     async def stubborn() -> None:
@@ -32,13 +32,13 @@ async def test_a_job_that_lost_one_cancellation_is_cancelled_again(monkeypatch: 
     running: list[asyncio.Task[Any]] = [asyncio.create_task(stubborn()), asyncio.create_task(failing())]
     await asyncio.sleep(0)
     async with asyncio.timeout(30):
-        await end_jobs(running)
+        await cancel_and_wait(running)
     assert lost == 3
     assert all(job.done() for job in running)
 
 
 async def test_no_job_is_no_wait() -> None:
-    await end_jobs([])
+    await cancel_and_wait([])
 
 
 async def test_what_an_isolated_task_raises_is_one_line_if_it_was_expected(
@@ -70,7 +70,7 @@ async def test_a_caller_that_is_cancelled_leaves_no_job_behind() -> None:
             await asyncio.Event().wait()
 
     job = asyncio.create_task(stubborn())
-    caller = asyncio.create_task(end_jobs([job]))
+    caller = asyncio.create_task(cancel_and_wait([job]))
     await cleaning.wait()
     caller.cancel()
     with pytest.raises(asyncio.CancelledError):

@@ -24,7 +24,7 @@ from meshfold.core import (
     route,
 )
 from meshfold.core.errors import GrantDenied
-from meshfold.core.query import COMMANDS, Answer, Catalog, Latest, Request, Trace, Watch, command_of
+from meshfold.core.query import COMMANDS, Catalog, Latest, QueryResponse, Request, Trace, Watch, command_of
 from meshfold.core.writes import WriteBinding
 
 TEMPERATURE = route("kiln-7", "thermal", "temperature", schema=Schema.float("Celsius"))
@@ -43,7 +43,7 @@ def furnished() -> Graph:
     return graph
 
 
-def rows(answer: Answer, kind: str) -> list[Any]:
+def rows(answer: QueryResponse, kind: str) -> list[Any]:
     return [row for row in answer.rows if type(row).__name__ == kind]
 
 
@@ -286,13 +286,13 @@ def test_every_command_has_an_answer_and_a_name() -> None:
             fields["route"] = binding.request.address
         if name == "watch":
             fields["deadline_ms"] = 1
-        assert isinstance(graph.query(name, **fields), Answer)
+        assert isinstance(graph.query(name, **fields), QueryResponse)
 
 
 def asked(
-    graph: Graph, requests: Route[Request], responses: Route[Answer], command: Any, **more: Any
-) -> list[Event[Answer]]:
-    found: list[Event[Answer]] = []
+    graph: Graph, requests: Route[Request], responses: Route[QueryResponse], command: Any, **more: Any
+) -> list[Event[QueryResponse]]:
+    found: list[Event[QueryResponse]] = []
     with graph.observe(responses, found.append, replay_latest=False):
         graph.publish(requests, Request(command), **more)
     return found
@@ -329,7 +329,7 @@ def test_a_request_past_its_deadline_is_answered_so() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
     with graph.serve_queries("kiln-7") as service:
-        found: list[Event[Answer]] = []
+        found: list[Event[QueryResponse]] = []
         graph.observe(service.responses, found.append, replay_latest=False)
         late = clock.now()[0] - 6_000_000_000
         graph.publish(service.requests, Request(Catalog()), time=late)
@@ -341,7 +341,7 @@ def test_a_watch_is_answered_event_by_event_and_ends() -> None:
     graph = Graph(clock=clock)
     graph.flow.declare(TEMPERATURE)
     with graph.serve_queries("kiln-7") as service:
-        found: list[Event[Answer]] = []
+        found: list[Event[QueryResponse]] = []
         graph.observe(service.responses, found.append, replay_latest=False)
         graph.publish(service.requests, Request(Watch(TEMPERATURE.text, 2)), correlation="w")
         for value in (1.0, 2.0, 3.0):
@@ -362,7 +362,7 @@ def test_a_watch_ends_at_its_deadline_whatever_time_its_sender_says_it_is() -> N
     graph = Graph(clock=clock)
     graph.flow.declare(TEMPERATURE)
     with graph.serve_queries("kiln-7") as service:
-        found: list[Event[Answer]] = []
+        found: list[Event[QueryResponse]] = []
         graph.observe(service.responses, found.append, replay_latest=False)
         ahead = clock.now()[0] + 10**18
         graph.publish(service.requests, Request(Watch(TEMPERATURE.text, 9), deadline_ms=10), time=ahead)
@@ -375,7 +375,7 @@ def test_watches_are_bounded() -> None:
     graph = Graph()
     graph.flow.declare(TEMPERATURE)
     with graph.serve_queries("kiln-7") as service:
-        found: list[Event[Answer]] = []
+        found: list[Event[QueryResponse]] = []
         graph.observe(service.responses, found.append, replay_latest=False)
         for _ in range(65):
             graph.publish(service.requests, Request(Watch(TEMPERATURE.text, 1)))
@@ -387,7 +387,7 @@ def test_a_local_watch_waits_for_what_comes() -> None:
     graph = Graph()
     graph.flow.declare(TEMPERATURE)
     watching = threading.Event()
-    found: list[Answer] = []
+    found: list[QueryResponse] = []
 
     def watch() -> None:
         watching.set()
@@ -422,7 +422,7 @@ def test_hostile_requests_on_the_route_do_no_harm(seed: int) -> None:
         "a" * 52,
     ]
     with graph.serve_queries("kiln-7") as service:
-        responses: list[Event[Answer]] = []
+        responses: list[Event[QueryResponse]] = []
         graph.observe(service.responses, responses.append, replay_latest=False)
         for name in COMMANDS:
             fields = {field.name: rng.choice(junk) for field in msgspec.structs.fields(COMMANDS[name])}

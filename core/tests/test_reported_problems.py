@@ -42,10 +42,10 @@ def test_problems_of_many_threads_are_bounded_and_the_rest_is_counted() -> None:
     subjects = [str(number) for number in range(PROBLEMS_MAX + 5)]
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(problems.report, subjects, subjects))
-    assert (len(problems.open()), problems.forgotten) == (PROBLEMS_MAX, {"error": 5})
+    assert (len(problems.open()), problems.evicted) == (PROBLEMS_MAX, {"error": 5})
     for subject in subjects:
         problems.clear(subject)
-    assert (problems.open(), problems.forgotten) == ([], {})
+    assert (problems.open(), problems.evicted) == ([], {})
 
 
 def test_errors_outlast_any_number_of_warnings() -> None:
@@ -53,7 +53,7 @@ def test_errors_outlast_any_number_of_warnings() -> None:
     problems.report("compressor", "it has stopped")
     for number in range(PROBLEMS_MAX + 4):
         problems.report(str(number), "no label", severity="warning")
-    assert (problems.open()[0].subject, problems.forgotten) == ("compressor", {"warning": 5})
+    assert (problems.open()[0].subject, problems.evicted) == ("compressor", {"warning": 5})
 
 
 def test_a_part_has_its_own_subjects_and_takes_its_problems_with_it() -> None:

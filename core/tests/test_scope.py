@@ -172,7 +172,7 @@ async def test_a_task_that_ignores_a_cancellation_is_cancelled_again(monkeypatch
             await forever()
         await forever()
 
-    monkeypatch.setattr("meshfold_core.concurrency.tasks.AGAIN_S", 0.01)
+    monkeypatch.setattr("meshfold_core.concurrency.tasks.RECANCEL_S", 0.01)
     async with Scope("node") as scope:
         task = scope.spawn("stubborn", stubborn())
     assert task.cancelled()
@@ -189,7 +189,7 @@ async def test_nothing_begins_in_a_closed_scope() -> None:
 
 
 async def test_a_task_can_close_its_own_scope(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshfold_core.concurrency.tasks.AGAIN_S", 0.01)
+    monkeypatch.setattr("meshfold_core.concurrency.tasks.RECANCEL_S", 0.01)
     scope = Scope("node")
     scope.spawn("closing", scope.close())
     await until(lambda: scope.closed)
@@ -274,7 +274,7 @@ def test_everything_ends_once_and_in_reverse_order_whatever_fails_or_is_cancelle
 
 
 def test_pauses_double_up_to_the_longest() -> None:
-    assert list(itertools.islice(Backoff(1, 5).pauses(), 5)) == [1, 2, 4, 5, 5]
+    assert list(itertools.islice(Backoff(1, 5).delays(), 5)) == [1, 2, 4, 5, 5]
 
 
 async def test_waiting_for_an_event_says_whether_it_was_set() -> None:

@@ -93,7 +93,7 @@ def test_a_read_that_goes_on_failing_raises_and_publishes_nothing() -> None:
 
 @pytest.mark.covers("M125")
 def test_delays_grow_up_to_their_limit_and_ctrl_c_is_not_swallowed() -> None:
-    assert [Retry(4, 1.0, 3.0, 4.0).pause(attempt) for attempt in range(1, 5)] == [1.0, 3.0, 4.0, 4.0]
+    assert [Retry(4, 1.0, 3.0, 4.0).delay(attempt) for attempt in range(1, 5)] == [1.0, 3.0, 4.0, 4.0]
     for bad in ({"times": -1}, {"backoff": -1.0}, {"factor": 0.5}):
         with pytest.raises(WiringError):
             Retry(**bad)

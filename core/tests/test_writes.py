@@ -402,7 +402,7 @@ def test_an_acknowledgement_ends_it() -> None:
 @pytest.mark.covers("M76")
 def test_pauses_double_up_to_their_limit() -> None:
     retry = Retry(5, backoff=4, backoff_max=20)
-    assert [retry.pause(attempt) for attempt in range(1, 6)] == [4, 8, 16, 20, 20]
+    assert [retry.delay(attempt) for attempt in range(1, 6)] == [4, 8, 16, 20, 20]
 
 
 @pytest.mark.covers("M77")

@@ -29,7 +29,7 @@ __all__ = (
     "NewerFormat",
     "NoQuorum",
     "NotLeader",
-    "PackRefused",
+    "PackRejected",
     "PayloadDamaged",
     "PayloadGone",
     "QueueFull",
@@ -300,14 +300,14 @@ class FrameRejected(SecurityError):
         self.detail = detail
 
 
-class PackRefused(SecurityError):
+class PackRejected(SecurityError):
     """A pack cannot be loaded or used.
 
     Fields: `reason` (`missing`, `format`, `size`, `path`, `abi`, `digest`, `signature`, `key`,
     `version`, `code`).
     """
 
-    code = "security.pack_refused"
+    code = "security.pack_rejected"
 
 
 class ClockSkew(SecurityError):

@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 
 from meshfold_core.access.access import Access
-from meshfold_core.access.sight import OwnerSight, PrincipalSight
+from meshfold_core.access.authorizer import OwnerAuthorizer, PrincipalAuthorizer
 from meshfold_core.durations import Duration
 from meshfold_core.errors import WiringError
 from meshfold_core.flow.settings import FlowSettings
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from os import PathLike
 
     from meshfold_core.access.access import Principal
-    from meshfold_core.access.sight import Sight
+    from meshfold_core.access.authorizer import Authorizer
     from meshfold_core.features import Features
     from meshfold_core.flow.flow import Flow
     from meshfold_core.flow.mailbox import DeliveryMode, Mailbox, OrderingPolicy
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from meshfold_core.ports.clock import Clock
     from meshfold_core.query.commands import Command
     from meshfold_core.query.route_audit import RouteAudit
-    from meshfold_core.query.rows import Answer
+    from meshfold_core.query.rows import QueryResponse
     from meshfold_core.query.service import QueryService
     from meshfold_core.schema import Schema
     from meshfold_core.shapes.shapes import Shapes
@@ -488,9 +488,9 @@ class Graph(Kernel):
         *,
         limit: int = 100,
         after: str = "",
-        sight: Sight | None = None,
+        authorizer: Authorizer | None = None,
         **fields: Any,
-    ) -> Answer:
+    ) -> QueryResponse:
         """Run a query on this graph and return one page of rows. `docs/recipes/queries.md` lists the queries.
 
         >>> event = graph.publish(celsius, 21.5)
@@ -501,13 +501,13 @@ class Graph(Kernel):
             `command_of`
         :param limit: the maximum number of rows in the page
         :param after: the `next` cursor of the previous page
-        :param sight: the permissions that filter the response. The default is the owner's permissions
+        :param authorizer: the permissions that filter the response. The default is the owner's permissions
         :raises WiringError: for an unknown command, field, route or event
-        :raises GrantDenied: if `sight` does not allow this query
+        :raises GrantDenied: if `authorizer` does not allow this query
         """
-        from meshfold_core.query.asking import ask
+        from meshfold_core.query.direct import ask
 
-        return ask(self._features(), sight or OwnerSight(), command, limit, after, fields)
+        return ask(self._features(), authorizer or OwnerAuthorizer(), command, limit, after, fields)
 
     def serve_queries(self, owner: str, *, as_: Principal | None = None) -> QueryService:
         """Respond to queries that are published on the request route of `owner`.
@@ -519,8 +519,8 @@ class Graph(Kernel):
         """
         from meshfold_core.query.service import QueryService
 
-        sight = OwnerSight() if as_ is None else PrincipalSight(self._access, as_)
-        return QueryService(self._features(), owner, sight)
+        authorizer = OwnerAuthorizer() if as_ is None else PrincipalAuthorizer(self._access, as_)
+        return QueryService(self._features(), owner, authorizer)
 
     def route_audit(self, r: Route[Any]) -> RouteAudit:
         """Return a route's writers, readers, write bindings, taints, repairs and audit log entries."""

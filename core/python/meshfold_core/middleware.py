@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast
 
-from meshfold_core.concurrency.async_functions import refuse_async, require_plain
+from meshfold_core.concurrency.async_functions import reject_async, require_plain
 from meshfold_core.errors import WiringError
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
@@ -93,7 +93,7 @@ class Layer:
 
         :raises WiringError: if `fn` is async, because hooks cannot await it
         """
-        refuse_async(fn, "middleware", "use a plain function, or pass it to `graph.observe`")
+        reject_async(fn, "middleware", "use a plain function, or pass it to `graph.observe`")
 
         def last(event: Event[T]) -> Any:
             result = fn(event)

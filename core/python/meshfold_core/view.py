@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack
 
-from meshfold_core.access.sight import PrincipalSight
+from meshfold_core.access.authorizer import PrincipalAuthorizer
 from meshfold_core.concurrency.async_functions import is_async
 from meshfold_core.concurrency.iteration import Stream
 from meshfold_core.errors import PayloadGone
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from meshfold_core.kernel.kernel import Kernel
     from meshfold_core.model.envelope import Envelope
     from meshfold_core.query.commands import Command
-    from meshfold_core.query.rows import Answer
+    from meshfold_core.query.rows import QueryResponse
 
 __all__ = ("GraphView", "GuardedStream")
 
@@ -45,10 +45,10 @@ class GraphView:
         self._features = features
         self._graph: Kernel = features.kernel
         self._access: Access = features.access
-        self._sight = PrincipalSight(features.access, principal)
+        self._authorizer = PrincipalAuthorizer(features.access, principal)
 
     def _may(self, action: Action, r: Route[Any]) -> bool:
-        return self._sight.sees(action, r.addr)
+        return self._authorizer.sees(action, r.addr)
 
     def _shown(self, given: Any) -> Any:
         """Return an event or columns, without payload if this principal may not open it."""
@@ -62,7 +62,7 @@ class GraphView:
         :raises GrantDenied: without that grant
         """
         action = Action.WRITE_REQUEST if r.addr.variant in ("request", "query_request") else Action.OWN
-        self._sight.require(action, r)
+        self._authorizer.require(action, r)
         return action
 
     def publish(self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
@@ -114,7 +114,7 @@ class GraphView:
 
         :raises GrantDenied: without META_READ
         """
-        self._sight.require(Action.META_READ, r)
+        self._authorizer.require(Action.META_READ, r)
         event = self._graph.latest(r)
         self._access.record(
             self.principal, Action.META_READ, r.addr, True, "latest", event.seq if event else 0
@@ -126,7 +126,7 @@ class GraphView:
 
         :raises GrantDenied: without META_READ
         """
-        self._sight.require(Action.META_READ, r)
+        self._authorizer.require(Action.META_READ, r)
         self._access.record(self.principal, Action.META_READ, r.addr, True, "observes")
         held: list[Subscription] = []
 
@@ -155,7 +155,7 @@ class GraphView:
 
         :raises GrantDenied: without META_READ
         """
-        self._sight.require(Action.META_READ, r)
+        self._authorizer.require(Action.META_READ, r)
         self._access.record(self.principal, Action.META_READ, r.addr, True, "streams")
         return GuardedStream(self, r, self._graph.stream(r, **options))
 
@@ -172,8 +172,8 @@ class GraphView:
 
         :raises GrantDenied: if either permission is missing
         """
-        self._sight.require(Action.META_READ, r)
-        self._sight.require(Action.REPLAY_READ, r)
+        self._authorizer.require(Action.META_READ, r)
+        self._authorizer.require(Action.REPLAY_READ, r)
         replayed = self._graph.replay(r, since=since, until=until)
         self._access.record(self.principal, Action.REPLAY_READ, r.addr, True, f"replays from {since}")
         return Replayed([self._shown(event) for event in replayed.events], replayed.missing)
@@ -186,7 +186,7 @@ class GraphView:
         :raises GrantDenied: without PAYLOAD_OPEN
         :raises PayloadGone: if the graph no longer retains the payload
         """
-        self._sight.require(Action.PAYLOAD_OPEN, event.route)
+        self._authorizer.require(Action.PAYLOAD_OPEN, event.route)
         retained = find_event(self._graph, event.producer, event.incarnation, event.route.tag, event.seq)
         self._access.record(self.principal, Action.PAYLOAD_OPEN, event.route.addr, True, "opens", event.seq)
         if retained is None or retained.payload is None:
@@ -198,14 +198,16 @@ class GraphView:
             )
         return retained.payload
 
-    def query(self, command: Command | str, *, limit: int = 100, after: str = "", **fields: Any) -> Answer:
+    def query(
+        self, command: Command | str, *, limit: int = 100, after: str = "", **fields: Any
+    ) -> QueryResponse:
         """Run a query like `Graph.query`. The response contains only what this principal may see.
 
         :raises GrantDenied: if the principal lacks a grant that the command needs
         """
-        from meshfold_core.query.asking import ask
+        from meshfold_core.query.direct import ask
 
-        return ask(self._features, self._sight, command, limit, after, fields)
+        return ask(self._features, self._authorizer, command, limit, after, fields)
 
 
 class GuardedStream(Stream[Event[T]], Generic[T]):

@@ -156,7 +156,7 @@ async def test_a_backoff_holds_up_only_its_own_key(simulated_mesh: SimulatedMesh
 
 def test_the_default_pauses_outlast_ten_minutes() -> None:
     retry = QueueSettings.of("mail", JOBS, MailboxConfig(), None, None, None).config.retry
-    assert retry is not None and sum(map(retry.pause, range(1, retry.times + 1))) > 600
+    assert retry is not None and sum(map(retry.delay, range(1, retry.times + 1))) > 600
 
 
 async def test_delayed_jobs_wait_and_hold_up_nothing_even_over_a_restart(

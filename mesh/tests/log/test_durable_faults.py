@@ -626,7 +626,7 @@ async def test_a_share_closes_although_its_first_cancellation_is_lost(
         await asyncio.Event().wait()
 
     asking = asyncio.Event()
-    monkeypatch.setattr("meshfold_core.concurrency.tasks.AGAIN_S", 0.05)
+    monkeypatch.setattr("meshfold_core.concurrency.tasks.RECANCEL_S", 0.05)
     async with mesh.node("hub"), mesh.node("edge") as edge, asyncio.timeout(WAIT_S):
         monkeypatch.setattr(parts_of(edge).store.routes.log, "declare", declare)
         shared = edge.share(COUNTS)

@@ -13,7 +13,7 @@ from mesh.tests.support.raw_calls import raw_call
 from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, MeshfoldError, WiringError
-from meshfold.core.query import COMMANDS, Answer, EventRow
+from meshfold.core.query import COMMANDS, EventRow, QueryResponse
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.node_queries import GRAPH, GraphQueryRequest
 from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
@@ -29,7 +29,7 @@ async def test_another_nodes_graph_answers_typed_and_paged(mesh: LocalMesh) -> N
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as hub:
         edge.graph.pipe(TEMPERATURE).map(lambda value: value * 2).into(DOUBLED)
         edge.graph.publish_many(TEMPERATURE, [1.0, 2.0, 3.0])
-        first: Answer = await hub.admin.query(
+        first: QueryResponse = await hub.admin.query(
             "replay", node="edge", route=TEMPERATURE.text, limit=2, timeout=WAIT_S
         )
         assert [row.event["value"] for row in first.rows if isinstance(row, EventRow)] == [1.0, 2.0]

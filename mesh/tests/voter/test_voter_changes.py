@@ -19,7 +19,7 @@ from meshfold.core import Action, Schema, route
 from meshfold.core.errors import ConfigError, Fenced, FrameRejected, NoQuorum
 from meshfold.security import Capability
 from meshfold_consensus import Command, Granted
-from meshfold_core.concurrency.tasks import end_jobs
+from meshfold_core.concurrency.tasks import cancel_and_wait
 from meshfold_mesh.member.enrolment import AuthorityFolder, RootLock, local_identity
 from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.node.local_mesh import LocalMesh
@@ -144,7 +144,7 @@ async def test_a_decided_change_is_finished_after_every_voter_stopped_in_it(
         async with machines.admin() as admin:
             adding = asyncio.create_task(admin.add("hub-2"))
             await until(lambda: len(written) > writes)
-            await end_jobs((adding,))
+            await cancel_and_wait((adding,))
         await machines.stop("hub", "hub-2")
         monkeypatch.setattr(RaftLog, "submit", submit)
         await machines.start("hub", "hub-2")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from meshfold.consensus import Fence
-from meshfold.core.errors import ConfigError, PackRefused, WiringError
+from meshfold.core.errors import ConfigError, PackRejected, WiringError
 from meshfold.ops.packs import Pack, build_pack
 from meshfold_mesh.base.files import write_private
 from meshfold_mesh.base.folders import FolderLock, state_folder
@@ -56,11 +56,11 @@ def test_a_pack_is_built_only_from_regular_files_inside_its_folder(
     path = network_source(sent) / name
     outside = path.rename(tmp_path / name)
     path.symlink_to(outside)
-    with pytest.raises(PackRefused, match="outside"):
+    with pytest.raises(PackRejected, match="outside"):
         build_pack(sent, sent)
     path.unlink()
     os.mkfifo(path)
-    with pytest.raises(PackRefused, match="regular file"):
+    with pytest.raises(PackRejected, match="regular file"):
         build_pack(sent, sent)
     path.unlink()
     path.symlink_to(outside.rename(sent / "inside"))
@@ -85,7 +85,7 @@ def test_pack_toml_cannot_name_a_path_outside_its_folder(
     recipe = network_source(sent) / "pack.toml"
     recipe.write_text(recipe.read_text().replace(old, new.format(outside=tmp_path)))
     (sent / "up").symlink_to("..")
-    with pytest.raises((PackRefused, WiringError)):
+    with pytest.raises((PackRejected, WiringError)):
         build_pack(sent, sent)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshfold.core.errors import WiringError
-from meshfold.core.query import Answer, BoundRow, TaintRow
+from meshfold.core.query import BoundRow, QueryResponse, TaintRow
 from meshfold_mesh.protocol.call import Responses
 from meshfold_mesh.protocol.node_queries import LatestEvent
 from meshfold_ops.cli.query import arguments, rows_text
@@ -27,7 +27,7 @@ def test_words_that_are_no_fields_are_refused(words: list[str], why: str) -> Non
 
 
 def test_an_answer_is_one_line_a_row_and_says_how_it_goes_on() -> None:
-    page = Answer([TaintRow("a/b/c", "TIME_UNKNOWN", "e1", 2), BoundRow("a/b/c", None, [])], "0 7")
+    page = QueryResponse([TaintRow("a/b/c", "TIME_UNKNOWN", "e1", 2), BoundRow("a/b/c", None, [])], "0 7")
     assert rows_text(Responses({"edge": page})) == [
         "edge:",
         "  taint      route=a/b/c taint=TIME_UNKNOWN first=e1 events=2",
@@ -39,5 +39,5 @@ def test_an_answer_is_one_line_a_row_and_says_how_it_goes_on() -> None:
         '  {"event": null}',
         "no answer from edge: refused",
     ]
-    refused = Answer(error="core.wiring", message="no route")
+    refused = QueryResponse(error="core.wiring", message="no route")
     assert rows_text(Responses({"hub": refused})) == ["hub:", "  core.wiring: no route"]

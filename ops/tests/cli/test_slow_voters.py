@@ -10,7 +10,7 @@ import pytest
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import until
 from meshfold.core.errors import NoQuorum, TransportTimeout
-from meshfold_core.concurrency.tasks import end_jobs
+from meshfold_core.concurrency.tasks import cancel_and_wait
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.elections import ELECTION_CAMPAIGN, ELECTION_RESIGN, Campaign
 from meshfold_mesh.protocol.leaders import GroupState
@@ -33,7 +33,7 @@ async def test_status_names_the_candidates_and_a_timeout_names_the_node(
         campaign = asyncio.ensure_future(edge.election("line").campaign())
         await until(parts_of(edge).consumer_runtime.electorate.campaigns)
         screen = "\n".join(screen_of(await status_of(operator), 200, 50))
-        await end_jobs((campaign,))
+        await cancel_and_wait((campaign,))
         assert "line: leader unknown, waiting to lead: edge" in screen
         assert "problem: edge: has waited" in screen
 

@@ -23,7 +23,7 @@ from meshfold_connectors.gateway.saved_version import SavedVersion
 from meshfold_core.formats import VERSION_FILE, Format
 from meshfold_core.operators.checkpoint import restore_checkpoint, save_checkpoint
 from meshfold_core.stores.keyspace import VERSION_KEY
-from meshfold_core.writes.kept import KeptWrites
+from meshfold_core.writes.write_store import WriteStore
 from meshfold_mesh.log.disk.local_store import LocalStore
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.member.enrolment.backup_file import create_backup, open_backup
@@ -170,7 +170,7 @@ WRITERS: dict[Format, Writer] = {
         lambda store: store.put(
             ("guarded", "line", "write", 1), msgpack.encode({"version": Format.GUARDED_WRITE.version})
         ),
-        lambda store: KeptWrites(store, "line").load(Graph(), {}),
+        lambda store: WriteStore(store, "line").load(Graph(), {}),
     ),
     Format.NETWORK_STORE: in_keyspace(run_network, run_network),
     Format.GATEWAY_FILE: gateway_file,

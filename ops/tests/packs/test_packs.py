@@ -15,7 +15,7 @@ import pytest
 
 from meshfold.core import Graph
 from meshfold.core.actors import Network
-from meshfold.core.errors import ConfigError, EffectDenied, PackRefused, WiringError
+from meshfold.core.errors import ConfigError, EffectDenied, PackRejected, WiringError
 from meshfold.ops.packs import Pack, PackKey, Packs, build_pack
 from meshfold_core.actors.catalog import extensions
 from meshfold_ops.packs.archive import write_archive
@@ -143,7 +143,7 @@ def test_loading_is_idempotent_and_a_version_has_one_content(
         list(threads.map(packs.load, [built(network_source(tmp_path), key)] * 4))
     assert audited(packs) == [f"signed by {key.public}"]
     other = built(wasm_source(tmp_path), key)
-    with pytest.raises(PackRefused, match="another content"):
+    with pytest.raises(PackRejected, match="another content"):
         packs.load(other)
     packs.remove("units@2.0.0")
     assert packs.load(other).manifest.kind == "wasm"
@@ -153,7 +153,7 @@ def test_loading_is_idempotent_and_a_version_has_one_content(
 def test_only_trusted_packs_load_and_an_exception_is_recorded(tmp_path: Path, packs: Packs) -> None:
     for keys in ([], [PackKey.create(tmp_path / "other.key")]):
         data = built(network_source(tmp_path), *keys)
-        with pytest.raises(PackRefused) as refused:
+        with pytest.raises(PackRejected) as refused:
             packs.load(data)
         assert refused.value.reason == "key" and not packs.folder.exists()
     packs.load(data, unsigned=True)
@@ -164,11 +164,11 @@ def test_only_trusted_packs_load_and_an_exception_is_recorded(tmp_path: Path, pa
 @pytest.mark.covers("R43")
 def test_a_pack_is_verified_again_when_it_is_used(tmp_path: Path, key: PackKey, packs: Packs) -> None:
     pack = packs.load(built(network_source(tmp_path), key))
-    with pytest.raises(PackRefused, match="no trusted key"):
+    with pytest.raises(PackRejected, match="no trusted key"):
         Packs(packs.folder).template("units/scale")
     changed = {**pack.files, "scale.toml": NETWORK.replace("2.0", "0.0").encode()}
     (packs.folder / pack.id / "pack.mfpack").write_bytes(write_archive(changed))
-    with pytest.raises(PackRefused, match="was changed"):
+    with pytest.raises(PackRejected, match="was changed"):
         packs.template("units/scale")
 
 
@@ -219,12 +219,12 @@ def test_a_hostile_pack_is_refused_and_leaves_nothing(tmp_path: Path, key: PackK
     ]
     before = {*tmp_path.rglob("*"), packs.folder}
     for reason, hostile in attacks:
-        with pytest.raises(PackRefused) as refused:
+        with pytest.raises(PackRejected) as refused:
             packs.load(hostile, unsigned=True)
         assert refused.value.reason == reason
         assert {*tmp_path.rglob("*")} <= before
     packs.load(changed('"x": "float"', '"y": "float"', **{"signatures.json": b"{}"}), unsigned=True)
-    with pytest.raises(PackRefused, match="declares"):
+    with pytest.raises(PackRejected, match="declares"):
         packs.template("units/scale")
 
 
@@ -305,7 +305,7 @@ def test_wasm_imports_only_declared_effects(tmp_path: Path, key: PackKey, packs:
     declared = 'effects = ["random"]'
     imports = '(import "meshfold" "random" (func $f (result f64)))'
     for text, more in ((imports, ""), (imports.replace("meshfold", "wasi_snapshot_preview1"), declared)):
-        with pytest.raises(PackRefused, match="imports"):
+        with pytest.raises(PackRejected, match="imports"):
             built(wasm_source(tmp_path, body, imports=text, more=more))
     packs.load(built(wasm_source(tmp_path, body, imports=imports, more=declared), key))
     first, second = results(packs.template("units/scale"), 1.0, 1.0)

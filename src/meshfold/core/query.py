@@ -22,7 +22,6 @@ from meshfold_core.query.commands import Watch as Watch
 from meshfold_core.query.commands import Watermark as Watermark
 from meshfold_core.query.commands import Writers as Writers
 from meshfold_core.query.route_audit import RouteAudit as RouteAudit
-from meshfold_core.query.rows import Answer as Answer
 from meshfold_core.query.rows import AuditRow as AuditRow
 from meshfold_core.query.rows import BoundRow as BoundRow
 from meshfold_core.query.rows import CreditRow as CreditRow
@@ -35,6 +34,7 @@ from meshfold_core.query.rows import LinkRow as LinkRow
 from meshfold_core.query.rows import OperatorRow as OperatorRow
 from meshfold_core.query.rows import PayloadRow as PayloadRow
 from meshfold_core.query.rows import ProblemRow as ProblemRow
+from meshfold_core.query.rows import QueryResponse as QueryResponse
 from meshfold_core.query.rows import RouteRow as RouteRow
 from meshfold_core.query.rows import Row as Row
 from meshfold_core.query.rows import ShadowRow as ShadowRow

@@ -180,7 +180,7 @@ class Network(Closing):
             version, key or name
         :raises SchemaMismatch, EncodeError: if the types of a connection differ,
             or an initial event does not fit
-        :raises PackRefused: if the pack of a template cannot be used
+        :raises PackRejected: if the pack of a template cannot be used
         """
         from meshfold_core.actors.files.document import read_network
         from meshfold_core.actors.files.syntax import read_file, syntax_of

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from meshfold_core.actors.ports import In, Out
     from meshfold_core.model.problems import Problems
 
-__all__ = ("Ending", "Sender", "Tick")
+__all__ = ("Sender", "Tick", "TickOutcome")
 
 S = TypeVar("S")
 T = TypeVar("T")
@@ -30,7 +30,7 @@ _WAIT_S: Final = 0.05
 
 
 @dataclass(slots=True)
-class Ending:
+class TickOutcome:
     """The outcome of a tick, if it is more than a plain success.
 
     :param failure: why it failed
@@ -253,21 +253,21 @@ class Tick(TickBase, Generic[S]):
         self._ending().failure = reason_of(Failed(reason))
         self._over = True
 
-    def _ending(self) -> Ending:
+    def _ending(self) -> TickOutcome:
         if self._over:
             raise self._step.ended(self)
-        ending: Ending = self._extras or Ending()
+        ending: TickOutcome = self._extras or TickOutcome()
         self._extras = ending
         return ending
 
-    def end(self, error: BaseException | None) -> Ending | None:
+    def end(self, error: BaseException | None) -> TickOutcome | None:
         """Called by the network when the actor's method has returned or raised.
 
         Return None if the tick is simply done.
         """
         if self._over and error is None and self._extras is None and not self._step.stored:
             return None
-        ending: Ending = self._extras or Ending()
+        ending: TickOutcome = self._extras or TickOutcome()
         if not self._over and error is None and self.method == "run":
             error = Failed("not resolved: run returned without tick.done or tick.fail")
         if error is not None and self._over:

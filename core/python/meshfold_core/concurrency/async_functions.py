@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from meshfold_core.errors import WiringError
 
-__all__ = ("is_async", "refuse_async", "require_plain")
+__all__ = ("is_async", "reject_async", "require_plain")
 
 _OBSERVE_A_ROUTE: Final = (
     "use a plain function, or end the pipeline with `into(route)` and pass the async function to"
@@ -26,7 +26,7 @@ def is_async(function: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
 
 
-def refuse_async(function: Callable[..., Any], user: str = "a pipeline", fix: str = _OBSERVE_A_ROUTE) -> None:
+def reject_async(function: Callable[..., Any], user: str = "a pipeline", fix: str = _OBSERVE_A_ROUTE) -> None:
     """Raise `WiringError` if a function is async.
 
     :param user: what would call the function, for the error message
@@ -44,4 +44,4 @@ def require_plain(user: str, *functions: object) -> None:
     :param user: what would call them, for the error message
     """
     for function in filter(callable, functions):
-        refuse_async(function, user, "use a plain function")
+        reject_async(function, user, "use a plain function")

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-__all__ = ("KINDS_MAX", "ExceptionLog", "NotedException", "Redact", "clipped")
+__all__ = ("KINDS_MAX", "ExceptionLog", "RecordedException", "Redact", "clipped")
 
 #: The maximum number of exception kinds. A new kind evicts the least recently raised one.
 KINDS_MAX: Final = 16
@@ -26,7 +26,7 @@ Redact = Callable[[str], str]
 
 
 @dataclass(slots=True)
-class NotedException:
+class RecordedException:
     """The exceptions of one class, source and line. The message and traceback are a recent sample."""
 
     source: str
@@ -42,7 +42,7 @@ class ExceptionLog:
     """Counts exceptions by kind. Use it in one thread."""
 
     def __init__(self) -> None:
-        self._kinds: dict[tuple[str, str, str], NotedException] = {}
+        self._kinds: dict[tuple[str, str, str], RecordedException] = {}
         #: the total number recorded, including evicted kinds
         self.count = 0
 
@@ -52,7 +52,7 @@ class ExceptionLog:
         :param source: what has raised it, such as `the handler save of shop/sales/orders`
         """
         key = (source, type(error).__qualname__, _place_of(error))
-        noted = self._kinds.pop(key, None) or NotedException(clipped(source))
+        noted = self._kinds.pop(key, None) or RecordedException(clipped(source))
         self._kinds[key] = noted
         if len(self._kinds) > KINDS_MAX:
             del self._kinds[next(iter(self._kinds))]
@@ -64,7 +64,7 @@ class ExceptionLog:
             noted.text = clipped(redact(f"{type(error).__name__}: {error}".removesuffix(": ")))
             noted.traceback = _traceback_of(error, redact)
 
-    def newest_first(self) -> list[NotedException]:
+    def newest_first(self) -> list[RecordedException]:
         """Return the kinds that are kept."""
         return list(reversed(self._kinds.values()))
 

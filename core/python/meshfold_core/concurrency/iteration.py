@@ -23,7 +23,7 @@ __all__ = ("Blocking", "Stream", "Wake")
 
 T = TypeVar("T")
 #: The result of a poll: one item, `()` at the end, or None if there is no item yet.
-Found = tuple[T] | tuple[()] | None
+PollResult = tuple[T] | tuple[()] | None
 
 
 class Wake:
@@ -73,7 +73,7 @@ class Blocking(Iterator[T]):
     """
 
     def __init__(
-        self, poll: Callable[[], Found[T]], wait: Callable[[float | None], object], timeout: float | None
+        self, poll: Callable[[], PollResult[T]], wait: Callable[[float | None], object], timeout: float | None
     ) -> None:
         self._poll = poll
         self._wait = wait
@@ -87,7 +87,7 @@ class Blocking(Iterator[T]):
             raise StopIteration
         return item[0]
 
-    def _later(self) -> Found[T]:
+    def _later(self) -> PollResult[T]:
         """Wait for the next item until the timeout."""
         end = None if self._timeout is None else time.monotonic() + self._timeout
         while (item := self._poll()) is None:
@@ -113,7 +113,7 @@ class Stream(Closing, Generic[T]):
         """The number of items that were dropped, for example because the reader was too slow."""
 
     @abstractmethod
-    def poll(self) -> Found[T]:
+    def poll(self) -> PollResult[T]:
         """Return `(item,)` without blocking, None if no item is available, or `()` at the end."""
 
     @abstractmethod

@@ -34,7 +34,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol, Self, TypeVar
 
 from meshfold_core.concurrency.exception_log import ExceptionLog, Redact
-from meshfold_core.concurrency.tasks import Backoff, end_jobs, wait_despite_cancellation
+from meshfold_core.concurrency.tasks import Backoff, cancel_and_wait, wait_despite_cancellation
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.logs import get_logger
 
@@ -243,7 +243,7 @@ class Scope:
         return self.spawn(name, self._retry(name, step, backoff, problem, quiet=()))
 
     async def _retry(self, name: str, step: Step, backoff: Backoff, problem: str, quiet: Errors) -> None:
-        for pause_s in backoff.pauses():
+        for pause_s in backoff.delays():
             if await self.attempt(name, step, problem=problem, quiet=quiet) is None:
                 return
             await asyncio.sleep(pause_s)
@@ -424,7 +424,7 @@ class Scope:
                 _log.exception("%s: the cleanup %s has failed", self._path, _name_of(entry.step))
                 raise
         else:
-            await end_jobs([entry, *self._pop_tasks()])
+            await cancel_and_wait([entry, *self._pop_tasks()])
 
     def _pop_tasks(self) -> Iterator[asyncio.Task[Any]]:
         """Remove the tasks that were added last."""

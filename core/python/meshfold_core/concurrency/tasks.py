@@ -18,7 +18,7 @@ __all__ = (
     "Backoff",
     "Subtasks",
     "all_of",
-    "end_jobs",
+    "cancel_and_wait",
     "first_of",
     "settle",
     "uninterrupted",
@@ -31,7 +31,7 @@ T = TypeVar("T")
 _log = get_logger("meshfold")
 
 #: Seconds after which a cancelled task that still runs is cancelled again.
-AGAIN_S: Final = 2.0
+RECANCEL_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class Backoff:
     first_s: float
     max_s: float
 
-    def pauses(self) -> Iterator[float]:
+    def delays(self) -> Iterator[float]:
         """Yield the delays indefinitely."""
         pause_s = self.first_s
         while True:
@@ -58,7 +58,7 @@ async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:
         return False
 
 
-async def end_jobs(jobs: Iterable[asyncio.Task[Any]]) -> None:
+async def cancel_and_wait(jobs: Iterable[asyncio.Task[Any]]) -> None:
     """Cancel tasks and return when all have ended. Their exceptions are left to their owner.
 
     A single cancellation can get lost: before Python 3.12, `asyncio.wait_for` returns its result
@@ -73,7 +73,7 @@ async def end_jobs(jobs: Iterable[asyncio.Task[Any]]) -> None:
         for job in running:
             job.cancel()
         try:
-            await asyncio.wait(running, timeout=AGAIN_S)
+            await asyncio.wait(running, timeout=RECANCEL_S)
         except asyncio.CancelledError:
             await _end_despite_cancellation({job for job in running if job is not asyncio.current_task()})
             raise
@@ -87,7 +87,7 @@ async def end_jobs(jobs: Iterable[asyncio.Task[Any]]) -> None:
 async def _end_despite_cancellation(jobs: set[asyncio.Task[Any]]) -> None:
     """The time is limited, because one of the tasks may be waiting for the caller."""
     loop = asyncio.get_running_loop()
-    end = loop.time() + AGAIN_S
+    end = loop.time() + RECANCEL_S
     for job in jobs:
         job.cancel()
     while loop.time() < end and not all(job.done() for job in jobs):
@@ -117,7 +117,7 @@ class Subtasks:
 
     async def __aexit__(self, kind: object, raised: BaseException | None, trace: object) -> None:
         try:
-            await end_jobs(task for task in self._tasks if not task.done())
+            await cancel_and_wait(task for task in self._tasks if not task.done())
         finally:
             for task in self._tasks:
                 if task.done():

@@ -69,7 +69,7 @@ _NAME_MAX: Final = 16
 _SPILL_BYTES: Final = 1024 * 1024
 
 
-_AT_ONCE = Retry(4, backoff=0.0)
+_NO_BACKOFF = Retry(4, backoff=0.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +112,7 @@ class MailboxConfig:
 
         :param pauses_by_key: whether an entry in backoff blocks only its own key, regardless of the ordering
         """
-        retry = self.retry or _AT_ONCE
+        retry = self.retry or _NO_BACKOFF
         # `latest_only` is a mailbox with one entry that newer events replace.
         latest = self.ordering_policy == "latest_only"
         return json.dumps(

@@ -22,7 +22,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
-from meshfold_core.schema.codec import UNFIT, missing, said
+from meshfold_core.schema.codec import CODEC_ERRORS, missing, one_line
 from meshfold_native import pack_events, unpack_events, with_payload
 
 try:
@@ -39,7 +39,7 @@ _VERSION: Final = b"meshfold.version"
 _ROUTE: Final = b"meshfold.route"
 _SCHEMA: Final = b"meshfold.schema"
 _GAPS: Final = b"meshfold.gaps"
-_DAMAGED: Final[tuple[type[BaseException], ...]] = (*UNFIT, OSError, WiringError, DecodeError)
+_DAMAGED: Final[tuple[type[BaseException], ...]] = (*CODEC_ERRORS, OSError, WiringError, DecodeError)
 
 
 class ParquetFile:
@@ -103,7 +103,7 @@ def read_arrow_file(path: Path, route: Route[T]) -> tuple[list[Event[T]], list[G
             return _read(pa.ipc.open_file(file), path, route)
         except _DAMAGED as error:
             raise ConfigError(
-                f"{path} is not a saved history, or is damaged: {said(error)}",
+                f"{path} is not a saved history, or is damaged: {one_line(error)}",
                 fix="only a file that was saved or exported as .arrow can be loaded",
                 item=str(path),
             ) from None

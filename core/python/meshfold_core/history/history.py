@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
 from meshfold_core.durations import EventDuration, event_ns
+from meshfold_core.history.backtest import run_backtest
 from meshfold_core.history.differences import ResultDifference, differences_of
 from meshfold_core.history.gap import Gap
 from meshfold_core.history.layout import Layout
-from meshfold_core.history.trial import run_trial
 from meshfold_core.history.writer import HistoryWriter
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
@@ -135,7 +135,7 @@ class History(Generic[T]):
         :raises WiringError: if no operator reads one of the routes, or one has failed for an event
         """
         histories = (self, *others)
-        outputs = run_trial(build, [(history.route, history._arrived) for history in histories])
+        outputs = run_backtest(build, [(history.route, history._arrived) for history in histories])
         gaps = [gap for history in histories for gap in history.gaps]
         return Outputs({route: History(route, events, gaps) for route, events in outputs.items()})
 

@@ -18,7 +18,7 @@ import msgspec
 from meshfold_core.errors import DecodeError
 from meshfold_core.history.layout import Layout, choices, record_fields
 from meshfold_core.model.event import Event
-from meshfold_core.schema.codec import UNFIT, missing, said
+from meshfold_core.schema.codec import CODEC_ERRORS, missing, one_line
 from meshfold_core.schema.json_shape import Shape
 
 try:
@@ -136,9 +136,9 @@ def _plain_fields(layout: Layout, events: Sequence[Event[Any]]) -> dict[str, Any
         try:
             column = _column(shape, layout.root, 0)
             arrays[name] = pa.array([column.value(row.get(name)) for row in rows], column.type)
-        except UNFIT as error:
+        except CODEC_ERRORS as error:
             raise DecodeError(
-                f"a value of the field {name!r} does not fit its column: {said(error)}",
+                f"a value of the field {name!r} does not fit its column: {one_line(error)}",
                 fix="use the events themselves, or a file of JSON lines",
                 reason="schema",
                 schema=layout.schema.name,

@@ -6,7 +6,7 @@ import copy
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from meshfold_core.errors import DecodeError, PayloadGone, WiringError
-from meshfold_core.schema.codec import UNFIT, said
+from meshfold_core.schema.codec import CODEC_ERRORS, one_line
 
 if TYPE_CHECKING:
     from meshfold_core.model.route import Route
@@ -70,8 +70,8 @@ class Columns:
             codec: Any = schema.codec
             try:
                 return codec.column(data, len(self))
-            except UNFIT as error:
-                raise self._misfit(said(error)) from None
+            except CODEC_ERRORS as error:
+                raise self._misfit(one_line(error)) from None
         form, size = _SCALARS[schema.kind]
         if len(data) != size * len(self) or (form == "?" and max(data, default=0) > 1):
             raise self._misfit(f"{len(data)} bytes for {len(self)} values")

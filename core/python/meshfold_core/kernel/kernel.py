@@ -130,9 +130,9 @@ class Kernel(GraphBase, Closing):
             try:
                 return self.try_publish(r, value, **envelope)
             except WouldBlock:
-                from meshfold_core.kernel.room import room_on
+                from meshfold_core.kernel.capacity import wait_for_capacity
 
-                await room_on(self, r, since)
+                await wait_for_capacity(self, r, since)
 
     def publish_many(
         self,

@@ -13,10 +13,10 @@ from meshfold_native import keep_arrivals, queue_levels
 if TYPE_CHECKING:
     from meshfold_native import GraphBase
 
-__all__ = ("EdgeQueueNote", "Levels", "QueueNote")
+__all__ = ("EdgeQueueNote", "QueueLevels", "QueueNote")
 
 
-class Levels(NamedTuple):
+class QueueLevels(NamedTuple):
     """The occupancy of a queue.
 
     :param taken: the number of events that the reader has dequeued so far
@@ -47,7 +47,7 @@ class QueueNote(EdgeNote, ABC):
         self.closed = False
 
     @abstractmethod
-    def levels(self) -> Levels:
+    def levels(self) -> QueueLevels:
         """Return the levels. After the queue was closed, return the last ones."""
 
     @abstractmethod
@@ -75,15 +75,15 @@ class EdgeQueueNote(QueueNote):
         # The graph holds this note.
         self._graph = weakref.ref(graph)
         self._edge = edge
-        self._levels = Levels(0, 0, 0)
+        self._levels = QueueLevels(0, 0, 0)
 
-    def levels(self) -> Levels:
+    def levels(self) -> QueueLevels:
         graph = self._graph()
         levels = None if graph is None else queue_levels(graph, self._edge)
         if levels is None:
             self.closed = True
         else:
-            self._levels = Levels(*levels)
+            self._levels = QueueLevels(*levels)
         return self._levels
 
     def keep_arrivals(self, on: bool) -> None:

@@ -74,7 +74,7 @@ class Inlet:
         self._lock = threading.RLock()
         self._held: deque[_Held] = deque()
         self._listens = False
-        self._told: Callable[[], object] | None = None
+        self._credit_callback: Callable[[], object] | None = None
         #: number of batches rejected because too many were waiting
         self.refused = 0
         #: if set, it is called instead of `resume` when credit returns, so that its owner chooses the thread
@@ -165,7 +165,7 @@ class Inlet:
     def _listen(self, needs: int) -> None:
         if not self._listens:
             self._listens = True
-            when_room(self._graph, partial(_go_on, weakref.ref(self)), self._route, needs)
+            when_room(self._graph, partial(_resume, weakref.ref(self)), self._route, needs)
 
     def resume(self) -> None:
         """Deliver waiting events for which credit has returned, then call the function set by `on_credit`."""
@@ -184,7 +184,7 @@ class Inlet:
                     continue
                 if held.batch.waiting:
                     self._hold(held)
-            told = self._told
+            told = self._credit_callback
         if told is not None:
             told()
 
@@ -228,7 +228,7 @@ class Inlet:
         It is called on the thread that returned the credit, so it must be fast.
         """
         require_plain("an inlet", call)
-        self._told = call
+        self._credit_callback = call
 
     def expect(self, producer: bytes, incarnation: bytes, last_seq: int) -> int:
         """Record that a producer has sent all sequence numbers up to `last_seq`.
@@ -250,7 +250,7 @@ class Inlet:
         return next((row.first for row in self._producers(producer, incarnation)), 0)
 
 
-def _go_on(held: weakref.ref[Inlet]) -> None:
+def _resume(held: weakref.ref[Inlet]) -> None:
     inlet = held()
     if inlet is not None:
         (inlet.on_room or inlet.resume)()

@@ -18,7 +18,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.schema import Schema
-from meshfold_core.schema.codec import said
+from meshfold_core.schema.codec import one_line
 from meshfold_native import check_json
 
 if TYPE_CHECKING:
@@ -257,7 +257,7 @@ def _decoded(source: Any) -> Manifest:
         check_json(data)
         return msgspec.json.decode(data, type=Manifest)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise refused("document", said(error), "write it with graph.manifest()") from None
+        raise refused("document", one_line(error), "write it with graph.manifest()") from None
 
 
 def _routes(manifest: Manifest) -> set[str]:
@@ -269,7 +269,7 @@ def _routes(manifest: Manifest) -> set[str]:
                 raise refused(f"{path}.address", f"{entry.address!r} is not a full address")
             Schema.from_descriptor(entry.schema)
         except MeshfoldError as error:
-            raise refused(path, said(error.what)) from None
+            raise refused(path, one_line(error.what)) from None
         if entry.secrecy not in ("sealed", "group", "none"):
             raise refused(f"{path}.secrecy", f"unknown secrecy {entry.secrecy[:40]!r}")
         if entry.address in known:
@@ -322,7 +322,7 @@ def _possible(path: str, make: Callable[[], object]) -> None:
     try:
         make()
     except MeshfoldError as error:
-        raise refused(path, said(error.what), error.fix) from None
+        raise refused(path, one_line(error.what), error.fix) from None
 
 
 def policy_of(entry: PolicyEntry) -> FlowPolicy:
@@ -344,7 +344,7 @@ def mailbox_config_of(entry: MailboxEntry) -> MailboxConfig:
         given = msgspec.structs.asdict(msgspec.convert(entry.config, _MailboxFields))
         return MailboxConfig(**{name: setting for name, setting in given.items() if setting is not None})
     except msgspec.ValidationError as error:
-        raise WiringError(f"mailbox {entry.name[:60]}: {said(error)}", item="config") from None
+        raise WiringError(f"mailbox {entry.name[:60]}: {one_line(error)}", item="config") from None
 
 
 class _MailboxFields(_Base, frozen=True):

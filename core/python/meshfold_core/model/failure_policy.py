@@ -24,7 +24,7 @@ __all__ = (
     "Restart",
     "Retry",
     "Skip",
-    "Sleeping",
+    "SleepingClock",
     "Stop",
     "chain",
     "plain_retry",
@@ -33,7 +33,7 @@ __all__ = (
 T = TypeVar("T")
 
 
-class Sleeping(Protocol):
+class SleepingClock(Protocol):
     """A clock that can sleep: `SystemClock`, or `ManualClock`, which returns immediately."""
 
     def sleep(self, seconds: float) -> None:
@@ -108,7 +108,7 @@ class Retry(_Policy, frozen=True, tag="retry"):
         self._to_seconds("backoff", "backoff_max")
         self._at_least(times=0, backoff=0, factor=1, backoff_max=0)
 
-    def pause(self, attempt: int) -> float:
+    def delay(self, attempt: int) -> float:
         """Return the backoff after a failed attempt, in seconds. Attempts are numbered from 1."""
         first = to_seconds(self.backoff, "backoff")
         longest = to_seconds(self.backoff_max, "backoff_max")
@@ -117,7 +117,7 @@ class Retry(_Policy, frozen=True, tag="retry"):
         except OverflowError:
             return longest if first else 0.0
 
-    def call(self, function: Callable[[], T], clock: Sleeping | None = None) -> T:
+    def call(self, function: Callable[[], T], clock: SleepingClock | None = None) -> T:
         """Call `function` until it succeeds, and return its result. The thread sleeps between the attempts.
 
         :param clock: the clock to sleep on. The default is the system clock
@@ -129,7 +129,7 @@ class Retry(_Policy, frozen=True, tag="retry"):
         for attempt in range(1, plain_retry(self).times + 1):
             with contextlib.suppress(Exception):
                 return function()
-            (clock or SystemClock()).sleep(self.pause(attempt))
+            (clock or SystemClock()).sleep(self.delay(attempt))
         return function()
 
 
@@ -207,7 +207,7 @@ class Escalation:
                 case Retry() | Restart() if is_rejected:
                     pass
                 case Retry() if attempt <= policy.times:
-                    return policy, policy.pause(attempt)
+                    return policy, policy.delay(attempt)
                 case Restart() if attempt <= policy.times and self._may_restart(position, policy, now):
                     return policy, 0.0
                 case Retry() | Restart():

@@ -35,7 +35,7 @@ class _Shared:
         self.open: dict[tuple[object, str], OpenProblem] = {}
         #: the keys of the warnings among them, in the same order
         self.warnings: dict[tuple[object, str], None] = {}
-        self.forgotten: dict[Literal["error", "warning"], int] = {}
+        self.evicted: dict[Literal["error", "warning"], int] = {}
 
     def pop(self, key: tuple[object, str]) -> OpenProblem | None:
         self.warnings.pop(key, None)
@@ -45,7 +45,7 @@ class _Shared:
         """Drop the oldest warning, or the oldest error if there is no warning."""
         severity: Literal["error", "warning"] = "warning" if self.warnings else "error"
         self.pop(next(iter(self.warnings or self.open)))
-        self.forgotten[severity] = self.forgotten.get(severity, 0) + 1
+        self.evicted[severity] = self.evicted.get(severity, 0) + 1
 
 
 class Problems:
@@ -78,7 +78,7 @@ class Problems:
 
         It replaces any earlier problem with the same subject. Strings are truncated to 1000 characters.
         Beyond 4096 open problems, the oldest warning is dropped (or the oldest error if there are no
-        warnings) and counted in `forgotten`. Administrators, and members that may read all routes, can read
+        warnings) and counted in `evicted`. Administrators, and members that may read all routes, can read
         the whole problem. Other members see only its severity.
 
         :param subject: a short name for what the problem is about, such as `database`
@@ -115,9 +115,9 @@ class Problems:
             if shared.pop(key) is None:
                 return
             if len(shared.open) == len(shared.warnings):
-                shared.forgotten.pop("error", None)
+                shared.evicted.pop("error", None)
             if not shared.open:
-                shared.forgotten.clear()
+                shared.evicted.clear()
 
     def open(self) -> list[OpenProblem]:
         """Return the open problems of the whole graph, the oldest report first."""
@@ -132,14 +132,14 @@ class Problems:
         ]
 
     @property
-    def forgotten(self) -> dict[Literal["error", "warning"], int]:
+    def evicted(self) -> dict[Literal["error", "warning"], int]:
         """The number of reports that were dropped because too many problems were open, by severity.
 
         Those problems may have been resolved since. The error count resets once all other errors are cleared,
         and the warning count once all other problems are.
         """
         with self._shared.lock:
-            return dict(self._shared.forgotten)
+            return dict(self._shared.evicted)
 
     def part(self, name: str) -> Problems:
         """Return a child registry for a component such as a connector.

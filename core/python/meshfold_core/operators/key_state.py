@@ -18,7 +18,7 @@ import heapq
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Generic, Self, TypeAlias, TypeVar
 
-from meshfold_core.concurrency.async_functions import refuse_async
+from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.durations import Instant, instant_ns
 from meshfold_core.errors import WiringError
 from meshfold_core.operators.stage import Fold, working_copy
@@ -128,7 +128,7 @@ class Process(Fold):
     ) -> None:
         super().__init__(on_value, initial)
         if on_timer is not None:
-            refuse_async(on_timer)
+            reject_async(on_timer)
         self._on_timer = on_timer
         self._expire_ns = expire_ns
         #: when to check each key next. This may be earlier than necessary
@@ -304,7 +304,7 @@ def _results(function: Callable[..., Any], state: KeyState[Any], *arguments: Any
 def scan_as_process(
     step: Callable[[Any, Any], Any], *, with_result: bool
 ) -> Callable[[KeyState[Any], Any], list[Any]]:
-    refuse_async(step)
+    reject_async(step)
 
     def on_value(state: KeyState[Any], value: Any) -> list[Any]:
         result = step(state.value, value)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from meshfold_core.concurrency.async_functions import refuse_async
+from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.concurrency.closing import Closing
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.kernel.edge import Edge, EdgeNote, sum_counters
@@ -103,9 +103,9 @@ def install(graph: GraphBase, installed: Installed) -> int:
     """
     for run in installed.functions:
         for _, function in run:
-            refuse_async(function)
+            reject_async(function)
     if installed.observer is not None:
-        refuse_async(installed.observer)
+        reject_async(installed.observer)
     spec = installed.text
     functions = installed.functions
     routes = list(installed.routes)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, Unpack, cast, overload
 
-from meshfold_core.concurrency.async_functions import refuse_async
+from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.durations import Duration, EventDuration, Instant, event_ns, positive_ns
 from meshfold_core.errors import WiringError
 from meshfold_core.model.arguments import check_choice
@@ -246,7 +246,7 @@ class Pipeline(Generic[T, End]):
         >>> event = graph.publish(celsius, 21.5)
         21.5
         """
-        refuse_async(f)
+        reject_async(f)
 
         def act(item: T) -> T:
             result = f(item)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 import typing_extensions
 
-from meshfold_core.concurrency.async_functions import refuse_async
+from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.errors import WiringError
 from meshfold_core.operators.expressions import Aggregate, Expr
 from meshfold_core.operators.layers import as_layer, layers_in
@@ -125,7 +125,7 @@ class Fold(ABC):
     """
 
     def __init__(self, step: Callable[[Any, Any], Any], initial: Any) -> None:
-        refuse_async(step)
+        reject_async(step)
         self._step = step
         try:
             self._initial = copy.deepcopy(initial)

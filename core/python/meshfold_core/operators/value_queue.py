@@ -6,7 +6,7 @@ import threading
 from collections import deque
 from typing import Final, Generic, TypeVar
 
-from meshfold_core.kernel.queue_note import Levels, QueueNote
+from meshfold_core.kernel.queue_note import QueueLevels, QueueNote
 from meshfold_core.model.arguments import check_capacity
 
 __all__ = ("ValueQueue",)
@@ -64,9 +64,9 @@ class ValueQueue(QueueNote, Generic[T]):
         with self._changed:
             self._changed.wait_for(lambda: self._kept or self._values or self.closed, timeout)
 
-    def levels(self) -> Levels:
+    def levels(self) -> QueueLevels:
         with self._changed:
-            return Levels(self._taken, len(self._kept) + len(self._values), len(self._kept))
+            return QueueLevels(self._taken, len(self._kept) + len(self._values), len(self._kept))
 
     def keep_arrivals(self, on: bool) -> None:
         with self._changed:

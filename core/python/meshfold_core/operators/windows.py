@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypedDict, TypeVar
 
-from meshfold_core.concurrency.async_functions import refuse_async
+from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.durations import Duration, EventDuration, Instant
 from meshfold_core.errors import WiringError
 from meshfold_core.operators.expressions import Aggregate, Expr
@@ -94,7 +94,7 @@ def result_stages(function: Callable[[Any], Any] | None, *, bounds: bool) -> tup
         return (computed("spread", WindowResult, "window"),) if bounds else ()
     if not bounds:
         return (computed("map", function, "map"),)
-    refuse_async(function)
+    reject_async(function)
 
     def result(start: int, end: int, key: str | None, value: Any) -> WindowResult[Any]:
         return WindowResult(start, end, key, function(value))

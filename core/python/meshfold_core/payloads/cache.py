@@ -64,7 +64,7 @@ class FetchCache:
         """Return whether the value of a key is being fetched."""
         return key in self._running
 
-    def forget(self, key: Hashable) -> None:
+    def evict(self, key: Hashable) -> None:
         """Remove a value. Idempotent."""
         with self._lock:
             self.size_bytes -= len(self._values.pop(key, b""))

@@ -42,7 +42,7 @@ class ChunkCache:
 
     def evict(self, producer: bytes, reference: str) -> None:
         """Remove a payload from the store."""
-        self.memory.forget((producer, reference, INDEX))
+        self.memory.evict((producer, reference, INDEX))
         if self._store is not None:
             for key in list(self._store.keys("chunk", producer, reference)):
                 self._store.delete(key)

@@ -241,7 +241,7 @@ class PayloadPlane:
         self._forget(reference)
 
     def _forget(self, reference: str) -> None:
-        self.cache.memory.forget(reference)
+        self.cache.memory.evict(reference)
         self._kept_bytes -= len(self._kept.pop(reference, b""))
 
     def evict(self, event: Event[Any]) -> None:
@@ -276,7 +276,7 @@ class PayloadPlane:
     def _chunk_of_whole(self, reference: str, number: int) -> bytes:
         if number == INDEX and self.policy.retention == "non_replayable":
             # Each reader begins with the index, and only the first one gets it.
-            self.cache.memory.forget(reference)
+            self.cache.memory.evict(reference)
         return chunk_of(
             self.cache.memory.get(reference, partial(self.open, reference, reference, True)), number
         )

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from meshfold_core.access.access import AuditEntry
-from meshfold_core.access.sight import OwnerSight
+from meshfold_core.access.authorizer import OwnerAuthorizer
 from meshfold_core.kernel.taint_bounds import TaintBound, taint_bound
 from meshfold_core.model.route import Route
-from meshfold_core.query.asking import ask
+from meshfold_core.query.direct import ask
 from meshfold_core.query.rows import WriterRow
 from meshfold_native import EdgeInfo, declare, edges, kept
 
@@ -40,7 +40,7 @@ class RouteAudit:
 def audit_of(features: Features, r: Route[Any]) -> RouteAudit:
     """Return the audit of a route; see `Graph.route_audit`."""
     declare(features.kernel, r)
-    rows = ask(features, OwnerSight(), "writers", 1000, "", {"route": r.address}).rows
+    rows = ask(features, OwnerAuthorizer(), "writers", 1000, "", {"route": r.address}).rows
     bindings = [shadow.binding for shadow in features.writes.shadows()]
     return RouteAudit(
         r.text,

@@ -10,7 +10,6 @@ if TYPE_CHECKING:
     from meshfold_core.access.access import AuditEntry
 
 __all__ = (
-    "Answer",
     "AuditRow",
     "BoundRow",
     "CreditRow",
@@ -23,6 +22,7 @@ __all__ = (
     "OperatorRow",
     "PayloadRow",
     "ProblemRow",
+    "QueryResponse",
     "RouteRow",
     "Row",
     "ShadowRow",
@@ -275,7 +275,7 @@ Row: TypeAlias = (
 )
 
 
-class Answer(msgspec.Struct, frozen=True):
+class QueryResponse(msgspec.Struct, frozen=True):
     """A page of rows.
 
     `next` is the `after` of the following page; None on the last page.

@@ -12,14 +12,14 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event, queried_event
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
-from meshfold_core.query import answers
 from meshfold_core.query import commands as ask
+from meshfold_core.query import handlers
 from meshfold_core.query import rows as say
 from meshfold_core.schema import Schema
 from meshfold_native import now_ns, wall_ns
 
 if TYPE_CHECKING:
-    from meshfold_core.access.sight import Sight
+    from meshfold_core.access.authorizer import Authorizer
     from meshfold_core.features import Features
     from meshfold_core.kernel.edge import Subscription
 
@@ -28,10 +28,10 @@ __all__ = ("QueryService", "query_routes")
 #: Maximum number of open watches of one service.
 WATCHES_MAX: Final = 64
 REQUESTS: Final[Schema[ask.Request]] = Schema.json(ask.Request, name="query-request")
-ANSWERS: Final[Schema[say.Answer]] = Schema.json(say.Answer, name="query-answer")
+RESPONSES: Final[Schema[say.QueryResponse]] = Schema.json(say.QueryResponse, name="query-answer")
 
 
-def query_routes(owner: str) -> tuple[Route[ask.Request], Route[say.Answer]]:
+def query_routes(owner: str) -> tuple[Route[ask.Request], Route[say.QueryResponse]]:
     """Return the request route and the response route of an owner's query service.
 
     :raises WiringError: if `owner` is not a valid route token
@@ -40,7 +40,7 @@ def query_routes(owner: str) -> tuple[Route[ask.Request], Route[say.Answer]]:
     response = Address.of(
         owner, "query", "service", plane="query", layer="internal", variant="query_response"
     )
-    return Route(request, REQUESTS), Route(response, ANSWERS)
+    return Route(request, REQUESTS), Route(response, RESPONSES)
 
 
 def _deadline(features: Features, event: Event[ask.Request]) -> int:
@@ -69,10 +69,10 @@ class QueryService(Closing):
     `next`.
     """
 
-    def __init__(self, features: Features, owner: str, sight: Sight) -> None:
+    def __init__(self, features: Features, owner: str, authorizer: Authorizer) -> None:
         self.requests, self.responses = query_routes(owner)
         self._features = features
-        self._sight = sight
+        self._authorizer = authorizer
         self._watches: deque[_Watch] = deque()
         self._subscription = features.kernel.observe(self.requests, self._on_request, replay_latest=False)
 
@@ -81,23 +81,25 @@ class QueryService(Closing):
         late = self._now() > _deadline(self._features, event)
         if late:
             message = f"the request waited longer than its deadline of {request.deadline_ms} ms"
-            self._answer(event, say.Answer(error="core.would_block", message=message))
+            self._respond(event, say.QueryResponse(error="core.would_block", message=message))
         elif isinstance(request.command, ask.Watch):
             self._watch(event, request, request.command)
         else:
-            self._answer(event, answers.answer(self._features, self._sight, request))
+            self._respond(event, handlers.respond(self._features, self._authorizer, request))
 
     def _now(self) -> int:
         return now_ns(self._features.kernel)
 
-    def _answer(self, request: Event[ask.Request], answer: say.Answer) -> None:
+    def _respond(self, request: Event[ask.Request], answer: say.QueryResponse) -> None:
         correlation = request.correlation or request.id
         self._features.kernel.publish(self.responses, answer, correlation=correlation, parents=(request,))
 
     def _watch(self, event: Event[ask.Request], request: ask.Request, command: ask.Watch) -> None:
         try:
             request.checked()
-            watched = answers.visible(self._features.kernel, self._sight, command.route, Action.PAYLOAD_OPEN)
+            watched = handlers.visible(
+                self._features.kernel, self._authorizer, command.route, Action.PAYLOAD_OPEN
+            )
             if not 1 <= command.count <= ask.PAGE_ROWS_MAX:
                 raise WiringError(
                     f"a watch cannot return {command.count} events",
@@ -113,7 +115,7 @@ class QueryService(Closing):
                     capacity=WATCHES_MAX,
                 )
         except MeshfoldError as error:
-            self._answer(event, say.Answer(error=error.code, message=str(error)))
+            self._respond(event, say.QueryResponse(error=error.code, message=str(error)))
             return
 
         def seen(event: Event[Any]) -> None:
@@ -126,13 +128,13 @@ class QueryService(Closing):
     def _seen(self, watch: _Watch, event: Event[Any]) -> None:
         if watch not in self._watches:
             return
-        allowed = self._sight.sees(Action.PAYLOAD_OPEN, event.route.addr)
+        allowed = self._authorizer.sees(Action.PAYLOAD_OPEN, event.route.addr)
         if self._now() > watch.deadline or not allowed:
             self._end(watch)
             return
         watch.left -= 1
         following = str(watch.left) if watch.left else None
-        self._answer(watch.request, say.Answer([say.EventRow(queried_event(event))], following))
+        self._respond(watch.request, say.QueryResponse([say.EventRow(queried_event(event))], following))
         if not watch.left:
             self._end(watch, told=True)
 
@@ -140,7 +142,7 @@ class QueryService(Closing):
         self._watches.remove(watch)
         watch.subscription.close()
         if not told:
-            self._answer(watch.request, say.Answer())
+            self._respond(watch.request, say.QueryResponse())
 
     def _sweep(self) -> None:
         """End expired watches on routes without new events."""

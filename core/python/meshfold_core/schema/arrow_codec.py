@@ -13,7 +13,7 @@ from typing import Any
 from meshfold_core.errors import SchemaMismatch
 from meshfold_core.schema.arrow_message import check_message
 from meshfold_core.schema.arrow_types import field_document, field_of
-from meshfold_core.schema.codec import UNFIT, Codec, Rows, finite, missing, said
+from meshfold_core.schema.codec import CODEC_ERRORS, Codec, Rows, finite, missing, one_line
 
 try:
     import pyarrow as pa
@@ -36,9 +36,9 @@ class ArrowCodec:
     def __init__(self, schema: Any) -> None:
         try:
             self._schema = (schema if isinstance(schema, pa.Schema) else pa.schema(schema)).remove_metadata()
-        except UNFIT as error:
+        except CODEC_ERRORS as error:
             raise SchemaMismatch(
-                f"{str(schema)[:60]!r} is not an Arrow schema: {said(error)}",
+                f"{str(schema)[:60]!r} is not an Arrow schema: {one_line(error)}",
                 fix="pass a schema of any library with the Arrow PyCapsule interface",
                 expected="an Arrow schema",
                 found=type(schema).__name__,
@@ -76,8 +76,8 @@ class ArrowCodec:
         batch = pa.ipc.read_record_batch(pa.py_buffer(data), self._schema)
         batch.validate(full=True)
         for column, field in zip(batch.columns, self._schema, strict=True):
-            _refuse_stray_offsets(column)
-            _refuse_nulls(column, field)
+            _reject_stray_offsets(column)
+            _reject_nulls(column, field)
         return batch
 
     def adapt(self, data: bytes, writer: Codec) -> bytes:
@@ -116,7 +116,7 @@ def _texts(value: Any) -> Any:
 def from_shape(shape: dict[str, Any]) -> ArrowCodec:
     """Return the codec that `shape` describes.
 
-    Raises SchemaMismatch or an error of `UNFIT` if it describes none.
+    Raises SchemaMismatch or an error of `CODEC_ERRORS` if it describes none.
     """
     return ArrowCodec(pa.schema([field_of(row) for row in shape["fields"]]))
 
@@ -146,14 +146,14 @@ def _laid_out(column: Any, field: Any) -> Any:
         if not same and not _equal_but_nullable(column.type, field.type):
             raise TypeError(f"column {field.name} is {column.type}, not {field.type}")
         column = column.cast(field.type)
-    _refuse_nulls(column, field)
+    _reject_nulls(column, field)
     return column
 
 
 def _equal_but_nullable(have: Any, want: Any) -> bool:
     """Return whether two nested types differ only in which parts may be null.
 
-    `_refuse_nulls` checks the data.
+    `_reject_nulls` checks the data.
     """
 
     def loose(node: Any) -> Any:
@@ -171,7 +171,7 @@ def _equal_but_nullable(have: Any, want: Any) -> bool:
     return bool(loose(field_document(pa.field("", have))) == loose(field_document(pa.field("", want))))
 
 
-def _refuse_stray_offsets(column: Any) -> None:
+def _reject_stray_offsets(column: Any) -> None:
     """Reject invalid offsets of a column without rows.
 
     Full validation does not check them, but writing the column would fail.
@@ -182,7 +182,7 @@ def _refuse_stray_offsets(column: Any) -> None:
     type_ = column.type
     if kinds.is_struct(type_):
         for index in range(type_.num_fields):
-            _refuse_stray_offsets(column.field(index))
+            _reject_stray_offsets(column.field(index))
         return
     narrow = kinds.is_list(type_) or kinds.is_string(type_) or kinds.is_binary(type_)
     wide = kinds.is_large_list(type_) or kinds.is_large_string(type_) or kinds.is_large_binary(type_)
@@ -191,10 +191,10 @@ def _refuse_stray_offsets(column: Any) -> None:
         if offsets is not None and any(memoryview(offsets).cast("B")[: 4 if narrow else 8]):
             raise ValueError("a column without rows has non-zero offsets")
     if kinds.is_list(type_) or kinds.is_large_list(type_) or kinds.is_fixed_size_list(type_):
-        _refuse_stray_offsets(column.values)
+        _reject_stray_offsets(column.values)
 
 
-def _refuse_nulls(column: Any, field: Any) -> None:
+def _reject_nulls(column: Any, field: Any) -> None:
     """Reject a null where the schema does not allow one, at any depth.
 
     :raises ValueError: if there is one
@@ -203,9 +203,9 @@ def _refuse_nulls(column: Any, field: Any) -> None:
         raise ValueError(f"column {field.name} holds a null")
     if pa.types.is_struct(field.type):
         for index in range(field.type.num_fields):
-            _refuse_nulls(column.field(index), field.type.field(index))
+            _reject_nulls(column.field(index), field.type.field(index))
     elif pa.types.is_list(field.type) or pa.types.is_large_list(field.type):
-        _refuse_nulls(column.flatten(), field.type.value_field)
+        _reject_nulls(column.flatten(), field.type.value_field)
 
 
 def _joined(messages: list[bytes]) -> Rows:

@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeAlias, TypeV
 from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.errors import DecodeError, EncodeError, MeshfoldError, SchemaMismatch
 from meshfold_core.schema.codec import (
+    CODEC_ERRORS,
     SCALARS,
-    UNFIT,
     VALUE_BYTES_MAX,
     Codec,
     Rows,
     canonical,
     finite,
     identity_of,
-    said,
+    one_line,
 )
 from meshfold_native import decode_scalar, encode_scalar
 
@@ -386,7 +386,7 @@ class Schema(Generic[T]):
             return self.codec.adapt(data, writer.codec)
         except unfit as error:
             raise DecodeError(
-                f"cannot convert {writer.name} to {self.name}: {said(error)}",
+                f"cannot convert {writer.name} to {self.name}: {one_line(error)}",
                 reason="schema",
                 schema=self.name,
             ) from None
@@ -548,7 +548,7 @@ class Schema(Generic[T]):
             raise
         except _unfit(self.kind) as error:
             raise EncodeError(
-                f"{where or 'the route'} does not accept this value: {said(error)}",
+                f"{where or 'the route'} does not accept this value: {one_line(error)}",
                 fix=f"publish a valid {self.name}",
                 route=where,
                 schema=self.name,
@@ -573,7 +573,7 @@ class Schema(Generic[T]):
             raise
         except _unfit(self.kind) as error:
             raise DecodeError(
-                f"not a {self.name}: {said(error)}", reason="decode", schema=self.name
+                f"not a {self.name}: {one_line(error)}", reason="decode", schema=self.name
             ) from None
 
     def plain(self, value: T) -> Any:
@@ -606,9 +606,9 @@ def _unfit(kind: str) -> tuple[type[BaseException], ...]:
     if kind == "protobuf":
         from google.protobuf.message import Error
 
-        return (*UNFIT, Error)
+        return (*CODEC_ERRORS, Error)
     if kind in ("json", "tensor"):
         import msgspec
 
-        return (*UNFIT, msgspec.MsgspecError)
-    return UNFIT
+        return (*CODEC_ERRORS, msgspec.MsgspecError)
+    return CODEC_ERRORS

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final
 
-from meshfold_core.schema.codec import SCALARS, UNFIT
+from meshfold_core.schema.codec import CODEC_ERRORS, SCALARS
 from meshfold_core.schema.json_shape import LOWER_LIMITS, UPPER_LIMITS, Shape, alternatives
 
 __all__ = ("Changes", "StepBudget", "compare")
@@ -121,7 +121,7 @@ def compare(reader: dict[str, Any], writer: dict[str, Any], budget: StepBudget |
         try:
             shapes = reader.get("shape", {}), writer.get("shape", {})
             changes.include(_SHAPES[kind](*shapes, budget or StepBudget()))
-        except UNFIT:
+        except CODEC_ERRORS:
             changes.breaking.append("its shape is not valid, or too complex to compare")
     changes.breaking = [f"the value{text}" if text[0] == " " else text for text in changes.breaking]
     for key, label in (("unit", "unit"), ("merge", "merge rule")):

@@ -13,8 +13,8 @@ from typing import Any, Final, Protocol, TypeAlias
 from meshfold_core.errors import SchemaMismatch
 
 __all__ = (
+    "CODEC_ERRORS",
     "SCALARS",
-    "UNFIT",
     "VALUE_BYTES_MAX",
     "Codec",
     "Rows",
@@ -22,7 +22,7 @@ __all__ = (
     "finite",
     "identity_of",
     "missing",
-    "said",
+    "one_line",
 )
 
 #: One buffer of bytes, and the bytes of one row or the n + 1 offsets (64-bit) of n rows.
@@ -30,7 +30,7 @@ Rows: TypeAlias = tuple[Any, Any]
 
 #: The exceptions that a codec may raise for an invalid value, bytes or shape.
 #: Arrow's own errors are subclasses of these.
-UNFIT: Final[tuple[type[BaseException], ...]] = (
+CODEC_ERRORS: Final[tuple[type[BaseException], ...]] = (
     TypeError,
     ValueError,
     ArithmeticError,
@@ -53,8 +53,8 @@ VALUE_BYTES_MAX: Final = 64 * 1024 * 1024
 class Codec(Protocol):
     """Encodes and decodes the values of one schema.
 
-    `encode` and `decode` raise TypeError, ValueError or another exception of `UNFIT` for invalid input.
-    `Schema` converts it to a typed error.
+    `encode` and `decode` raise TypeError, ValueError or another exception of `CODEC_ERRORS` for invalid
+    input. `Schema` converts it to a typed error.
     """
 
     #: plain JSON data that is equal for equal codecs; part of the schema's identity
@@ -122,7 +122,7 @@ def finite(value: Any) -> Any:
     return value
 
 
-def said(error: object) -> str:
+def one_line(error: object) -> str:
     """Return an error as one line of at most 200 characters, because it may contain text of a peer."""
     text = str(error) or type(error).__name__
     return " ".join(text.split())[:200]

@@ -14,7 +14,7 @@ from typing import Any, Final, Protocol
 
 from meshfold_core.errors import DecodeError, MeshfoldError, SchemaMismatch
 from meshfold_core.schema.changes import StepBudget, compare
-from meshfold_core.schema.codec import Codec, identity_of, said
+from meshfold_core.schema.codec import Codec, identity_of, one_line
 
 __all__ = (
     "Convert",
@@ -72,7 +72,7 @@ class Upcaster:
             return to.encode(self.mapper(value))
         except Exception as error:
             # The mapper is application code and may raise anything. The event cannot be read then.
-            what = error.what if isinstance(error, MeshfoldError) else said(error)
+            what = error.what if isinstance(error, MeshfoldError) else one_line(error)
             raise DecodeError(
                 f"cannot convert {self.schema.name} v{self.schema.version} to {to.name} v{to.version}:"
                 f" {what}",
@@ -159,10 +159,10 @@ def find_converter(
     for way in to.upcasters.values():
         if not compare(way.schema.descriptor(), written).obstacles:
             return _chain(partial(way.schema.adapt, build(written)), partial(way.upcast, to))
-    writer = said(f"{written['name']} v{written['version']}")
+    writer = one_line(f"{written['name']} v{written['version']}")
     is_newer = written["version"] > to.version
     raise SchemaMismatch(
-        f"{to.name} v{to.version} does not read {writer}: {said('; '.join(obstacles))}",
+        f"{to.name} v{to.version} does not read {writer}: {one_line('; '.join(obstacles))}",
         fix="upgrade this program" if is_newer else "convert its values: schema.accepts(Older, mapper)",
         reason="compat",
         expected=f"{to.name} v{to.version}",
@@ -199,15 +199,15 @@ def check_successor(
         if old["version"] == new["version"] and (obstacles := compare(new, old, budget).obstacles):
             version = max(descriptor["version"] for descriptor in known.values()) + 1
             raise SchemaMismatch(
-                f"{route} was shared with a schema that {said(new['name'])} v{new['version']} is not"
+                f"{route} was shared with a schema that {one_line(new['name'])} v{new['version']} is not"
                 " compatible with:"
-                f" {said('; '.join(obstacles))}",
+                f" {one_line('; '.join(obstacles))}",
                 fix=f"undo the change, or declare the schema with version={version} and let its readers"
                 " accept the old one",
                 reason="compat",
                 route=route,
-                expected=said(old["name"]),
-                found=said(new["name"]),
+                expected=one_line(old["name"]),
+                found=one_line(new["name"]),
             )
 
 

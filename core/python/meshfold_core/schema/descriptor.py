@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from meshfold_core.errors import EncodeError, SchemaMismatch
-from meshfold_core.schema.codec import SCALARS, UNFIT, Codec, Rows, finite, said
+from meshfold_core.schema.codec import CODEC_ERRORS, SCALARS, Codec, Rows, finite, one_line
 from meshfold_native import check_json
 
 __all__ = ("NAME_CHARACTERS_MAX", "parse_description", "read_descriptor")
@@ -76,9 +76,9 @@ def _codec(kind: str, name: str, shape: dict[str, Any]) -> Codec:
         if error.fields.get("found") != "nothing":
             raise
         return _Absent(name, shape, error)
-    except UNFIT as error:
+    except CODEC_ERRORS as error:
         raise SchemaMismatch(
-            f"not the shape of a schema of {kind}: {said(error)}", expected=kind, found=str(shape)[:80]
+            f"not the shape of a schema of {kind}: {one_line(error)}", expected=kind, found=str(shape)[:80]
         ) from None
     if codec.shape != shape:
         raise SchemaMismatch(

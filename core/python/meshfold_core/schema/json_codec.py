@@ -17,7 +17,7 @@ from typing import Any, get_args, get_type_hints, is_typeddict
 import msgspec
 
 from meshfold_core.errors import SchemaMismatch
-from meshfold_core.schema.codec import Codec, Rows, finite, said
+from meshfold_core.schema.codec import Codec, Rows, finite, one_line
 from meshfold_core.schema.exact_types import Description, exact_type
 from meshfold_core.schema.json_shape import Shape, alternatives, normal_form
 from meshfold_native import RecordCodec, check_json, plain_scalar
@@ -76,7 +76,7 @@ class JsonCodec:
         if self._of is not None and not isinstance(value, self._of):
             raise TypeError(f"expected {self._of.__name__}, got {type(value).__name__}")
         if self._null_hides:
-            _refuse_nonfinite(self._builtins(value))
+            _reject_nonfinite(self._builtins(value))
         data = self._write(value)
         check_json(data)
         # Decoding and encoding again rejects values that a reader could not decode,
@@ -116,7 +116,7 @@ def json_codec(of: Any) -> Codec:
         shape = msgspec.json.schema(of)
     except (TypeError, msgspec.MsgspecError) as error:
         raise SchemaMismatch(
-            f"{of!r} has no JSON shape: {said(error)}",
+            f"{of!r} has no JSON shape: {one_line(error)}",
             fix="use a dataclass, a msgspec.Struct, a TypedDict or a pydantic model",
             expected="a structured type",
             found=repr(of),
@@ -241,15 +241,15 @@ def _null_may_hide_a_number(shape: Any) -> bool:
     )
 
 
-def _refuse_nonfinite(value: Any) -> None:
+def _reject_nonfinite(value: Any) -> None:
     if isinstance(value, float) and not math.isfinite(value):
         raise ValueError("JSON has no NaN and no infinity")
     if isinstance(value, dict):
         for item in value.values():
-            _refuse_nonfinite(item)
+            _reject_nonfinite(item)
     elif isinstance(value, list | tuple | set | frozenset):
         for item in value:
-            _refuse_nonfinite(item)
+            _reject_nonfinite(item)
 
 
 def _is_closed(node: Any) -> bool:

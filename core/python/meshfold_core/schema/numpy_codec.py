@@ -12,7 +12,7 @@ import sys
 from typing import Any, Final
 
 from meshfold_core.errors import SchemaMismatch
-from meshfold_core.schema.codec import VALUE_BYTES_MAX, Codec, Rows, finite, missing, said
+from meshfold_core.schema.codec import VALUE_BYTES_MAX, Codec, Rows, finite, missing, one_line
 
 try:
     import numpy
@@ -158,7 +158,7 @@ def _dtype(given: Any) -> Any:
         dtype = numpy.dtype(given)
     except (TypeError, ValueError, SyntaxError) as error:
         raise SchemaMismatch(
-            f"{str(given)[:80]!r} is not a dtype: {said(error)}",
+            f"{str(given)[:80]!r} is not a dtype: {one_line(error)}",
             expected="a NumPy dtype",
             found=str(given)[:80],
         ) from None
@@ -225,7 +225,7 @@ def _described(dtype: Any) -> Any:
 def from_shape(shape: dict[str, Any]) -> NumpyCodec:
     """Return the codec that `shape` describes.
 
-    Raises SchemaMismatch or an error of `UNFIT` if it describes none.
+    Raises SchemaMismatch or an error of `CODEC_ERRORS` if it describes none.
     """
 
     def dtype(node: Any) -> Any:

@@ -118,7 +118,7 @@ def _shape(root: Descriptor) -> dict[str, Any]:
 def from_shape(shape: dict[str, Any]) -> ProtobufCodec:
     """Return the codec that `shape` describes.
 
-    Raises SchemaMismatch or an error of `UNFIT` if it describes none.
+    Raises SchemaMismatch or an error of `CODEC_ERRORS` if it describes none.
     """
     pool = descriptor_pool.DescriptorPool()
     pool.Add(_file(shape))

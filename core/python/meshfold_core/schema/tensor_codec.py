@@ -18,7 +18,7 @@ from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin, get_
 import msgspec
 
 from meshfold_core.errors import SchemaMismatch
-from meshfold_core.schema.codec import VALUE_BYTES_MAX, Codec, Rows, finite, missing, said
+from meshfold_core.schema.codec import VALUE_BYTES_MAX, Codec, Rows, finite, missing, one_line
 from meshfold_core.schema.json_shape import normal_form
 from meshfold_native import PayloadDraft, PayloadView, plain_scalar
 
@@ -329,7 +329,7 @@ def record_codec(of: Any) -> TensorCodec | None:
         return TensorCodec(tensors, of, msgspec.defstruct(of.__name__, rows, kw_only=True))
     except (TypeError, msgspec.MsgspecError) as error:
         raise SchemaMismatch(
-            f"a field of {of.__name__} is neither a tensor nor plain data: {said(error)}",
+            f"a field of {of.__name__} is neither a tensor nor plain data: {one_line(error)}",
             fix="annotate each array with Schema.tensor, at the top level of the record",
             expected="tensors and plain data",
             found=of.__name__,
@@ -339,7 +339,7 @@ def record_codec(of: Any) -> TensorCodec | None:
 def from_shape(shape: dict[str, Any]) -> TensorCodec:
     """Return the codec that `shape` describes.
 
-    Raises SchemaMismatch or an error of `UNFIT` if it describes none.
+    Raises SchemaMismatch or an error of `CODEC_ERRORS` if it describes none.
     """
     tensors = {name: layout_of(row["dtype"], row["shape"]) for name, row in shape["tensors"].items()}
     if not tensors or (_BARE in tensors and len(tensors) > 1):

@@ -9,7 +9,7 @@ from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.kernel.kernel import Kernel
 from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
-from meshfold_core.model.failure_policy import Retry, Sleeping, plain_retry
+from meshfold_core.model.failure_policy import Retry, SleepingClock, plain_retry
 from meshfold_core.model.route import Route
 from meshfold_core.sensors.health import SensorHealthWatchdog
 
@@ -35,7 +35,7 @@ class LocalSensorSource(Generic[T]):
         *,
         retry: Retry | None = None,
         health: SensorHealthWatchdog | None = None,
-        clock: Sleeping | None = None,
+        clock: SleepingClock | None = None,
     ) -> None:
         require_plain("a sensor", read)
         self._source = ReactiveSensorSource(graph, route, health=health)

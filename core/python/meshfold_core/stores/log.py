@@ -41,7 +41,7 @@ _PAGE_BYTES: Final = 8 * 1024 * 1024
 _COMMIT_EVENTS: Final = 4096
 #: Seconds between attempts to write to a full disk.
 _RETRY_S: Final = 0.5
-_LOOK_S: Final = 0.2
+_POLL_S: Final = 0.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,7 +237,7 @@ class Appender(Edge, Generic[T]):
             elif self._closing.is_set() or not self._queue.open:
                 return
             else:
-                self._queue.wait(_LOOK_S)
+                self._queue.wait(_POLL_S)
 
     def _commit(self) -> None:
         try:

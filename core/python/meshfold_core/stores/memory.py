@@ -32,7 +32,7 @@ HISTORY: Final = 8
 _WRITE_EVENTS: Final = 4096
 #: Maximum number of events that wait to be written. Beyond that, the oldest are dropped and counted.
 _WAITING_MAX: Final = 65_536
-_LOOK_S: Final = 0.2
+_POLL_S: Final = 0.2
 
 
 class Memory(Closing):
@@ -45,7 +45,7 @@ class Memory(Closing):
 
     def __init__(self, path: PathLike[str] | str) -> None:
         self._store = Keyspace(path)
-        self._rooms: list[_Room] = []
+        self._rooms: list[_RouteStore] = []
         self._graph: Kernel | None = None
         life = self._store.get("life")
         clean = self._store.get("clean")
@@ -111,7 +111,9 @@ class Memory(Closing):
             with self._store.transaction() as change:
                 change.put("life", graph.producer + graph.incarnation)
                 change.delete("clean")
-        self._rooms += [_Room(graph, self._store.prefix("route", r.address), r, history) for r in routes]
+        self._rooms += [
+            _RouteStore(graph, self._store.prefix("route", r.address), r, history) for r in routes
+        ]
 
     def records(self, r: Route[Any]) -> Iterator[bytes]:
         """Return the stored events of a route, oldest first, as encoded by `pack_event`."""
@@ -146,7 +148,7 @@ class Memory(Closing):
             self._store.close()
 
 
-class _Room:
+class _RouteStore:
     """The stored events of one route."""
 
     def __init__(self, graph: Kernel, store: Keyspace, route: Route[Any], history: int) -> None:
@@ -167,7 +169,7 @@ class _Room:
 
     def _run(self) -> None:
         while not self._closing and self._queue.open:
-            if self._queue.wait(_LOOK_S):
+            if self._queue.wait(_POLL_S):
                 try:
                     self._write()
                 except Exception as error:  # noqa: BLE001 - raised by the next flush or close

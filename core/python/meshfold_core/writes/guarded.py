@@ -18,7 +18,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route, route
 from meshfold_core.schema import Schema
 from meshfold_core.writes.guarded_write import GuardedWrite, epoch_after
-from meshfold_core.writes.kept import KeptWrites
+from meshfold_core.writes.write_store import WriteStore
 from meshfold_native import now_ns, publish_owned, room_for
 
 if TYPE_CHECKING:
@@ -68,11 +68,11 @@ class Scheduler:
         self._ended: dict[Outcome, int] = {"sent": 0, "acknowledged": 0, "expired": 0, "exhausted": 0}
         #: the epoch of the last run
         self.epoch = 0
-        self._kept: KeptWrites | None = None
+        self._kept: WriteStore | None = None
 
     def persist(self, store: Keyspace, routes: Iterable[Route[Any]]) -> int:
         """Store waiting writes durably; see `Writes.persist`."""
-        kept = KeptWrites(store, self._graph.name)
+        kept = WriteStore(store, self._graph.name)
         with self._lock:
             if self._kept is not None or self._pending:
                 raise WiringError(
@@ -150,8 +150,8 @@ class Scheduler:
             unmet.append(f"after_ack:{write.after_ack.text}")
         if write.needs_credit and room_for(self._graph, write.target) == 0:
             unmet.append("credit")
-        if write.attempts and now < write.pause_ends:
-            unmet.append(f"backoff:{write.pause_ends}")
+        if write.attempts and now < write.backoff_ends:
+            unmet.append(f"backoff:{write.backoff_ends}")
         return tuple(unmet)
 
     def run(self, epoch: int | None = None) -> SchedulerRun:
@@ -186,12 +186,12 @@ class Scheduler:
         if write.attempts and write.ack_route is not None and self._newer(write.ack_route, write.baseline):
             return "acknowledged"
         if write.expires_at_epoch is not None and epoch > write.expires_at_epoch:
-            self._give_up(write, "expired")
+            self._fail(write, "expired")
             return "expired"
         if write.attempts > write.retry.times:
-            if now_ns(self._graph) < write.pause_ends:
+            if now_ns(self._graph) < write.backoff_ends:
                 return None
-            self._give_up(write, "exhausted")
+            self._fail(write, "exhausted")
             return "exhausted"
         if self.missing(write, epoch):
             return None
@@ -220,7 +220,7 @@ class Scheduler:
         write.attempts += 1
         return "sent" if write.ack_route is None else None
 
-    def _give_up(self, write: GuardedWrite[Any], why: Outcome) -> None:
+    def _fail(self, write: GuardedWrite[Any], why: Outcome) -> None:
         told = {
             "write": write.number,
             "target": write.target.text,

@@ -47,9 +47,9 @@ class GuardedWrite(Generic[T]):
     repeated: bool = False
 
     @property
-    def pause_ends(self) -> int:
+    def backoff_ends(self) -> int:
         """When the backoff after the last attempt ends, in ns of the graph's clock."""
-        return self.last_time + int(self.retry.pause(self.attempts) * 1e9)
+        return self.last_time + int(self.retry.delay(self.attempts) * 1e9)
 
 
 def epoch_after(last: int, wanted: int | None) -> int:

@@ -40,7 +40,7 @@ class LifecycleStatus(Generic[I, O]):
     observed: O | None
     attempts: int
     #: when the backoff after the last request ends, in ns of the graph's clock; None if there was no request
-    pause_ends: int | None
+    backoff_ends: int | None
 
 
 class Lifecycle(Generic[I, O]):
@@ -75,7 +75,7 @@ class Lifecycle(Generic[I, O]):
         self._epoch = 0
         self._attempts = 0
         #: when the backoff after the last request ends, in ns of the graph's clock
-        self._pause_ends = 0
+        self._backoff_ends = 0
         self._step: str | None = None
         self._failed = False
 
@@ -103,7 +103,7 @@ class Lifecycle(Generic[I, O]):
         seen = None if observed is None else observed.id
         if self._attempts and seen != self._step:
             self._attempts = 0
-        if self._attempts and now_ns(self._graph) < self._pause_ends:
+        if self._attempts and now_ns(self._graph) < self._backoff_ends:
             return None
         if self._attempts > self._retry.times:
             self._failed = True
@@ -111,7 +111,7 @@ class Lifecycle(Generic[I, O]):
         request = self._plan(self._target[0], None if observed is None else observed.value)
         self._step = seen
         self._attempts += 1
-        self._pause_ends = now_ns(self._graph) + int(self._retry.pause(self._attempts) * 1e9)
+        self._backoff_ends = now_ns(self._graph) + int(self._retry.delay(self._attempts) * 1e9)
         parents = [] if observed is None else [observed.id]
         return self._shadow.request(request, epoch=now, parents=parents)
 
@@ -126,7 +126,7 @@ class Lifecycle(Generic[I, O]):
             phase = "converged"
             self._failed = False
         return LifecycleStatus(
-            phase, self._target[0], value, self._attempts, self._pause_ends if self._attempts else None
+            phase, self._target[0], value, self._attempts, self._backoff_ends if self._attempts else None
         )
 
     def follow(self, epochs: Route[int]) -> Edge:

@@ -59,7 +59,7 @@ class ConnectorRunner(Bridge):
         self._phase: Literal["connecting", "connected", "standby"] = "connecting"
         self._last_error = ""
         self._worked_ms = 0
-        self._pauses = BACKOFF.pauses()
+        self._pauses = BACKOFF.delays()
 
     def start(self) -> None:
         """Start connecting. Thread-safe."""
@@ -127,7 +127,7 @@ class ConnectorRunner(Bridge):
     def _worked(self) -> None:
         """Record a successful exchange of data with the peer."""
         self._worked_ms = SystemClock.wall_ns() // 1_000_000
-        self._pauses = BACKOFF.pauses()
+        self._pauses = BACKOFF.delays()
         self._scope.clear("connection")
 
     def _why_not_ready(self) -> str:

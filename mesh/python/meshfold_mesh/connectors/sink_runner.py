@@ -115,7 +115,7 @@ class _SinkConnection:
         self._client = client_name(node, task.name.consumer, failover=task.options.failover)
         self._setup = self._new_setup()
         self._is_open = False
-        self._pauses = BACKOFF.pauses()
+        self._pauses = BACKOFF.delays()
         task.phase = "connecting"
         scope.defer(self._end)
 
@@ -161,7 +161,7 @@ class _SinkConnection:
             task.tally["rejected"] += len(events) == 1
             raise Rejected(self._setup.describe(error)) from None
         task.worked_ms = SystemClock.wall_ns() // 1_000_000
-        self._pauses = BACKOFF.pauses()
+        self._pauses = BACKOFF.delays()
 
     async def _attempt(self, call: Awaitable[T], timeout_s: float, *, may_reject: bool = False) -> T:
         what = f"the sink {self._task.name.consumer}"

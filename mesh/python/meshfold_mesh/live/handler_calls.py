@@ -236,7 +236,7 @@ class HandlerCalls(Generic[T]):
                 " and tries again"
             )
             self._scope.report("failing", f"{what}: {reason}")
-            self._scope.call_later(self._retry.pause(first.attempts), partial(self._requeue, taken))
+            self._scope.call_later(self._retry.delay(first.attempts), partial(self._requeue, taken))
         elif len(taken) > 1:
             self._requeue(taken)
         else:

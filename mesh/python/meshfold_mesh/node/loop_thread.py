@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from meshfold_core.concurrency.tasks import end_jobs
+from meshfold_core.concurrency.tasks import cancel_and_wait
 from meshfold_core.errors import TransportTimeout
 
 __all__ = ("LoopThread",)
@@ -75,4 +75,4 @@ class LoopThread:
 
 async def _cancel_all() -> None:
     """Cancel every other task of this loop, so that an interrupted start releases what it holds."""
-    await end_jobs(task for task in asyncio.all_tasks() if task is not asyncio.current_task())
+    await cancel_and_wait(task for task in asyncio.all_tasks() if task is not asyncio.current_task())

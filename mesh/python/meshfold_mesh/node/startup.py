@@ -108,7 +108,7 @@ def _is_server_offline(error: MeshfoldError) -> bool:
 
 
 async def _repeat(step: Step, on_error: Callable[[MeshfoldError], None]) -> None:
-    for pause_s in BACKOFF.pauses():
+    for pause_s in BACKOFF.delays():
         try:
             await step()
             return

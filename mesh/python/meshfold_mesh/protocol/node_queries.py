@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from meshfold_core.query.commands import DEADLINE_MS, PAGE_ROWS
-from meshfold_core.query.rows import Answer
+from meshfold_core.query.rows import QueryResponse
 from meshfold_mesh.protocol.call import Call, Empty, Record
 from meshfold_mesh.protocol.field_types import Int64, Measure, Name, Text
 
@@ -197,7 +197,13 @@ class ReadOffset(Record, frozen=True):
 
 
 GRAPH: Final = Call(
-    "graph", GraphQueryRequest, Answer, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "graph",
+    GraphQueryRequest,
+    QueryResponse,
+    answered_by="node",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
 )
 LATEST: Final = Call(
     "latest",

@@ -31,7 +31,7 @@ async def connect_within(
     loop = asyncio.get_running_loop()
     end = loop.time() + wait_s
     logged = False
-    for pause_s in BACKOFF.pauses():
+    for pause_s in BACKOFF.delays():
         try:
             await transport.connect(owner)
             return

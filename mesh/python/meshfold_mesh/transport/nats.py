@@ -304,14 +304,14 @@ class NatsTransport:
 
     async def _supervise(self) -> None:
         loop = asyncio.get_running_loop()
-        pauses = RECONNECT.pauses()
+        pauses = RECONNECT.delays()
         made_at = loop.time()
         while not self._closed:
             await wait_for_event(self._wanted, self._renewal_in_s())
             if self._wanted.is_set() and loop.time() - made_at < STEADY_S:
                 await asyncio.sleep(next(pauses))
             else:
-                pauses = RECONNECT.pauses()
+                pauses = RECONNECT.delays()
             self._wanted.clear()
             try:
                 await self.renew()

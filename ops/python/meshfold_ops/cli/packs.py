@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from meshfold_core.errors import PackRefused
+from meshfold_core.errors import PackRejected
 from meshfold_ops.cli.options import AsJson
 from meshfold_ops.cli.support import emit
 
@@ -134,7 +134,7 @@ def rm(
 def _row(packs: Packs, pack_id: str) -> dict[str, Any]:
     try:
         pack = packs.get(pack_id)
-    except PackRefused as error:
+    except PackRejected as error:
         return {"id": pack_id, "state": "damaged", "error": str(error)}
     state = "trusted" if packs.trusts(pack) else "unsigned" if packs.allows(pack) else "untrusted"
     return _document(pack) | {"state": state}

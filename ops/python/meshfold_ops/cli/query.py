@@ -11,7 +11,7 @@ import typer
 
 from meshfold_core.errors import WiringError
 from meshfold_core.query.commands import COMMANDS
-from meshfold_core.query.rows import Answer, Row
+from meshfold_core.query.rows import QueryResponse, Row
 from meshfold_mesh.protocol.call import Responses
 from meshfold_mesh.protocol.named_queries import named_query
 from meshfold_mesh.protocol.route_rows import Rows
@@ -91,12 +91,12 @@ def rows_text(everyone: Responses[object]) -> list[str]:
     lines: list[str] = []
     for name, answer in everyone.answers.items():
         lines.append(f"{name}:")
-        if isinstance(answer, Answer):
+        if isinstance(answer, QueryResponse):
             lines += [f"  {_row(row)}" for row in answer.rows]
             lines += [f"  {answer.error}: {answer.message}"] if answer.error else []
         else:
             lines.append(f"  {_plain(answer)}")
-        if isinstance(answer, Answer | Rows) and answer.next:
+        if isinstance(answer, QueryResponse | Rows) and answer.next:
             lines.append(f"  more: --node {name} --after {json.dumps(answer.next)}")
     return lines + unanswered(everyone.silent)
 

@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from meshfold_core.query.rows import Answer
+from meshfold_core.query.rows import QueryResponse
 from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.call import NOTHING, Record
 from meshfold_mesh.protocol.elections import GROUP_STEP_DOWN, StepDown
@@ -85,7 +85,7 @@ async def _every(seconds: float, ask: Callable[[], Awaitable[msgspec.Struct]]) -
         document = await ask()
         yield document
         await asyncio.sleep(
-            max(seconds, pause_after(len(document.rows) if isinstance(document, Answer) else 0))
+            max(seconds, pause_after(len(document.rows) if isinstance(document, QueryResponse) else 0))
         )
 
 
@@ -102,7 +102,7 @@ async def _watch(survey: Survey, subjects: str) -> AsyncGenerator[Document]:
     yield NOTHING
 
 
-async def _credit(node: Node, subject: str) -> Answer:
+async def _credit(node: Node, subject: str) -> QueryResponse:
     owner, _, route = subject.partition(" ")
     return await node.admin.query(
         GRAPH, GraphQueryRequest("credit_stats", {"route": route}, ROWS_MAX), node=owner
@@ -125,9 +125,9 @@ async def _why(node: Node, event: str) -> AsyncGenerator[Document]:
     yield _WhyWithTrace(tree, await find_spans(node, TraceQuery(event=event)))
 
 
-async def _graph(node: Node, name: str) -> Answer:
+async def _graph(node: Node, name: str) -> QueryResponse:
     report = await node.admin.query(REPORT, ReportQuery(elections=False), node=name)
-    return Answer(await wiring_rows(lambda asked: node.admin.query(GRAPH, asked, node=name), report))
+    return QueryResponse(await wiring_rows(lambda asked: node.admin.query(GRAPH, asked, node=name), report))
 
 
 #: The changes that a page can ask for. The node that makes one refuses it to a user without the right.

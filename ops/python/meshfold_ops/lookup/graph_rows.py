@@ -9,7 +9,7 @@ from typing import Final
 
 from meshfold_core.errors import TooLarge, WiringError
 from meshfold_core.query.commands import PAGE_ROWS_MAX
-from meshfold_core.query.rows import Answer, OperatorRow, Row
+from meshfold_core.query.rows import OperatorRow, QueryResponse, Row
 from meshfold_mesh.protocol.node_queries import GRAPH, GraphQueryRequest
 from meshfold_mesh.protocol.paging import ListingDeadline
 from meshfold_mesh.protocol.report import Report
@@ -22,7 +22,9 @@ WIRING: Final = ("topology", "buffer_stats")
 PAGES_MAX: Final = 200
 
 
-async def wiring_rows(ask: Callable[[GraphQueryRequest], Awaitable[Answer]], report: Report) -> list[Row]:
+async def wiring_rows(
+    ask: Callable[[GraphQueryRequest], Awaitable[QueryResponse]], report: Report
+) -> list[Row]:
     """Return the rows of `WIRING` from the node that `ask` asks:
     of its own graph, and of its pipelines that have actors.
 
@@ -41,7 +43,9 @@ async def wiring_rows(ask: Callable[[GraphQueryRequest], Awaitable[Answer]], rep
     return rows
 
 
-async def _rows_of(ask: Callable[[GraphQueryRequest], Awaitable[Answer]], task: str | None) -> list[Row]:
+async def _rows_of(
+    ask: Callable[[GraphQueryRequest], Awaitable[QueryResponse]], task: str | None
+) -> list[Row]:
     deadline = ListingDeadline(asyncio.get_running_loop().time, GRAPH.timeout_s)
     rows: list[Row] = []
     for command in WIRING:

@@ -11,7 +11,7 @@ import zlib
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from meshfold_core.errors import PackRefused
+from meshfold_core.errors import PackRejected
 
 __all__ = ("PACK_BYTES_MAX", "check_paths", "read_archive", "write_archive")
 
@@ -40,12 +40,12 @@ _DAMAGE: Final = (
 def read_archive(data: bytes) -> dict[str, bytes]:
     """Return the files of an archive by their paths.
 
-    :raises PackRefused: with reason `format`, `path` or `size`
+    :raises PackRejected: with reason `format`, `path` or `size`
     """
     # `zipfile` makes an object for each entry before they can be counted.
     # Twice the limit, because the marker can also occur inside of files.
     if len(data) > PACK_BYTES_MAX or data.count(_DIRECTORY_ENTRY) > 2 * FILES_MAX:
-        raise PackRefused(
+        raise PackRejected(
             f"the archive has more than {PACK_BYTES_MAX} bytes or {FILES_MAX} files", reason="size"
         )
     try:
@@ -54,22 +54,22 @@ def read_archive(data: bytes) -> dict[str, bytes]:
             check_paths([entry.orig_filename for entry in entries])
             size = sum(entry.file_size for entry in entries)
             if len(entries) > FILES_MAX or size > min(PACK_BYTES_MAX, RATIO_MAX * len(data) + SLACK_BYTES):
-                raise PackRefused(
+                raise PackRejected(
                     f"an archive of {len(data)} bytes would unpack to {len(entries)} files with {size} bytes",
                     reason="size",
                 )
             return {entry.orig_filename: _content(archive, entry) for entry in entries}
     except _DAMAGE as error:
-        raise PackRefused(
+        raise PackRejected(
             f"this is not an intact ZIP file: {error!s:.200}", fix="copy or build it again", reason="format"
         ) from None
 
 
 def _content(archive: zipfile.ZipFile, entry: zipfile.ZipInfo) -> bytes:
     if stat.S_IFMT(entry.external_attr >> 16) not in (0, stat.S_IFREG):
-        raise PackRefused(f"{entry.filename} is a link or a device, not a file", reason="path")
+        raise PackRejected(f"{entry.filename} is a link or a device, not a file", reason="path")
     if entry.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
-        raise PackRefused(f"{entry.filename} is not compressed with deflate", reason="format")
+        raise PackRejected(f"{entry.filename} is not compressed with deflate", reason="format")
     with archive.open(entry) as file:
         # The size limits what is decompressed, also if the entry lies about it.
         return file.read(entry.file_size)
@@ -78,7 +78,7 @@ def _content(archive: zipfile.ZipFile, entry: zipfile.ZipInfo) -> bytes:
 def check_paths(paths: Collection[str]) -> None:
     """Check that all paths stay inside a folder, and are different files also where case is ignored.
 
-    :raises PackRefused: with reason `path`
+    :raises PackRejected: with reason `path`
     """
     files: set[str] = set()
     folders: set[str] = set()
@@ -87,10 +87,10 @@ def check_paths(paths: Collection[str]) -> None:
         if len(path) > PATH_CHARACTERS_MAX or not all(
             _PART.fullmatch(part) and part.strip(". ") for part in parts
         ):
-            raise PackRefused(f"{path!r:.100} is not a plain path inside the pack", reason="path")
+            raise PackRejected(f"{path!r:.100} is not a plain path inside the pack", reason="path")
         above = {"/".join(parts[:depth]).lower() for depth in range(1, len(parts))}
         if path.lower() in files or path.lower() in folders or above & files:
-            raise PackRefused(f"the path {path} is used twice", reason="path")
+            raise PackRejected(f"the path {path} is used twice", reason="path")
         files.add(path.lower())
         folders |= above
 

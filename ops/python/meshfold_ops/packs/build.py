@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from meshfold_core.actors.files.syntax import convert, parse, write_file
-from meshfold_core.errors import PackRefused
+from meshfold_core.errors import PackRejected
 from meshfold_mesh.base.files import read_named, resolves_outside
 from meshfold_ops.packs.archive import PACK_BYTES_MAX, check_paths, write_archive
 from meshfold_ops.packs.manifest import MANIFEST, PackManifest
@@ -35,7 +35,7 @@ def build_pack(folder: str | Path, out: str | Path = ".", *, keys: Iterable[Pack
     :param keys: the keys that sign it
     :raises ConfigError: if a file cannot be read
     :raises WiringError: if `pack.toml` or a network is not valid, or `out` cannot be written
-    :raises PackRefused: if a source is not a regular file inside the folder,
+    :raises PackRejected: if a source is not a regular file inside the folder,
         or the result could not be loaded or used
     """
     path = Path(folder) / RECIPE
@@ -59,13 +59,13 @@ def _read_source(folder: Path, name: str, bytes_max: int) -> bytes:
     """Return the content of a regular file inside the folder, which may have come from somebody else."""
     path = folder / name
     if resolves_outside(path, folder):
-        raise PackRefused(
+        raise PackRejected(
             f"{path} leads outside its folder through a symbolic link",
             fix="if the file belongs in the pack, copy it into the folder",
             reason="path",
         )
     if os.path.exists(path) and not path.is_file():
-        raise PackRefused(f"{path} is not a regular file", reason="path")
+        raise PackRejected(f"{path} is not a regular file", reason="path")
     return read_named(path, bytes_max, name)
 
 

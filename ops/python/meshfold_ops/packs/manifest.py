@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final, Literal, TypeAlias, TypeVar
 import msgspec
 
 from meshfold_core.actors.files.syntax import parse
-from meshfold_core.errors import PackRefused, WiringError
+from meshfold_core.errors import PackRejected, WiringError
 
 __all__ = ("ABI", "MANIFEST", "NAME", "Kind", "PackManifest", "PackTemplate", "read_json", "read_manifest")
 
@@ -62,24 +62,24 @@ class PackManifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 def read_json(data: bytes, name: str, kind: type[T]) -> T:
     """Read a JSON file of a pack.
 
-    :raises PackRefused: with reason `size` or `format`
+    :raises PackRejected: with reason `size` or `format`
     """
     if len(data) > JSON_BYTES_MAX:
-        raise PackRefused(f"{name} has more than {JSON_BYTES_MAX} bytes", reason="size")
+        raise PackRejected(f"{name} has more than {JSON_BYTES_MAX} bytes", reason="size")
     try:
         return msgspec.convert(parse(data, "json", name), kind)
     except (WiringError, msgspec.ValidationError) as error:
-        raise PackRefused(f"{name} is not valid: {error!s:.300}", reason="format") from None
+        raise PackRejected(f"{name} is not valid: {error!s:.300}", reason="format") from None
 
 
 def read_manifest(data: bytes) -> PackManifest:
     """Read `pack.json`.
 
-    :raises PackRefused: with reason `abi`, `size` or `format`
+    :raises PackRejected: with reason `abi`, `size` or `format`
     """
     abi = read_json(data, MANIFEST, dict[str, Any]).get("abi")
     if abi != ABI:
-        raise PackRefused(
+        raise PackRejected(
             f"the pack has the ABI {abi!r:.40}, and this version of Meshfold has {ABI}",
             fix="build the pack with this version, or upgrade Meshfold",
             reason="abi",

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from meshfold_core.errors import PackRefused
+from meshfold_core.errors import PackRejected
 from meshfold_ops.packs.archive import PACK_BYTES_MAX, read_archive
 from meshfold_ops.packs.manifest import MANIFEST, PackManifest, read_json, read_manifest
 from meshfold_security.pack_key import pack_digest, signs_pack
@@ -42,11 +42,11 @@ class Pack:
         """Read and verify a pack. Runs no code of it, and writes nothing.
 
         :param source: the path of the file, or its content
-        :raises PackRefused: if it cannot be read, or a digest, signature, ABI, path or size is wrong
+        :raises PackRejected: if it cannot be read, or a digest, signature, ABI, path or size is wrong
         """
         files = read_archive(source if isinstance(source, bytes) else _read(Path(source)))
         if MANIFEST not in files:
-            raise PackRefused(
+            raise PackRejected(
                 f"the file has no {MANIFEST}", fix="make it with `meshfold pack build`", reason="format"
             )
         manifest = read_manifest(files[MANIFEST])
@@ -60,16 +60,16 @@ def _read(path: Path) -> bytes:
         with path.open("rb") as file:
             return file.read(PACK_BYTES_MAX + 1)
     except OSError as error:
-        raise PackRefused(f"cannot read {path}: {error.strerror}", reason="missing") from None
+        raise PackRejected(f"cannot read {path}: {error.strerror}", reason="missing") from None
 
 
 def _signers(files: Mapping[str, bytes]) -> tuple[str, ...]:
     signatures = read_json(files.get(SIGNATURES, b"{}"), SIGNATURES, dict[str, str])
     if len(signatures) > SIGNATURES_MAX:
-        raise PackRefused(f"the pack has more than {SIGNATURES_MAX} signatures", reason="size")
+        raise PackRejected(f"the pack has more than {SIGNATURES_MAX} signatures", reason="size")
     for key, signature in signatures.items():
         if not signs_pack(key, files[MANIFEST], signature):
-            raise PackRefused(
+            raise PackRejected(
                 f"the signature of {key!r:.80} does not match {MANIFEST}",
                 fix="get the pack again from its author",
                 reason="signature",
@@ -81,11 +81,13 @@ def _check_files(manifest: PackManifest, files: Mapping[str, bytes]) -> None:
     digests = {path: pack_digest(data) for path, data in files.items() if path not in (MANIFEST, SIGNATURES)}
     for path in sorted({*digests, *manifest.files}):
         if digests.get(path) != manifest.files.get(path):
-            raise PackRefused(
+            raise PackRejected(
                 f"{path!r:.100} was changed, added or removed after the pack was built",
                 fix="get the pack again from its author",
                 reason="digest",
             )
     for name, template in manifest.templates.items():
         if template.file not in digests:
-            raise PackRefused(f"the file of {name} is not in the pack: {template.file!r:.100}", reason="path")
+            raise PackRejected(
+                f"the file of {name} is not in the pack: {template.file!r:.100}", reason="path"
+            )

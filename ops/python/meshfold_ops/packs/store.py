@@ -17,7 +17,7 @@ from typing import Any, Final
 from meshfold_core.actors.actor import Blueprint
 from meshfold_core.actors.names import unknown
 from meshfold_core.actors.spec import NetworkTemplate
-from meshfold_core.errors import ConfigError, PackRefused, WiringError
+from meshfold_core.errors import ConfigError, PackRejected, WiringError
 from meshfold_core.files import sync_path
 from meshfold_core.formats import Format
 from meshfold_core.model.clocks import SystemClock
@@ -96,7 +96,7 @@ class Packs:
 
         :param source: the path of the file, or its content
         :param unsigned: also load it if no trusted key has signed it
-        :raises PackRefused: if it is not intact or not trusted, or another pack has its name and version;
+        :raises PackRejected: if it is not intact or not trusted, or another pack has its name and version;
             nothing was loaded
         :raises ConfigError: if the folder cannot be written; nothing was loaded
         """
@@ -111,7 +111,7 @@ class Packs:
                 self._admit(pack, fresh, scratch)
                 fresh.rename(home)
             elif (known := self.get(pack.id)).digest != pack.digest:
-                raise PackRefused(
+                raise PackRejected(
                     f"{pack.id} is already loaded with another content",
                     fix=f"give it a new version, or run `meshfold pack rm {pack.id}`",
                     reason="version",
@@ -143,13 +143,13 @@ class Packs:
         """Read and verify a loaded pack.
 
         :raises WiringError: if it is not loaded
-        :raises PackRefused: if it was changed on disk
+        :raises PackRejected: if it was changed on disk
         :raises ConfigError: if other users can change the folder
         """
         pack = Pack.inspect(self._home(pack_id) / ARCHIVE)
         self._check_owner()
         if pack.id != pack_id:
-            raise PackRefused(
+            raise PackRejected(
                 f"the folder of {pack_id} contains {pack.id}", fix="remove it", reason="version"
             )
         return pack
@@ -159,7 +159,7 @@ class Packs:
 
         :param name: such as `vision@2/resize`. The newest version that begins with the given numbers is used
         :raises WiringError: if there is no such pack or template
-        :raises PackRefused: if the pack is no longer intact or trusted,
+        :raises PackRejected: if the pack is no longer intact or trusted,
             or the template is not what the manifest declares
         :raises ConfigError: if other users can change the folder, or the pack needs `meshfold[wasm]`
         """
@@ -260,11 +260,11 @@ class Packs:
             thread.submit(asyncio.run, log.flush()).result()
 
 
-def _untrusted(pack: Pack) -> PackRefused:
+def _untrusted(pack: Pack) -> PackRejected:
     signed = (
         f"is signed by {', '.join(pack.signers)}, and by no trusted key" if pack.signers else "is not signed"
     )
-    return PackRefused(
+    return PackRejected(
         f"{pack.id} {signed}",
         fix="add the key of its author to MESHFOLD_PACKS_TRUST or to packs.trust in the file of --config,"
         " or load it with --unsigned",

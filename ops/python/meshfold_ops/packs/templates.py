@@ -13,7 +13,7 @@ from meshfold_core.actors.files.document import read_network
 from meshfold_core.actors.files.syntax import syntax_of
 from meshfold_core.actors.network import Network
 from meshfold_core.actors.spec import NetworkTemplate
-from meshfold_core.errors import ConfigError, PackRefused
+from meshfold_core.errors import ConfigError, PackRejected
 from meshfold_core.graph import Graph
 from meshfold_ops.packs.manifest import PackTemplate
 from meshfold_ops.packs.pack import Pack
@@ -91,7 +91,7 @@ def _describe_network(declared: PackTemplate, made: NetworkTemplate) -> PackTemp
 def check_declaration(pack: Pack, name: str, made: Blueprint | NetworkTemplate) -> None:
     """Check that a template has the ports, parameters and effects that `inspect` shows.
 
-    :raises PackRefused: if it has others
+    :raises PackRejected: if it has others
     """
     declared = pack.manifest.templates[name]
     actual = describe(pack, name, made)
@@ -99,7 +99,7 @@ def check_declaration(pack: Pack, name: str, made: Blueprint | NetworkTemplate) 
         said = sorted(getattr(declared, part))
         real = sorted(getattr(actual, part))
         if said != real:
-            raise PackRefused(
+            raise PackRejected(
                 f"{pack.id}/{name} has the {part} {real}, but its manifest declares {said}",
                 fix="build the pack again",
                 reason="code",

@@ -18,7 +18,7 @@ import wasmtime
 from meshfold_core.actors.actor import Actor
 from meshfold_core.actors.ports import In, Out
 from meshfold_core.actors.tick import Tick
-from meshfold_core.errors import PackRefused
+from meshfold_core.errors import PackRejected
 from meshfold_ops.packs.manifest import PackTemplate
 
 __all__ = ("wasm_actor",)
@@ -54,7 +54,7 @@ class _Function:
         try:
             self._module = wasmtime.Module(self._engine, code)
         except (wasmtime.WasmtimeError, ValueError) as error:
-            raise PackRefused(f"{declared.file} is not WebAssembly: {error!s:.200}", reason="code") from None
+            raise PackRejected(f"{declared.file} is not WebAssembly: {error!s:.200}", reason="code") from None
         self._imports = [self._effect(wanted) for wanted in self._module.imports]
         exports = {export.name: export.type for export in self._module.exports}
         takes = ["i32"] * (1 + len(declared.inputs) + len(declared.outputs))
@@ -63,7 +63,7 @@ class _Function:
             takes,
             ["i32"],
         ):
-            raise PackRefused(
+            raise PackRejected(
                 f"{declared.file} must export memory and {name}({', '.join(takes)}) -> i32", reason="abi"
             )
 
@@ -71,7 +71,7 @@ class _Function:
         name = wanted.name or ""
         allowed = wanted.module == "meshfold" and name in self.declared.effects
         if not allowed or _signature(wanted.type) != ([], [_EFFECTS.get(name)]):
-            raise PackRefused(
+            raise PackRejected(
                 f"{self.declared.file} imports {wanted.module}.{name}",
                 fix="import only meshfold.clock() -> i64 and meshfold.random() -> f64,"
                 " and declare them as effects",
@@ -178,11 +178,11 @@ def wasm_actor(name: str, declared: PackTemplate, code: bytes) -> type[Actor]:
 
     Runs no code of the module.
 
-    :raises PackRefused: if the module is not valid, or does not match the declaration
+    :raises PackRejected: if the module is not valid, or does not match the declaration
     """
     kinds = {*declared.inputs.values(), *declared.outputs.values()}
     if not declared.inputs or not kinds <= _TYPES.keys() or declared.inputs.keys() & declared.outputs.keys():
-        raise PackRefused(
+        raise PackRejected(
             f"{name} needs an input, and ports with different names and the types {', '.join(_TYPES)}",
             reason="abi",
         )
@@ -191,7 +191,7 @@ def wasm_actor(name: str, declared: PackTemplate, code: bytes) -> type[Actor]:
             parameter.isidentifier() and not keyword.iskeyword(parameter) and not parameter.startswith("_")
         )
         if not plain or parameter in LIMITS or type(value) not in (int, float):
-            raise PackRefused(
+            raise PackRejected(
                 f"{name} cannot have the parameter {parameter!r:.100}",
                 fix="use a plain name, and a number as its default",
                 reason="abi",

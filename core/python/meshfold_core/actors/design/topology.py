@@ -81,12 +81,12 @@ class Topology:
         if (source, sink) in self.connections:
             raise WiringError(f"{source} is already connected to {sink}", fix="connect them once", item=sink)
         new = msgspec.structs.replace(given, source=source, sink=sink)
-        self._refuse_cycle(
+        self._reject_cycle(
             new,
             lambda link: not link.queued and self.members[actor_of(link.sink)].in_turn,
             "whose actors all run inline",
         )
-        self._refuse_cycle(
+        self._reject_cycle(
             new, lambda link: not link.lossy and not link.durable, "in which all could wait for credit"
         )
         self.generics.join(source, sink)
@@ -95,7 +95,7 @@ class Topology:
         self._leaving.setdefault(actor_of(source), []).append(new)
         self._fed.add(actor_of(sink))
 
-    def _refuse_cycle(self, new: ConnectionSpec, counts: Callable[[ConnectionSpec], bool], why: str) -> None:
+    def _reject_cycle(self, new: ConnectionSpec, counts: Callable[[ConnectionSpec], bool], why: str) -> None:
         first = actor_of(new.sink)
         last = actor_of(new.source)
         if not counts(new) or (last not in self._fed and first != last):

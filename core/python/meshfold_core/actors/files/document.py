@@ -21,7 +21,7 @@ from meshfold_core.actors.spec import ActorSpec, ConnectionSpec, NetworkSpec
 from meshfold_core.errors import DecodeError, EncodeError, WiringError
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.schema import Schema
-from meshfold_core.schema.codec import UNFIT, said
+from meshfold_core.schema.codec import CODEC_ERRORS, one_line
 
 __all__ = (
     "FORMAT",
@@ -151,9 +151,9 @@ def _tensor_from(plain: list[Any], schema: Schema[Any], port: str) -> Any:
     codec: Any = schema.codec
     try:
         return codec.from_lists(plain)
-    except UNFIT as error:
+    except CODEC_ERRORS as error:
         raise EncodeError(
-            f"the value for {port} is not a valid {schema.name}: {said(error)}",
+            f"the value for {port} is not a valid {schema.name}: {one_line(error)}",
             route=port,
             schema=schema.name,
         ) from None

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from meshfold_core.model.policy import FlowPolicy
     from meshfold_core.model.route import Route
 
-__all__ = ("Declaring", "Loader", "PackSource")
+__all__ = ("Loader", "NetworkBuilder", "PackSource")
 
 
 class PackSource(Protocol):
@@ -35,7 +35,7 @@ class PackSource(Protocol):
         ...
 
 
-class Declaring(Protocol):
+class NetworkBuilder(Protocol):
     """The methods of `Network` that declare something."""
 
     @property
@@ -69,12 +69,12 @@ class Loader:
     :param errors: a list that gets all errors. None: the first one is raised
     """
 
-    empty: Callable[[str], Declaring]
+    empty: Callable[[str], NetworkBuilder]
     actors: Mapping[str, object] = field(default_factory=dict[str, object])
     packs: PackSource | None = None
     errors: list[MeshfoldError] | None = None
 
-    def declare(self, net: Declaring, spec: NetworkSpec, where: str) -> None:
+    def declare(self, net: NetworkBuilder, spec: NetworkSpec, where: str) -> None:
         """Declare everything in an empty network. Errors get their path in the file, after `where`."""
         # References to an actor that could not be added are skipped, so that one mistake produces one error.
         broken = set(spec.actors)
@@ -110,7 +110,9 @@ class Loader:
         for at, event in enumerate(spec.initial):
             step(f"initial[{at}]", [event.port], _publish, net, event.port, event.value)
 
-    def add(self, net: Declaring, name: str, actor: ActorSpec, inner: Declaring | None = None) -> None:
+    def add(
+        self, net: NetworkBuilder, name: str, actor: ActorSpec, inner: NetworkBuilder | None = None
+    ) -> None:
         """Add one actor."""
         options = structs.asdict(actor) | {
             "types": {port: schema_from(kind) for port, kind in actor.types.items()}
@@ -118,7 +120,7 @@ class Loader:
         del options["network"]
         net.add(name, self._find(actor) if inner is None else inner, **options)
 
-    def _subgraph(self, spec: NetworkSpec, where: str) -> Declaring:
+    def _subgraph(self, spec: NetworkSpec, where: str) -> NetworkBuilder:
         inner = self.empty(spec.name)
         self.declare(inner, spec, where)
         return inner
@@ -155,5 +157,5 @@ class Loader:
             self.errors.append(located(error, where))
 
 
-def _publish(net: Declaring, port: str, plain: Any) -> None:
+def _publish(net: NetworkBuilder, port: str, plain: Any) -> None:
     net.publish(port, value_from(plain, net.route(port).schema, port))

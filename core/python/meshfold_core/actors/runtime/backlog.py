@@ -32,7 +32,7 @@ Slot: TypeAlias = tuple[object, str]
 #: While the network runs, publishers wait if this many values of their input wait here.
 _AHEAD_MAX: Final = 1024
 #: How often a waiting publisher checks whether the network still runs, in seconds.
-_LOOK_S: Final = 0.05
+_POLL_S: Final = 0.05
 
 
 class Backlog:
@@ -100,12 +100,12 @@ class Backlog:
         if not self.running or own or in_turn(self._graph):
             return False
         if direct:
-            wait_room(self._graph, r, size, _LOOK_S)
+            wait_room(self._graph, r, size, _POLL_S)
             return True
         with self._lock:
             full = len(self._waiting.get(slot, ())) >= _AHEAD_MAX
             if full:
-                self._lock.wait(_LOOK_S)
+                self._lock.wait(_POLL_S)
             return full
 
     def add(self, slot: Slot, data: bytes, number: int | None = None) -> None:

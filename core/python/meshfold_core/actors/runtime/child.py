@@ -24,7 +24,7 @@ from meshfold_core.actors.report import reason_of
 from meshfold_core.actors.runtime.safe_path import end_safe_path
 from meshfold_core.actors.runtime.step import Step
 from meshfold_core.actors.state import Memory
-from meshfold_core.actors.tick import Ending
+from meshfold_core.actors.tick import TickOutcome
 from meshfold_core.model.problems import PROBLEMS_MAX, OpenProblem, Problems
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class _ChildStep(Step):
             getattr(self.actor, tick.method)(tick)
         except Exception as raised:  # noqa: BLE001 - the parent applies the policy
             error = raised
-        ending = tick.end(error) or Ending()
+        ending = tick.end(error) or TickOutcome()
         results = memory = None
         if ending.failure is None:
             memory = self.pack_results(tick, self.results.room)

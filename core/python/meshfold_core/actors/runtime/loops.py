@@ -36,7 +36,7 @@ class LoopWorker(Worker):
         self._runner: WorkerThread | None = None
         self._bell = asyncio.Event()
         self._tasks: dict[asyncio.Task[None], Tick[Any]] = {}
-        self._given_up = False
+        self._abandoned = False
 
     def start(self) -> None:
         began: Future[None] = Future()
@@ -54,7 +54,7 @@ class LoopWorker(Worker):
         if self._runner is None:
             return
         self._runner.join(max(end - time.monotonic(), 0))
-        self._given_up = True
+        self._abandoned = True
         for task, tick in self._tasks.copy().items():
             self._step.reject(tick, "return")
             self._report_abandoned(tick)
@@ -70,7 +70,7 @@ class LoopWorker(Worker):
     async def _main(self, began: Future[None]) -> None:
         self._loop = asyncio.get_running_loop()
         try:
-            await self._abegin_life()
+            await self._astart_actor()
         except BaseException as error:  # noqa: BLE001 - `start` raises it
             began.set_exception(error)
             return
@@ -83,7 +83,7 @@ class LoopWorker(Worker):
                 task = asyncio.create_task(self._run(tick))
                 self._tasks[task] = tick
                 task.add_done_callback(self._ended)
-        await self._aend_life()
+        await self._astop_actor()
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         del self._tasks[task]
@@ -97,14 +97,14 @@ class LoopWorker(Worker):
         try:
             async with limit:
                 if not self._alive:
-                    await self._abegin_life()
+                    await self._astart_actor()
                 self._step.report_tick(tick)
                 await _finish(getattr(self._step.actor, tick.method)(tick))
         except BaseException as raised:  # noqa: BLE001 - the policy decides
             error = raised
         ending = tick.end(error)
         end = limit.when()
-        if self._given_up:
+        if self._abandoned:
             return
         overdue = limit.expired() or (end is not None and asyncio.get_running_loop().time() > end)
         if (
@@ -112,18 +112,18 @@ class LoopWorker(Worker):
             if overdue
             else self._supervisor.settle(tick, ending, error)
         ):
-            await self._aend_life()
+            await self._astop_actor()
 
-    async def _abegin_life(self) -> None:
+    async def _astart_actor(self) -> None:
         tick = self._renew()
         try:
             await _finish(self._step.actor.start(tick))
             self._began(tick, tick.end(None))
         except BaseException:
-            await self._aend_life()
+            await self._astop_actor()
             raise
 
-    async def _aend_life(self) -> None:
+    async def _astop_actor(self) -> None:
         alive = self._alive
         self._alive = False
         try:

@@ -22,8 +22,8 @@ from meshfold_core.actors.report import reason_of
 from meshfold_core.actors.runtime.child import serve
 from meshfold_core.actors.runtime.safe_path import safe_path
 from meshfold_core.actors.runtime.shared_memory import Packed, SharedMemory
-from meshfold_core.actors.runtime.threads import GRACE_S, Seat, ThreadWorker
-from meshfold_core.actors.tick import Ending
+from meshfold_core.actors.runtime.threads import GRACE_S, ThreadWorker, WorkerSlot
+from meshfold_core.actors.tick import TickOutcome
 from meshfold_core.errors import WiringError, WouldBlock
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ class _Child:
                 self._ahead = self._pipe.recv()
         return self._ahead is not None and self._ahead[0] == "ended"
 
-    def wait(self, tick: Tick[Any], seconds: float | None) -> Ending:
+    def wait(self, tick: Tick[Any], seconds: float | None) -> TickOutcome:
         """Serve the requests of the process until a tick has ended, and give the tick its results.
 
         :raises TimeoutError: after `seconds`
@@ -114,7 +114,7 @@ class _Child:
                 kind, *rest = self._ahead or self._pipe.recv()
                 self._ahead = None
                 if kind == "ended":
-                    return self._take(tick, Ending(*rest[:4]), *rest[4:])
+                    return self._take(tick, TickOutcome(*rest[:4]), *rest[4:])
                 if kind == "problems":
                     self._change_problems(*rest)
                 else:
@@ -131,7 +131,9 @@ class _Child:
             else:
                 self._step.problems.report(subject, problem.text, fix=problem.fix, severity=problem.severity)
 
-    def _take(self, tick: Tick[Any], ending: Ending, results: Packed, saved: bytes | None) -> Ending:
+    def _take(
+        self, tick: Tick[Any], ending: TickOutcome, results: Packed, saved: bytes | None
+    ) -> TickOutcome:
         if ending.failure is None:
             memory = (
                 None if saved is None or self._step.concurrent else self.memory.loaded(saved, self._step.name)
@@ -183,14 +185,14 @@ class ProcessWorker(ThreadWorker):
     def __init__(self, step: LocalStep, member: Member) -> None:
         super().__init__(step, member)
         self._pickled = _pickled(step.actor, step.name)
-        self._children: dict[Seat, _Child] = {}
+        self._children: dict[WorkerSlot, _Child] = {}
         #: the threads whose processes have ticks
-        self._busy: set[Seat] = set()
+        self._busy: set[WorkerSlot] = set()
 
     def start(self) -> None:
         began: list[Future[None]] = [Future() for _ in range(self._member.spec.workers)]
         for process in began:
-            self._seat(self._begin, process)
+            self._add_slot(self._begin, process)
         for process in began:
             process.result()
         atexit.register(self._leave)
@@ -202,74 +204,74 @@ class ProcessWorker(ThreadWorker):
 
     def join(self, end: float) -> None:
         atexit.unregister(self._leave)
-        for seat in self._seats:
-            seat.thread.join(max(end - time.monotonic(), 0))
+        for slot in self._slots:
+            slot.thread.join(max(end - time.monotonic(), 0))
         self._joined.set()
-        for seat, child in self._children.copy().items():
-            if seat in self._busy:
+        for slot, child in self._children.copy().items():
+            if slot in self._busy:
                 child.kill()
-        for seat in self._seats:
-            seat.thread.join(2 * GRACE_S)
+        for slot in self._slots:
+            slot.thread.join(2 * GRACE_S)
 
-    def _begin(self, seat: Seat, began: Future[None]) -> None:
+    def _begin(self, slot: WorkerSlot, began: Future[None]) -> None:
         try:
-            self._child(seat)
+            self._child(slot)
         except Exception as error:  # noqa: BLE001 - `start` raises it
             began.set_exception(error)
         else:
             began.set_result(None)
-            self._serve(seat)
+            self._serve(slot)
         finally:
-            self._dismiss(seat)
+            self._dismiss(slot)
 
-    def _child(self, seat: Seat) -> _Child:
+    def _child(self, slot: WorkerSlot) -> _Child:
         """Return the process of a thread. If it has none, start one."""
-        if seat in self._children and not self._children[seat].is_usable():
-            self._dismiss(seat)
-        if seat not in self._children:
-            child = self._children[seat] = _Child(self._step, self._pickled)
+        if slot in self._children and not self._children[slot].is_usable():
+            self._dismiss(slot)
+        if slot not in self._children:
+            child = self._children[slot] = _Child(self._step, self._pickled)
             tick = self._step.first_tick()
             child.give([tick])
             try:
                 ending = child.wait(tick, _START_S)
             except OSError as error:
-                ending = Ending(f"{error} (does the main module check `__name__ == '__main__'`?)")
+                ending = TickOutcome(f"{error} (does the main module check `__name__ == '__main__'`?)")
             self._began(tick, ending)
-        return self._children[seat]
+        return self._children[slot]
 
-    def _dismiss(self, seat: Seat) -> None:
-        if (child := self._children.pop(seat, None)) is not None:
+    def _dismiss(self, slot: WorkerSlot) -> None:
+        if (child := self._children.pop(slot, None)) is not None:
             child.close()
 
-    def _serve(self, seat: Seat) -> None:
+    def _serve(self, slot: WorkerSlot) -> None:
         size = 1
         while not self._step.stopping:
             began = time.monotonic()
             ticks = self._step.lease(size if self._opened else 0)
             if count := len(ticks):
-                self._run(seat, ticks)
+                self._run(slot, ticks)
                 size = min(int(count * _BATCH_S / (time.monotonic() - began + 1e-9)) + 1, _BATCH_MAX)
             else:
-                seat.bell.get()
+                slot.bell.get()
 
-    def _run(self, seat: Seat, rest: list[Tick[Any]]) -> None:
+    def _run(self, slot: WorkerSlot, rest: list[Tick[Any]]) -> None:
         """Run the ticks of a thread, up to the first that fails. The others go back to the inbox."""
         failure = None
         lost = False
-        self._busy.add(seat)
+        self._busy.add(slot)
         try:
-            child = self._child(seat)
+            child = self._child(slot)
             for tick in rest:
                 self._step.report_tick(tick)
             child.give(rest)
             while rest and failure is None:
                 failure = self._settle_ended(child, rest)
         except Exception as error:  # noqa: BLE001 - whatever went wrong, the process is replaced
-            failure = Ending(reason_of(error))
+            failure = TickOutcome(reason_of(error))
             lost = True
-            if seat in self._children:
-                self._children[seat].kill()
-        self._busy.remove(seat)
+            if slot in self._children:
+                self._children[slot].kill()
+        self._busy.remove(slot)
         if lost and self._joined.is_set():
             self._report_abandoned(rest[0])
         elif failure is not None:
@@ -277,15 +279,15 @@ class ProcessWorker(ThreadWorker):
         for tick in rest:
             self._step.reject(tick, "return")
         if lost:
-            self._dismiss(seat)
+            self._dismiss(slot)
 
-    def _settle_ended(self, child: _Child, rest: list[Tick[Any]]) -> Ending | None:
+    def _settle_ended(self, child: _Child, rest: list[Tick[Any]]) -> TickOutcome | None:
         """Wait for the first tick, and settle it together with those behind it that have ended, too.
 
         Settled ticks are removed from `rest`. If the next one has failed, return its ending.
         """
         count = 0
-        done = Ending()
+        done = TickOutcome()
         try:
             while (ending := child.wait(rest[count], self._member.spec.deadline)) == done:
                 count += 1

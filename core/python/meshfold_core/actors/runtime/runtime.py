@@ -65,7 +65,7 @@ __all__ = ("TIMEOUT_S", "Runtime")
 #: How long a network waits for its actors when it drains, stops or is edited, in seconds.
 TIMEOUT_S: Final = 30.0
 #: How often a network that drains checks for actors that have stopped, in seconds.
-_LOOK_S: Final = 0.1
+_POLL_S: Final = 0.1
 
 #: A connection with its routes.
 _Wire: TypeAlias = "tuple[ConnectionSpec, Route[Any], Route[Any]]"
@@ -166,7 +166,7 @@ class Runtime:
                 restored = self._change(self._topology, held, TIMEOUT_S)
                 if self.running:
                     self._broken = False
-                    self._forget_removed()
+                    self._discard_removed()
                     self._open(self._topology, restored)
                 raise
             for entry in waiting:
@@ -175,7 +175,7 @@ class Runtime:
             for actor in new:
                 if actor.step is not None and actor.name in repeated:
                     actor.step.control("repeated")
-            self._forget_removed()
+            self._discard_removed()
             self._recovered = True
             if not self.running:
                 self.backlog.running = True
@@ -186,7 +186,7 @@ class Runtime:
                 self._open(topology, new)
             else:
                 self._hooks.starts.append(functools.partial(self._start_restored, topology, new))
-                self._hooks.interrupts.append(self._host.streams.cut)
+                self._hooks.interrupts.append(self._host.streams.abort_all)
 
     def _start_restored(self, topology: Topology, new: list[InstalledActor]) -> None:
         self._start(actor.name for actor in new)
@@ -210,7 +210,7 @@ class Runtime:
 
         :raises StoreUnavailable: if they cannot be written; the network has stopped
         """
-        self._host.streams.cut()
+        self._host.streams.abort_all()
         if self._placement is not None:
             self._placement.prepare(())
         self.backlog.running = False
@@ -465,7 +465,7 @@ class Runtime:
                 name, _, own = port.rpartition(".")
                 self.backlog.add((topology.members[name].key, own), data)
 
-    def _forget_removed(self) -> None:
+    def _discard_removed(self) -> None:
         for name, saved in self._saved.values():
             if saved.waiting:
                 what = f"{saved.waiting} events waited in an actor that was removed"
@@ -519,7 +519,7 @@ class Runtime:
             numbers = [actor.number for actor in self.actors.values() if not actor.stopped]
             left = end - time.monotonic()
             delivered = self._delivered()
-            idle = wait_idle(self._graph, numbers, min(left, _LOOK_S))
+            idle = wait_idle(self._graph, numbers, min(left, _POLL_S))
             if (
                 idle
                 and not deliver()

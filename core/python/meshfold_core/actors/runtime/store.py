@@ -34,7 +34,7 @@ __all__ = ("Store",)
 #: An actor is stored in parts of this size, because a value of a keyspace is limited.
 _PART_BYTES: Final = 4 << 20
 #: How often to look for changes that nobody announces, such as those of native actors, in seconds.
-_LOOK_S: Final = 0.5
+_POLL_S: Final = 0.5
 #: The same while events wait for room.
 _WAITING_S: Final = 0.02
 
@@ -239,7 +239,7 @@ class Store:
         failure = ""
         while True:
             waits = len(self._backlog) or any(spool.waiting for spool in self._spools())
-            self._bell.wait(_WAITING_S if waits and not failure else _LOOK_S)
+            self._bell.wait(_WAITING_S if waits and not failure else _POLL_S)
             self._bell.clear()
             if self._thread is None or is_closed(self._host.graph):
                 return

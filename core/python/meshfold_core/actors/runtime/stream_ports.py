@@ -83,7 +83,7 @@ class StreamPorts:
                 self.left(port), partial(self._hear, port), replay_latest=False
             )
 
-    def cut(self) -> None:
+    def abort_all(self) -> None:
         """Fail all in-flight streams, so that their ticks end."""
         for writer, _ in self._writers.copy().values():
             writer.unwanted = True

@@ -17,7 +17,7 @@ from meshfold_core.actors.runtime.step import LocalStep
 from meshfold_core.actors.streams.frames import STREAMS_MAX, Frame
 from meshfold_core.actors.streams.reader import TIMEOUT_S, ByteStream
 from meshfold_core.actors.streams.writer import StreamWriter
-from meshfold_core.actors.tick import Ending, Tick
+from meshfold_core.actors.tick import Tick, TickOutcome
 from meshfold_core.errors import MeshfoldError, QueueFull, WiringError
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class _StreamTick(Tick[Any]):
         value = super().__getitem__(port)
         return cast("StreamStep", self._step).reader(self, port) or value
 
-    def end(self, error: BaseException | None) -> Ending | None:
+    def end(self, error: BaseException | None) -> TickOutcome | None:
         unfinished = cast("StreamStep", self._step).finish(
             self, "its tick has ended" if error is None else repr(error)
         )

@@ -24,7 +24,7 @@ from meshfold_native import between_turns, in_turn, now_ns
 
 if TYPE_CHECKING:
     from meshfold_core.actors.runtime.step import LocalStep
-    from meshfold_core.actors.tick import Ending, Tick
+    from meshfold_core.actors.tick import Tick, TickOutcome
 
 __all__ = ("Supervisor",)
 
@@ -43,7 +43,7 @@ class Supervisor:
             policies = chain(DeadLetter() if self._reads_streams else hooks.retry)
         self._escalation = Escalation(policies)
 
-    def settle(self, tick: Tick[Any], ending: Ending | None, error: BaseException | None = None) -> bool:
+    def settle(self, tick: Tick[Any], ending: TickOutcome | None, error: BaseException | None = None) -> bool:
         """Commit a tick, or handle its failure. Return whether the actor has to restart.
 
         :param error: what the tick has raised in this process
@@ -91,9 +91,9 @@ class Supervisor:
                 letter = replace(failure, kind="dead_letter")
                 has_port = DEAD_LETTERS in self._member.outputs
                 result = (step.output(DEAD_LETTERS), REPORT.encode(letter), None) if has_port else None
-                self._put_aside(tick, "dead" if policy.capacity else "skip", letter, result)
+                self._set_aside(tick, "dead" if policy.capacity else "skip", letter, result)
             case Stop():
-                self._put_aside(tick, "stop", replace(failure, kind="stopped"), None)
+                self._set_aside(tick, "stop", replace(failure, kind="stopped"), None)
         step.changed()
         return isinstance(policy, Restart)
 
@@ -102,7 +102,7 @@ class Supervisor:
             self._hooks.retrying.pop(self._step.number, None)
             clear_retry(self._step.problems)
 
-    def _put_aside(
+    def _set_aside(
         self,
         tick: Tick[Any],
         verdict: Literal["dead", "skip", "stop"],

@@ -102,7 +102,7 @@ class TemplateSupervisor:
             report_stop(self._problems, why)
         report = replace(report, kind="failed", error=why)
         if hooks is not None:
-            self._tell_consumer(hooks, policy, report, events)
+            self._notify_consumer(hooks, policy, report, events)
         is_kept_here = hooks is None and policy != DeadLetter(0)
         settled = "skip" if verdict == "dead" and not is_kept_here else verdict
         settle_template(self._graph, self.number, settled, round(pause * 1e9), why)
@@ -111,7 +111,7 @@ class TemplateSupervisor:
             self._reports.add(report := replace(report, kind=kind))
         return report if verdict == "dead" else None
 
-    def _tell_consumer(
+    def _notify_consumer(
         self, hooks: ConsumerHooks, policy: Policy, failure: NetworkEvent, events: tuple[Event[Any], ...]
     ) -> None:
         if self._escalation.policies == [Skip()]:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from meshfold_core.actors.tick import Tick
     from meshfold_native import Leases
 
-__all__ = ("GRACE_S", "Seat", "ThreadWorker")
+__all__ = ("GRACE_S", "ThreadWorker", "WorkerSlot")
 
 #: An actor stops when this many of its abandoned threads still run.
 _ABANDONED_MAX: Final = 32
@@ -27,7 +27,7 @@ _ABANDONED_MAX: Final = 32
 GRACE_S: Final = 5.0
 
 
-class Seat:
+class WorkerSlot:
     """One thread of an actor."""
 
     thread: threading.Thread
@@ -45,7 +45,7 @@ class ThreadWorker(Worker):
 
     def __init__(self, step: LocalStep, member: Member) -> None:
         super().__init__(step, member)
-        self._seats: list[Seat] = []
+        self._slots: list[WorkerSlot] = []
         self._abandoned: list[threading.Thread] = []
         self._lock = threading.Lock()
         self._serving = 0
@@ -54,10 +54,10 @@ class ThreadWorker(Worker):
     def start(self) -> None:
         began: Future[None] = Future()
         self._serving = 1
-        self._seat(self._begin, began)
+        self._add_slot(self._begin, began)
         began.result()
         for _ in range(1, self._member.spec.workers):
-            self._seat(self._serve)
+            self._add_slot(self._serve)
             self._serving += 1
         if self._member.spec.deadline is not None:
             self._thread(self._watch, self._member.spec.deadline)
@@ -67,52 +67,52 @@ class ThreadWorker(Worker):
         self._rouse()
 
     def _rouse(self) -> None:
-        for seat in self._seats:
-            if seat.bell.empty():
-                seat.bell.put(None)
+        for slot in self._slots:
+            if slot.bell.empty():
+                slot.bell.put(None)
 
     def join(self, end: float) -> None:
         with self._lock:
             self._joined.set()
         deadline = self._member.spec.deadline
         end = end if deadline is None else min(end, time.monotonic() + deadline)
-        for seat in self._seats:
-            seat.thread.join(max(end - time.monotonic(), 0))
-            if (tick := seat.leases.abandon(0)) is not None:
+        for slot in self._slots:
+            slot.thread.join(max(end - time.monotonic(), 0))
+            if (tick := slot.leases.abandon(0)) is not None:
                 self._step.reject(tick, "return")
                 self._report_abandoned(tick)
             else:
-                seat.thread.join(GRACE_S)
+                slot.thread.join(GRACE_S)
         if self._alive:
             # It may wait for what the abandoned thread holds.
-            self._thread(self._end_life).join(GRACE_S)
+            self._thread(self._stop_actor).join(GRACE_S)
 
-    def _seat(self, work: Any, *args: Any) -> None:
-        seat = Seat(self._leases())
-        self._seats = [*self._seats, seat]
-        seat.thread = self._thread(work, seat, *args)
+    def _add_slot(self, work: Any, *args: Any) -> None:
+        slot = WorkerSlot(self._leases())
+        self._slots = [*self._slots, slot]
+        slot.thread = self._thread(work, slot, *args)
 
-    def _begin(self, seat: Seat, began: Future[None]) -> None:
+    def _begin(self, slot: WorkerSlot, began: Future[None]) -> None:
         try:
-            self._begin_life()
+            self._start_actor()
         except BaseException as error:  # noqa: BLE001 - `start` raises it
             began.set_exception(error)
         else:
             began.set_result(None)
-            self._serve(seat)
+            self._serve(slot)
 
-    def _serve(self, seat: Seat) -> None:
-        leases = seat.leases
+    def _serve(self, slot: WorkerSlot) -> None:
+        leases = slot.leases
         while not self._step.stopping:
             if not self._opened or not self._settle(leases, self._run_ticks(leases)):
-                seat.bell.get()
+                slot.bell.get()
             elif leases.abandoned:
                 return
         with self._lock:
             self._serving -= 1
             last = not self._serving
         if last:
-            self._end_life()
+            self._stop_actor()
 
     def _watch(self, deadline: float) -> None:
         """Replace each thread whose tick exceeds the deadline."""
@@ -120,16 +120,16 @@ class ThreadWorker(Worker):
         while not self._joined.wait(pause):
             pause = deadline
             with self._lock:
-                for seat in () if self._joined.is_set() else self._seats:
-                    if (tick := seat.leases.abandon(deadline)) is None:
-                        pause = min(pause, deadline - seat.leases.age)
+                for slot in () if self._joined.is_set() else self._slots:
+                    if (tick := slot.leases.abandon(deadline)) is None:
+                        pause = min(pause, deadline - slot.leases.age)
                         continue
-                    self._abandoned = [*filter(threading.Thread.is_alive, self._abandoned), seat.thread]
-                    self._seats = [other for other in self._seats if other is not seat]
-                    self._seat(self._take_over, tick)
+                    self._abandoned = [*filter(threading.Thread.is_alive, self._abandoned), slot.thread]
+                    self._slots = [other for other in self._slots if other is not slot]
+                    self._add_slot(self._take_over, tick)
 
-    def _take_over(self, seat: Seat, tick: Tick[Any]) -> None:
+    def _take_over(self, slot: WorkerSlot, tick: Tick[Any]) -> None:
         self._report_abandoned(tick)
         if self._supervisor.fail(tick, self._overdue(), fatal=len(self._abandoned) >= _ABANDONED_MAX):
-            self._end_life()
-        self._serve(seat)
+            self._stop_actor()
+        self._serve(slot)

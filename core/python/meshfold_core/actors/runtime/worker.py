@@ -13,7 +13,7 @@ from meshfold_native import Leases, between_turns, in_turn
 if TYPE_CHECKING:
     from meshfold_core.actors.design.member import Member
     from meshfold_core.actors.runtime.step import LocalStep
-    from meshfold_core.actors.tick import Ending, Tick
+    from meshfold_core.actors.tick import Tick, TickOutcome
 
 __all__ = ("Worker", "WorkerThread")
 
@@ -43,14 +43,14 @@ class Worker:
         self._opened = False
         self._commits = not step.stored and not member.streams
         #: the ticks of `start`, which count only if the whole network starts
-        self._first: list[tuple[Tick[Any], Ending | None]] = []
+        self._first: list[tuple[Tick[Any], TickOutcome | None]] = []
 
     def start(self) -> None:
         """Begin the first life of the actor.
 
         :raises Exception: what its method `start` raised
         """
-        self._begin_life()
+        self._start_actor()
 
     def start_used_state(self) -> bool:
         """Return whether `open` will commit a state that `start` has worked on."""
@@ -90,7 +90,7 @@ class Worker:
         """
         if not in_turn(self._step.graph):
             between_turns(self._step.graph, lambda: None)
-        self._end_life()
+        self._stop_actor()
 
     def _rouse(self) -> None:
         """Wake the threads of the worker."""
@@ -118,7 +118,7 @@ class Worker:
         """Settle the tick that `_run_ticks` has stopped at. Return whether more ticks may wait."""
         tick = leases.take()
         if tick is not None and self._supervisor.settle(tick, tick.end(error), error):
-            self._end_life()
+            self._stop_actor()
         elif tick is None and error is not None and not leases.abandoned:
             # It comes from the turn that a commit has started.
             self._step.report_failure(None, reason_of(error))
@@ -126,17 +126,17 @@ class Worker:
 
     def _call(self, tick: Tick[Any]) -> None:
         if not self._alive:
-            self._begin_life()
+            self._start_actor()
         self._step.report_tick(tick)
         getattr(self._step.actor, tick.method)(tick)
 
-    def _begin_life(self) -> None:
+    def _start_actor(self) -> None:
         tick = self._renew()
         try:
             self._step.actor.start(tick)
             self._began(tick, tick.end(None))
         except BaseException:
-            self._end_life()
+            self._stop_actor()
             raise
 
     def _renew(self) -> Tick[Any]:
@@ -146,7 +146,7 @@ class Worker:
         self._alive = True
         return self._step.first_tick()
 
-    def _began(self, tick: Tick[Any], ending: Ending | None) -> None:
+    def _began(self, tick: Tick[Any], ending: TickOutcome | None) -> None:
         if ending is not None and ending.failure is not None:
             name = self._step.name
             raise WiringError(f"{name} cannot start: {ending.failure}", fix="remove the cause", item=name)
@@ -155,7 +155,7 @@ class Worker:
         else:
             self._first.append((tick, ending))
 
-    def _end_life(self) -> None:
+    def _stop_actor(self) -> None:
         alive = self._alive
         self._alive = False
         try:

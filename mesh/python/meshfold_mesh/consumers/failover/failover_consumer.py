@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from meshfold_consensus import Candidate
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.concurrency.tasks import end_jobs, wait_for_event
+from meshfold_core.concurrency.tasks import cancel_and_wait, wait_for_event
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.registry import Action
 from meshfold_mesh.consumers.batch_decoder import incomplete_input
@@ -125,7 +125,7 @@ class FailoverConsumer(TaskConsumer):
                     await self._prepare_tasks()
                     declared = True
                 if self._migration.is_needed:
-                    await end_jobs(self._campaigns.values())
+                    await cancel_and_wait(self._campaigns.values())
                     await self._migration.run()
                 await self._report(max(self.options.lease_s, 3 * self._round_s))
                 self._follow_roster()
@@ -135,7 +135,7 @@ class FailoverConsumer(TaskConsumer):
                     raise
                 scope.report("waiting", f"{self.name} waits: {error}")
                 if not error.retryable:
-                    await end_jobs(self._campaigns.values())
+                    await cancel_and_wait(self._campaigns.values())
             await wait_for_event(self._wake, self._round_s)
 
     async def _declare_routes(self) -> None:

@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.concurrency.tasks import end_jobs
+from meshfold_core.concurrency.tasks import cancel_and_wait
 from meshfold_core.errors import FrameRejected, GrantDenied
 from meshfold_core.logs import get_logger
 from meshfold_core.model.route import Route
@@ -147,6 +147,6 @@ class LocalCopy:
 
     async def stop(self) -> None:
         """Stop writing, at the end of a run."""
-        await end_jobs([self._writing] if self._writing else [])
+        await cancel_and_wait([self._writing] if self._writing else [])
         self._discard()
         self._scope.clear(self._key)

@@ -173,7 +173,7 @@ class StepAttempts:
             what = subject if blamed else _result_text(retried)
             text = f"{retried.name} has failed for {what} (attempt {failing.attempts}), and tries again"
             self._context.graph.problems.report(_RETRYING, f"{text}: {retried.why}")
-            self._context.clock.pause(self._policy(retried).pause(failing.attempts))
+            self._context.clock.pause(self._policy(retried).delay(failing.attempts))
             return 0
         self.forget(kind)
         if not blamed:

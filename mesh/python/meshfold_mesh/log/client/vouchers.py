@@ -29,7 +29,7 @@ VOUCHERS_MAX: Final = 4096
 #: The voters are asked again about a voucher for entries that were stored this many ns after their answer.
 ANSWER_NS: Final = 10 * 10**9
 #: Seconds that they have for that. If they are away, their last answer holds.
-AGAIN_S: Final = 1.0
+RECANCEL_S: Final = 1.0
 
 Q = TypeVar("Q", bound=VouchRequest | OpenVoucher)
 T = TypeVar("T", VouchResponse, VoucherKeys)
@@ -62,7 +62,7 @@ class Vouchers:
         """
         if stored_ns - self._asked_ns.get(query, stored_ns) > ANSWER_NS:
             with contextlib.suppress(*TRANSIENT, FrameRejected):
-                self._answers[query] = await self._voters.ask_once(SITE_OPEN, query, AGAIN_S)
+                self._answers[query] = await self._voters.ask_once(SITE_OPEN, query, RECANCEL_S)
             self._asked_ns[query] = max(stored_ns, time.time_ns())
         answer = await self._query(SITE_OPEN, query)
         self._asked_ns.setdefault(query, max(stored_ns, time.time_ns()))

@@ -32,14 +32,14 @@ def answer_event_search(
     """Answer `FIND_EVENTS` from now on."""
 
     async def answer(sender: Identity, asked: FindEvents) -> FoundEvents:
-        sight = GrantFilter(me, trust, sender)
-        sight.require_member()
+        authorizer = GrantFilter(me, trust, sender)
+        authorizer.require_member()
         causes = Causes(asked.caused_by)
         wanted = EventFilter() if causes.ids else EventFilter.of(asked.route, asked.trace, asked.correlation)
         tasks = {graph.producer: name for name, graph in consumer_runtime.task_graphs().items()}
         # In a thread, because a route may retain many events.
         events = await asyncio.to_thread(_search, consumer_runtime.graphs(), wanted, causes)
-        shown = [event for event in events if sight.may_read_address(event.route.addr)]
+        shown = [event for event in events if authorizer.may_read_address(event.route.addr)]
         rows = [
             FoundEvent(
                 event=event.id,

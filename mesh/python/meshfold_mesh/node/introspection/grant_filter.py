@@ -20,7 +20,7 @@ __all__ = ("GrantFilter",)
 class GrantFilter:
     """What a member of the mesh may see of this node's graph.
 
-    The node itself sees everything. Implements `Sight`.
+    The node itself sees everything. Implements `Authorizer`.
     """
 
     def __init__(self, me: ThisNode, trust: MeshTrust, sender: Identity) -> None:

@@ -13,9 +13,9 @@ from msgspec import structs
 
 from meshfold_core.errors import TooLarge, WiringError
 from meshfold_core.graph import Graph
-from meshfold_core.query.asking import watch as answer_watch
 from meshfold_core.query.commands import Audit, Catalog, Latest, Request, Trace, Watch, command_of
-from meshfold_core.query.rows import Answer, PayloadRow, ProblemRow
+from meshfold_core.query.direct import watch as answer_watch
+from meshfold_core.query.rows import PayloadRow, ProblemRow, QueryResponse
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.introspection.grant_filter import GrantFilter
@@ -42,7 +42,7 @@ def answer_graph_queries(
     :param graph_of: returns the graph of a task, or with None that of the node
     """
 
-    async def answer(sender: Identity, asked: GraphQueryRequest) -> Answer:
+    async def answer(sender: Identity, asked: GraphQueryRequest) -> QueryResponse:
         command = command_of(asked.command, dict(asked.fields))
         if type(command) in _OWN_CALLS:
             raise WiringError(
@@ -51,11 +51,11 @@ def answer_graph_queries(
                 item="command",
             )
         graph = graph_of(asked.task)
-        sight = GrantFilter(me, trust, sender)
+        authorizer = GrantFilter(me, trust, sender)
         if isinstance(command, Watch):
             # In the loop: a watch waits, so many of them would use up the threads.
             return await answer_watch(
-                graph, sight, Request(command, asked.limit, "", asked.deadline_ms), WATCH_S_MAX
+                graph, authorizer, Request(command, asked.limit, "", asked.deadline_ms), WATCH_S_MAX
             )
         # In a thread, so that a long answer does not delay the bridges.
         page = await asyncio.to_thread(
@@ -63,23 +63,23 @@ def answer_graph_queries(
             command,
             limit=asked.limit,
             after=asked.after,
-            sight=sight,
+            authorizer=authorizer,
             deadline_ms=asked.deadline_ms,
         )
         _refuse_large_payloads(page)
-        return page if sight.may_read_free_text() else _without_free_text(page)
+        return page if authorizer.may_read_free_text() else _without_free_text(page)
 
     responder.serve(GRAPH, answer)
 
 
-def _without_free_text(page: Answer) -> Answer:
+def _without_free_text(page: QueryResponse) -> QueryResponse:
     """Leave only the kind of each problem. The rest can name any route, and hold any value."""
     withheld = "withheld: it needs a grant to read all routes"
     rows = [ProblemRow(row.kind, "", withheld) if isinstance(row, ProblemRow) else row for row in page.rows]
     return structs.replace(page, rows=rows)
 
 
-def _refuse_large_payloads(page: Answer) -> None:
+def _refuse_large_payloads(page: QueryResponse) -> None:
     """Raise `TooLarge` for a payload that cannot be sent, before any time is spent on encoding it."""
     for row in page.rows:
         if isinstance(row, PayloadRow) and len(row.payload) > VALUE_BYTES_MAX:

@@ -93,10 +93,10 @@ class NodeQueries:
         responder.serve(AUDIT, self._audit)
         responder.serve(DURABLE_OFFSET, self._durable_offset)
 
-    def _sight_of_member(self, sender: Identity) -> GrantFilter:
-        sight = GrantFilter(self._me, self._trust, sender)
-        sight.require_member()
-        return sight
+    def _authorizer_of_member(self, sender: Identity) -> GrantFilter:
+        authorizer = GrantFilter(self._me, self._trust, sender)
+        authorizer.require_member()
+        return authorizer
 
     async def _durable_offset(self, sender: Identity, asked: OffsetQuery) -> ReadOffset:
         if self._trust.book.probe(sender.tag, Action.OWN, Address.parse(asked.route)).allowed:
@@ -106,12 +106,12 @@ class NodeQueries:
         return ReadOffset(None, False)
 
     async def _latest(self, sender: Identity, asked: LatestQuery) -> LatestEvent:
-        sight = GrantFilter(self._me, self._trust, sender)
+        authorizer = GrantFilter(self._me, self._trust, sender)
         address = Address.parse(asked.route)
         # The grant is checked first: who may not read a route does not learn whether it is here.
-        sight.require_address(Action.PAYLOAD_OPEN, address)
+        authorizer.require_address(Action.PAYLOAD_OPEN, address)
         event = self._newest(address)
-        if event is None or not sight.opens(event):
+        if event is None or not authorizer.opens(event):
             return LatestEvent(None)
         return LatestEvent(msgspec.convert(queried_event(event), QueriedEvent))
 
@@ -128,12 +128,12 @@ class NodeQueries:
         return max(events, key=lambda event: event.ingest_time, default=None)
 
     async def _why(self, sender: Identity, asked: LineageQuery) -> Cause:
-        sight = self._sight_of_member(sender)
+        authorizer = self._authorizer_of_member(sender)
         tree = await self._lineage.causes(asked.event, asked.depth)
-        return filter_causes(tree, sight.may_read)
+        return filter_causes(tree, authorizer.may_read)
 
     async def _trace(self, sender: Identity, asked: TraceQuery) -> Trace:
-        sight = self._sight_of_member(sender)
+        authorizer = self._authorizer_of_member(sender)
         recorder = self._diagnostics.recorder
         try:
             wanted = bytes.fromhex(asked.trace) or None
@@ -146,12 +146,14 @@ class NodeQueries:
         if newest is None:
             return NO_TRACE
         shown = (
-            record for record in span_records if record.trace == newest.trace and sight.may_read(record.route)
+            record
+            for record in span_records
+            if record.trace == newest.trace and authorizer.may_read(record.route)
         )
         return Trace(newest.trace.hex(), newest.event, spans_of(shown, recorder.attributes, self._me.name))
 
     async def _new_spans(self, sender: Identity, asked: NewSpansQuery) -> NewSpans:
-        sight = self._sight_of_member(sender)
+        authorizer = self._authorizer_of_member(sender)
         recorder = self._diagnostics.recorder
         run = self._me.graph.incarnation.hex()
         place = asked.places.get(run, 0)
@@ -159,7 +161,7 @@ class NodeQueries:
         spans = [
             TracedSpan(record.trace.hex(), span)
             for record in span_records
-            if sight.may_read(record.route)
+            if authorizer.may_read(record.route)
             for span in spans_of([record], recorder.attributes, self._me.name)
         ]
         return NewSpans(run, first + len(span_records), spans, first - place)
@@ -173,14 +175,14 @@ class NodeQueries:
         return AuditTail(me.name, me.identity.node_pub.hex(), lines, first, not broken, broken)
 
     async def _refusals(self, sender: Identity, asked: Empty) -> RecentDenials:
-        sight = self._sight_of_member(sender)
+        authorizer = self._authorizer_of_member(sender)
         everything = self._me.is_ours(sender) or administers(self._trust.book, sender)
         return RecentDenials(
-            [row for row in self._diagnostics.refusals.recent if everything or sight.may_read(row.route)]
+            [row for row in self._diagnostics.refusals.recent if everything or authorizer.may_read(row.route)]
         )
 
     async def _exceptions(self, sender: Identity, asked: Empty) -> RecentExceptions:
-        if not self._sight_of_member(sender).may_read_free_text():
+        if not self._authorizer_of_member(sender).may_read_free_text():
             raise missing_grant(sender, Action.PAYLOAD_OPEN, ">", "see exceptions, which can hold any value")
         now_s = asyncio.get_running_loop().time()
         rows = [
@@ -201,7 +203,7 @@ class NodeQueries:
         return RecentExceptions(rows[:EXCEPTION_ROWS_MAX])
 
     async def _explain(self, sender: Identity, asked: ExplainQuery) -> Explanation:
-        self._sight_of_member(sender)
+        self._authorizer_of_member(sender)
         book = self._trust.book
         address = Address.parse(asked.route)
         name = sender.name if asked.who is None else asked.who

@@ -134,10 +134,10 @@ class Reporter:
         me = self._me
         connection = self._connection
         diagnostics = self._diagnostics
-        sight = GrantFilter(me, self._trust, sender)
-        sight.require_member()
-        sums = await self._sums_for(sender, sight)
-        voter = await self._voter_report(sight, elections=asked.elections)
+        authorizer = GrantFilter(me, self._trust, sender)
+        authorizer.require_member()
+        sums = await self._sums_for(sender, authorizer)
+        voter = await self._voter_report(authorizer, elections=asked.elections)
         files = list(own_files(me.context))
         echo_age_s = self._receiver.echo_age_s()
         grant_ends = (link.not_after_ms for grant in me.grants.values() for link in grant.links)
@@ -165,7 +165,7 @@ class Reporter:
             expires_ms={"identity": me.identity.not_after_ms, **self._voter.expires_ms},
             connection_ends_ms=self._connection_ends_ms(files),
             problems=self._problems(
-                sight, [*sums.backlogs, *self._endings(sender, files), *_late_events(me)]
+                authorizer, [*sums.backlogs, *self._endings(sender, files), *_late_events(me)]
             ),
             # Those of consumers are problems while they are retried, and then dead letters.
             failures=me.graph.failures()[0],
@@ -175,11 +175,11 @@ class Reporter:
             transport=dict(connection.transport.counters()),
             spans=diagnostics.recorder.counters(),
             shared=sum(
-                sight.may_read_address(bridge.route.addr) for bridge in self._bridges.outgoing.values()
+                authorizer.may_read_address(bridge.route.addr) for bridge in self._bridges.outgoing.values()
             ),
             totals=sums.totals,
-            tasks=self._task_rows(sender, sight),
-            connectors=[row for row in connectors if sight.may_read(row.route)],
+            tasks=self._task_rows(sender, authorizer),
+            connectors=[row for row in connectors if authorizer.may_read(row.route)],
             declares=self._consumer_runtime.declared(),
             campaigns=self._consumer_runtime.electorate.campaigns(),
             leads=self._consumer_runtime.electorate.leads(),
@@ -188,21 +188,21 @@ class Reporter:
             links=self._links(sender),
         )
 
-    def _task_rows(self, sender: Identity, sight: GrantFilter) -> list[TaskRow]:
-        rows = [row for row in self._consumer_runtime.task_rows() if sight.may_read(row.route)]
+    def _task_rows(self, sender: Identity, authorizer: GrantFilter) -> list[TaskRow]:
+        rows = [row for row in self._consumer_runtime.task_rows() if authorizer.may_read(row.route)]
         if len(rows) <= TASKS_MAX or self._me.is_ours(sender):
             return rows
         rows.sort(key=lambda row: (not row.gauges.get("dead_letters"), not row.counters.get("missed")))
         return rows[:TASKS_MAX]
 
-    async def _sums_for(self, sender: Identity, sight: GrantFilter) -> _Sums:
+    async def _sums_for(self, sender: Identity, authorizer: GrantFilter) -> _Sums:
         me = self._me
         now_ms = me.clock.mono_ms()
         self._sums = {key: sums for key, sums in self._sums.items() if now_ms < sums.until_ms}
         key = (sender.tag, self._trust.book.standing_of(sender.tag))
         if key in self._sums:
             return self._sums[key]
-        rows = await self._tables.whole(sight, RowsQuery(ACCOUNTING))
+        rows = await self._tables.whole(authorizer, RowsQuery(ACCOUNTING))
         count = len(rows.flow) + len(rows.queues)
         until_ms = me.clock.mono_ms() + 1000 * (count // MANY_ROWS)
         sums = _Sums(totals_of(rows.flow, rows.queues), backlog_problems(me.name, rows), until_ms)
@@ -233,7 +233,7 @@ class Reporter:
             return None
         return DiskSpace(usage.free, usage.total)
 
-    async def _voter_report(self, sight: GrantFilter, *, elections: bool) -> VoterReport | None:
+    async def _voter_report(self, authorizer: GrantFilter, *, elections: bool) -> VoterReport | None:
         control = self._voter.control
         if control is None:
             return None
@@ -243,7 +243,7 @@ class Reporter:
         saved = [
             SavedTask(task.text, task.election, changelog)
             for changelog in self._voter.changelogs()
-            if (task := TaskName.of_changelog(changelog)) is not None and sight.may_read(changelog)
+            if (task := TaskName.of_changelog(changelog)) is not None and authorizer.may_read(changelog)
         ]
         return VoterReport([control.status(), *led], True, saved)
 
@@ -257,7 +257,7 @@ class Reporter:
             for unheard in expected.unheard():
                 yield MemberRow(unheard.name, False, expected.listened_s)
 
-    def _problems(self, sight: GrantFilter, further: list[Problem]) -> list[Problem]:
+    def _problems(self, authorizer: GrantFilter, further: list[Problem]) -> list[Problem]:
         graphs = self._consumer_runtime.graphs()
         sources = [(ProblemKind.NODE, self._diagnostics.problems)]
         sources += ((ProblemKind.APP, graph.problems) for graph in graphs)
@@ -266,15 +266,15 @@ class Reporter:
             *self._clock_check.problems(),
             *self._control_log_problems(),
             *self._member_problems(),
-            *self._bridge_problems(sight),
+            *self._bridge_problems(authorizer),
             *further,
         ]
         forgotten = Counter[tuple[str, Severity]]()
         for kind, source in sources:
-            for severity, count in source.forgotten.items():
+            for severity, count in source.evicted.items():
                 forgotten[kind, severity] += count
         listed = shortlist(self._me.name, problems, forgotten)
-        return listed if sight.may_read_free_text() else without_free_text(self._me.name, listed)
+        return listed if authorizer.may_read_free_text() else without_free_text(self._me.name, listed)
 
     def _reported(self, kind: ProblemKind, problems: Problems) -> Iterator[Problem]:
         """The oldest come first: they are more likely to be the cause of the others."""
@@ -310,7 +310,7 @@ class Reporter:
             fix = f"choose the one that goes on: meshfold node decide {name} INCARNATION"
             yield Problem(ProblemKind.CLONE, name, "", text, fix)
 
-    def _bridge_problems(self, sight: GrantFilter) -> Iterator[Problem]:
+    def _bridge_problems(self, authorizer: GrantFilter) -> Iterator[Problem]:
         name = self._me.name
         bridges = [
             *(
@@ -321,7 +321,7 @@ class Reporter:
         ]
         for route, direction, state, stalled_s in bridges:
             problem = bridge_problem(name, f"bridge {direction} {route}", state, stalled_s)
-            if problem is not None and sight.may_read(route):
+            if problem is not None and authorizer.may_read(route):
                 yield problem
 
 

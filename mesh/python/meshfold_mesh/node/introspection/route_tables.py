@@ -84,22 +84,22 @@ class RouteTables:
 
         :raises GrantDenied: if the sender holds no grant
         """
-        sight = GrantFilter(self._me, self._trust, sender)
-        sight.require_member()
+        authorizer = GrantFilter(self._me, self._trust, sender)
+        authorizer.require_member()
         parts: list[Rows] = []
         size_bytes = 0
-        async for route, rows in self._by_route(sight, asked):
+        async for route, rows in self._by_route(authorizer, asked):
             parts.append(rows)
             size_bytes += len(msgspec.json.encode(rows))
             if size_bytes >= PAGE_BYTES:
                 return join_rows(parts, route)
         return join_rows(parts)
 
-    async def whole(self, sight: GrantFilter, asked: RowsQuery) -> Rows:
+    async def whole(self, authorizer: GrantFilter, asked: RowsQuery) -> Rows:
         """Return the rows of all pages, for use in this process."""
-        return join_rows([rows async for _, rows in self._by_route(sight, asked)])
+        return join_rows([rows async for _, rows in self._by_route(authorizer, asked)])
 
-    async def _by_route(self, sight: GrantFilter, asked: RowsQuery) -> AsyncIterator[tuple[str, Rows]]:
+    async def _by_route(self, authorizer: GrantFilter, asked: RowsQuery) -> AsyncIterator[tuple[str, Rows]]:
         self._receiver.mark_silent()
         tables = _Tables(
             me=self._me,
@@ -108,11 +108,11 @@ class RouteTables:
             bridges=self._bridges,
             consumer_runtime=self._consumer_runtime,
             outboxes=self._outboxes,
-            sight=sight,
+            authorizer=authorizer,
             asked=asked,
         )
         for place, route in enumerate(tables.route_names(), 1):
-            if sight.may_read(route):
+            if authorizer.may_read(route):
                 yield route, tables.rows_of(route)
             if not place % TURN_ROUTES:
                 await asyncio.sleep(0)
@@ -133,14 +133,14 @@ class _Tables:
         bridges: Bridges,
         consumer_runtime: ConsumerRuntime,
         outboxes: Callable[[], list[OutboxRow]],
-        sight: GrantFilter,
+        authorizer: GrantFilter,
         asked: RowsQuery,
     ) -> None:
         self._me = me
         self._directory = directory
         self._recorder = recorder
         self._bridges = bridges
-        self._sight = sight
+        self._authorizer = authorizer
         self._asked = asked
         #: the ids of the schemas that the rows so far have brought along
         self._described: set[str] = set()
@@ -212,7 +212,7 @@ class _Tables:
     def _flow_of(self, runner: TaskRunner) -> list[FlowRow]:
         rows = _with_producers(self._directory, runner.flow(self._me.name))
         event = runner.latest() if self._asked.values else None
-        if event is None or not self._sight.sees(Action.PAYLOAD_OPEN, runner.definition.inputs[0].addr):
+        if event is None or not self._authorizer.sees(Action.PAYLOAD_OPEN, runner.definition.inputs[0].addr):
             return rows
         return [msgspec.structs.replace(row, latest=preview_event(event)) for row in rows]
 
@@ -268,7 +268,7 @@ class _Tables:
         rows: list[FlowRow] = []
         for bridge in self._readers.get(name, ()):
             own = _with_producers(self._directory, bridge.flow(self._me.name))
-            if self._asked.values and self._sight.sees(Action.PAYLOAD_OPEN, bridge.route.addr):
+            if self._asked.values and self._authorizer.sees(Action.PAYLOAD_OPEN, bridge.route.addr):
                 latest = preview_event(bridge.latest())
                 own = [msgspec.structs.replace(row, latest=latest) for row in own]
             rows += own

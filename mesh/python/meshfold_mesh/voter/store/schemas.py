@@ -9,7 +9,7 @@ import msgspec
 from meshfold_core.errors import SchemaMismatch
 from meshfold_core.model.address import Address
 from meshfold_core.schema.changes import StepBudget
-from meshfold_core.schema.codec import canonical, identity_of, said
+from meshfold_core.schema.codec import canonical, identity_of, one_line
 from meshfold_core.schema.compatibility import check_successor
 from meshfold_core.schema.descriptor import parse_description
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX, outline_of
@@ -57,14 +57,14 @@ def _parse(description: bytes) -> dict[str, Any]:
         is_valid = False
     if not is_valid or len(descriptor["kind"]) > KIND_CHARACTERS_MAX:
         raise SchemaMismatch(
-            "not the description of a schema", expected="Schema.description", found=said(description)
+            "not the description of a schema", expected="Schema.description", found=one_line(description)
         )
     return descriptor
 
 
 def _check_new_version(route: str, outline: dict[str, Any], versions: list[int]) -> None:
     if outline["version"] in versions:
-        name = said(f"{outline['name']} v{outline['version']}")
+        name = one_line(f"{outline['name']} v{outline['version']}")
         raise SchemaMismatch(
             f"the description of {name} has more than {DESCRIPTION_BYTES_MAX} bytes,"
             f" so the voters cannot compare it with the earlier schemas of {route}",

@@ -25,14 +25,14 @@ from meshfold_native import route_of
 if TYPE_CHECKING:
     from meshfold_native import GraphBase
 
-__all__ = ("KeptWrites",)
+__all__ = ("WriteStore",)
 
 _Mark = tuple[bytes, bytes, int]
 #: Fields with a route, which is stored as its address and the id of its schema.
 _ROUTES: Final = ("target", "after_ack", "ack_route", "dead_letter")
 
 
-class Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class StoredWrite(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The stored form of a write. Routes are stored as their address and schema id."""
 
     version: int
@@ -56,7 +56,7 @@ class Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sending: bool
 
 
-class KeptWrites:
+class WriteStore:
     """The waiting writes of one graph in a keyspace, by number."""
 
     def __init__(self, store: Keyspace, name: str) -> None:
@@ -94,7 +94,7 @@ class KeptWrites:
         for entry in self._store.scan("write"):
             Format.GUARDED_WRITE.check_record(entry.value, self._store.path)
             try:
-                kept = msgspec.msgpack.decode(entry.value, type=Kept)
+                kept = msgspec.msgpack.decode(entry.value, type=StoredWrite)
             except msgspec.MsgspecError:
                 kept = None
             if kept is None or kept.version != Format.GUARDED_WRITE.version:
@@ -132,17 +132,19 @@ def _place(r: Route[Any] | None) -> tuple[str, bytes] | None:
     return None if r is None else (r.address, r.schema.id)
 
 
-def _packed(write: GuardedWrite[Any], sending: bool) -> Kept:
-    fields = {name: getattr(write, name) for name in Kept.__struct_fields__ if hasattr(write, name)}
+def _packed(write: GuardedWrite[Any], sending: bool) -> StoredWrite:
+    fields = {name: getattr(write, name) for name in StoredWrite.__struct_fields__ if hasattr(write, name)}
     fields |= {name: _place(fields[name]) for name in _ROUTES}
     fields["value"] = write.target.encode_value(write.value)
     if write.watermark is not None:
         r, least = write.watermark
         fields["watermark"] = r.address, r.schema.id, least
-    return Kept(version=Format.GUARDED_WRITE.version, sending=sending, **fields)
+    return StoredWrite(version=Format.GUARDED_WRITE.version, sending=sending, **fields)
 
 
-def _unpacked(number: int, kept: Kept, route_at: Callable[[str, bytes], Route[Any]]) -> GuardedWrite[Any]:
+def _unpacked(
+    number: int, kept: StoredWrite, route_at: Callable[[str, bytes], Route[Any]]
+) -> GuardedWrite[Any]:
     fields = msgspec.structs.asdict(kept)
     del fields["version"], fields["sending"]
     fields |= {name: route_at(*fields[name]) for name in _ROUTES if fields[name] is not None}

@@ -30,12 +30,12 @@ from meshfold_native import edges, find_event, operators, producers, published, 
 from meshfold_native import kept as native_kept
 
 if TYPE_CHECKING:
-    from meshfold_core.access.sight import Sight
+    from meshfold_core.access.authorizer import Authorizer
     from meshfold_core.features import Features
     from meshfold_core.flow.credit import CreditInfo
     from meshfold_core.kernel.kernel import Kernel
 
-__all__ = ("ANSWERS", "answer", "page", "visible")
+__all__ = ("HANDLERS", "page", "respond", "visible")
 
 #: Maximum size of a page in bytes. A larger row gets its own page.
 PAGE_BYTES_MAX: Final = 256 * 1024
@@ -43,10 +43,10 @@ PAGE_BYTES_MAX: Final = 256 * 1024
 TRACE_EVENTS_MAX: Final = 10_000
 
 Keyed: TypeAlias = Iterator[tuple[str, say.Row]]
-Handler: TypeAlias = "Callable[[Features, Sight, Any], Keyed]"
+Handler: TypeAlias = "Callable[[Features, Authorizer, Any], Keyed]"
 
 
-def page(keyed: Iterable[tuple[str, say.Row]], request: ask.Request) -> say.Answer:
+def page(keyed: Iterable[tuple[str, say.Row]], request: ask.Request) -> say.QueryResponse:
     """Return one page of rows that are sorted by key."""
     rows: list[say.Row] = []
     size = 0
@@ -56,18 +56,18 @@ def page(keyed: Iterable[tuple[str, say.Row]], request: ask.Request) -> say.Answ
             continue
         cost = len(msgspec.json.encode(row))
         if rows and (len(rows) >= request.limit or size + cost > PAGE_BYTES_MAX):
-            return say.Answer(rows, last)
+            return say.QueryResponse(rows, last)
         rows.append(row)
         size = size + cost
         last = key
-    return say.Answer(rows)
+    return say.QueryResponse(rows)
 
 
 def _number(value: int) -> str:
     return f"{value:020d}"
 
 
-def visible(graph: Kernel, sight: Sight, text: str, action: Action) -> Route[Any]:
+def visible(graph: Kernel, authorizer: Authorizer, text: str, action: Action) -> Route[Any]:
     """Return a route of the graph on which the reader may take an action.
 
     :raises WiringError: if the graph does not have the route, or the reader may not see it
@@ -75,13 +75,13 @@ def visible(graph: Kernel, sight: Sight, text: str, action: Action) -> Route[Any
     """
     address = Address.parse(text)
     known = route_of(graph, address.tag)
-    if known is None or not sight.sees(Action.META_READ, address):
+    if known is None or not authorizer.sees(Action.META_READ, address):
         raise WiringError(
             f"no route {address.short} in this graph",
             fix="list the routes with the query `catalog`",
             item=address.short,
         )
-    sight.require(action, known)
+    authorizer.require(action, known)
     return known
 
 
@@ -123,26 +123,26 @@ def _writes(features: Features) -> Iterator[tuple[str, str, Route[Any]]]:
             yield loop.name, "control loop", target
 
 
-def catalog(features: Features, sight: Sight, q: ask.Catalog) -> Keyed:
+def catalog(features: Features, authorizer: Authorizer, q: ask.Catalog) -> Keyed:
     """Yield the routes by address."""
     wanted = (r for r in features.kernel.routes() if r.address.startswith(q.prefix))
-    for row in _route_rows(features, (r for r in wanted if sight.sees(Action.META_READ, r.addr))):
+    for row in _route_rows(features, (r for r in wanted if authorizer.sees(Action.META_READ, r.addr))):
         yield row.address, row
 
 
-def describe(features: Features, sight: Sight, q: ask.Describe) -> Keyed:
+def describe(features: Features, authorizer: Authorizer, q: ask.Describe) -> Keyed:
     """Yield the route, its readers, its writers and its taints."""
-    r = visible(features.kernel, sight, q.route, Action.META_READ)
+    r = visible(features.kernel, authorizer, q.route, Action.META_READ)
     yield "0", next(_route_rows(features, [r]))
     parts: list[Handler] = [buffer_stats, writers, taints]
     for place, part in enumerate(parts, 1):
-        yield from ((f"{place} {key}", row) for key, row in part(features, sight, q))
+        yield from ((f"{place} {key}", row) for key, row in part(features, authorizer, q))
 
 
-def topology(features: Features, sight: Sight, q: ask.Topology) -> Keyed:
+def topology(features: Features, authorizer: Authorizer, q: ask.Topology) -> Keyed:
     """Yield routes, operators, readers and connections. Omit everything that touches a hidden route."""
-    seen = {r.address for r in features.kernel.routes() if sight.sees(Action.META_READ, r.addr)}
-    yield from ((f"0 {address}", row) for address, row in catalog(features, sight, ask.Catalog()))
+    seen = {r.address for r in features.kernel.routes() if authorizer.sees(Action.META_READ, r.addr)}
+    yield from ((f"0 {address}", row) for address, row in catalog(features, authorizer, ask.Catalog()))
     infos = operators(features.kernel)
     shown = [info for info in infos if all(r.address in seen for r in _touched(info))]
     for info in shown:
@@ -200,47 +200,47 @@ def _operator_row(info: Any) -> say.OperatorRow:
     )
 
 
-def latest(features: Features, sight: Sight, q: ask.Latest) -> Keyed:
+def latest(features: Features, authorizer: Authorizer, q: ask.Latest) -> Keyed:
     """Yield the newest event."""
-    event = features.kernel.latest(visible(features.kernel, sight, q.route, Action.PAYLOAD_OPEN))
-    if event is not None and sight.opens(event):
+    event = features.kernel.latest(visible(features.kernel, authorizer, q.route, Action.PAYLOAD_OPEN))
+    if event is not None and authorizer.opens(event):
         yield "0", say.EventRow(queried_event(event))
 
 
-def replay(features: Features, sight: Sight, q: ask.Replay) -> Keyed:
+def replay(features: Features, authorizer: Authorizer, q: ask.Replay) -> Keyed:
     """Yield the missing ranges, then the retained events."""
-    r = visible(features.kernel, sight, q.route, Action.PAYLOAD_OPEN)
-    sight.require(Action.REPLAY_READ, r)
+    r = visible(features.kernel, authorizer, q.route, Action.PAYLOAD_OPEN)
+    authorizer.require(Action.REPLAY_READ, r)
     replayed = features.kernel.replay(r, since=q.since, until=q.until)
     for place, (first, last) in enumerate(replayed.missing):
         yield f"0 {_number(place)}", say.GapRow(r.text, first, last)
     for place, event in enumerate(replayed.events):
-        if sight.opens(event):
+        if authorizer.opens(event):
             yield f"1 {_number(place)}", say.EventRow(queried_event(event))
 
 
-def _find(features: Features, sight: Sight, event: str, action: Action) -> Event[Any]:
+def _find(features: Features, authorizer: Authorizer, event: str, action: Action) -> Event[Any]:
     retained = find_event(features.kernel, *parse_event_id(event))
-    if retained is None or not sight.sees(Action.META_READ, retained.route.addr):
+    if retained is None or not authorizer.sees(Action.META_READ, retained.route.addr):
         raise WiringError(
             f"no event {event} is retained in this graph",
             fix="check the id, or ask the node that published the event",
             item=event,
         )
-    sight.require(action, retained.route)
+    authorizer.require(action, retained.route)
     return retained
 
 
-def trace(features: Features, sight: Sight, q: ask.Trace) -> Keyed:
+def trace(features: Features, authorizer: Authorizer, q: ask.Trace) -> Keyed:
     """Yield the causes of an event, breadth first. Each occurs once, so a forged cycle of ids ends."""
-    _find(features, sight, q.event, Action.META_READ)
+    _find(features, authorizer, q.event, Action.META_READ)
     waiting = [(q.event, 0)]
     seen = {q.event}
     number = 0
     while waiting and number < TRACE_EVENTS_MAX:
         identity, depth = waiting.pop(0)
         event = find_event(features.kernel, *parse_event_id(identity))
-        if event is None or not sight.sees(Action.META_READ, event.route.addr):
+        if event is None or not authorizer.sees(Action.META_READ, event.route.addr):
             yield _number(number), say.TraceRow(identity, depth, False)
         else:
             row = say.TraceRow(
@@ -261,10 +261,10 @@ def trace(features: Features, sight: Sight, q: ask.Trace) -> Keyed:
         number += 1
 
 
-def watermark(features: Features, sight: Sight, q: ask.Watermark) -> Keyed:
+def watermark(features: Features, authorizer: Authorizer, q: ask.Watermark) -> Keyed:
     """Yield the watermark of each stage that uses event time."""
     for info in operators(features.kernel):
-        if not all(sight.sees(Action.META_READ, r.addr) for r in _touched(info)):
+        if not all(authorizer.sees(Action.META_READ, r.addr) for r in _touched(info)):
             continue
         for place, stage in enumerate(info.stages):
             if "watermark" in stage.gauges:
@@ -272,13 +272,15 @@ def watermark(features: Features, sight: Sight, q: ask.Watermark) -> Keyed:
                 yield f"{_number(info.id)} {place:06d}", row
 
 
-def buffer_stats(features: Features, sight: Sight, q: ask.BufferStats) -> Keyed:
+def buffer_stats(features: Features, authorizer: Authorizer, q: ask.BufferStats) -> Keyed:
     """Yield the counters of the edges of one route, or of all visible routes."""
-    wanted = visible(features.kernel, sight, q.route, Action.META_READ).text if q.route is not None else None
+    wanted = (
+        visible(features.kernel, authorizer, q.route, Action.META_READ).text if q.route is not None else None
+    )
     for place, edge in enumerate(edges(features.kernel)):
         if wanted is not None and edge.route.text != wanted:
             continue
-        if wanted is None and not sight.sees(Action.META_READ, edge.route.addr):
+        if wanted is None and not authorizer.sees(Action.META_READ, edge.route.addr):
             continue
         c = edge.counters
         yield (
@@ -296,10 +298,10 @@ def buffer_stats(features: Features, sight: Sight, q: ask.BufferStats) -> Keyed:
         )
 
 
-def credit_stats(features: Features, sight: Sight, q: ask.CreditStats) -> Keyed:
+def credit_stats(features: Features, authorizer: Authorizer, q: ask.CreditStats) -> Keyed:
     """Yield the room of one route or of all visible routes, each followed by the edges that limit it."""
     wanted = (
-        [visible(features.kernel, sight, q.route, Action.META_READ)]
+        [visible(features.kernel, authorizer, q.route, Action.META_READ)]
         if q.route is not None
         else features.kernel.routes()
     )
@@ -307,7 +309,7 @@ def credit_stats(features: Features, sight: Sight, q: ask.CreditStats) -> Keyed:
     for info in credit_of_graph(features.kernel):
         windows.setdefault(info.route, []).append(info)
     for r in wanted:
-        if not sight.sees(Action.META_READ, r.addr):
+        if not authorizer.sees(Action.META_READ, r.addr):
             continue
         yield f"{r.address} 0", say.CreditRow(r.text, room_for(features.kernel, r))
         for place, info in enumerate(windows.get(r.text, ()), 1):
@@ -317,27 +319,27 @@ def credit_stats(features: Features, sight: Sight, q: ask.CreditStats) -> Keyed:
             yield f"{r.address} {place:06d}", say.EdgeCreditRow(**metrics)
 
 
-def shadow(features: Features, sight: Sight, q: ask.ShadowOf) -> Keyed:
+def shadow(features: Features, authorizer: Authorizer, q: ask.ShadowOf) -> Keyed:
     """Yield the state of one write binding."""
-    r = visible(features.kernel, sight, q.route, Action.META_READ)
+    r = visible(features.kernel, authorizer, q.route, Action.META_READ)
     installed = next((shadow for shadow in features.writes.shadows() if shadow.binding.request == r), None)
     if installed is None:
         raise WiringError(f"{r.text} is not bound here", fix="bind it with graph.writes.bind", item=r.text)
     for part in (installed.binding.desired, installed.binding.reported, installed.binding.effective):
-        sight.require(Action.PAYLOAD_OPEN, part)
+        authorizer.require(Action.PAYLOAD_OPEN, part)
     state = installed.state()
 
     def document(event: Event[Any] | None) -> dict[str, Any] | None:
-        return None if event is None or not sight.opens(event) else queried_event(event)
+        return None if event is None or not authorizer.opens(event) else queried_event(event)
 
     fields = {name: getattr(state, name) for name in say.ShadowRow.__struct_fields__ if name != "route"}
     fields |= {name: document(fields[name]) for name in ("desired", "reported", "effective", "ack")}
     yield "0", msgspec.convert(fields | {"route": r.text}, say.ShadowRow)
 
 
-def writers(features: Features, sight: Sight, q: ask.Writers) -> Keyed:
+def writers(features: Features, authorizer: Authorizer, q: ask.Writers) -> Keyed:
     """Yield the past and present writers of a route."""
-    r = visible(features.kernel, sight, q.route, Action.META_READ)
+    r = visible(features.kernel, authorizer, q.route, Action.META_READ)
     writing = [(name, kind) for name, kind, target in _writes(features) if target.address == r.address]
     if published(features.kernel, r):
         yield "0", say.WriterRow(r.text, features.kernel.name, "publish", published(features.kernel, r))
@@ -349,9 +351,9 @@ def writers(features: Features, sight: Sight, q: ask.Writers) -> Keyed:
         yield f"2 {producer}{incarnation}", say.WriterRow(r.text, producer, "remote", remote.last)
 
 
-def taints(features: Features, sight: Sight, q: ask.Taints) -> Keyed:
+def taints(features: Features, authorizer: Authorizer, q: ask.Taints) -> Keyed:
     """Yield the taint bound of the route, then each taint of its retained events."""
-    r = visible(features.kernel, sight, q.route, Action.META_READ)
+    r = visible(features.kernel, authorizer, q.route, Action.META_READ)
     bound = taint_bound(features.kernel, r)
     declared = None if bound.declared is None else sorted(map(str, bound.declared))
     yield "0", say.BoundRow(r.text, declared, sorted(map(str, bound.seen)))
@@ -363,9 +365,9 @@ def taints(features: Features, sight: Sight, q: ask.Taints) -> Keyed:
         yield f"1 {taint}", say.TaintRow(r.text, taint, events[0], len(events))
 
 
-def validate(features: Features, sight: Sight, q: ask.Validate) -> Keyed:
+def validate(features: Features, authorizer: Authorizer, q: ask.Validate) -> Keyed:
     """Yield problems of the wiring, failing observers and operators, and queues that lose events."""
-    sight.require_any(Action.VALIDATE)
+    authorizer.require_any(Action.VALIDATE)
     for place, problem in enumerate(wiring_problems(features)):
         yield f" {_number(place)}", say.ProblemRow("wiring", problem.route, f"{problem.what}; {problem.fix}")
     for place, edge in enumerate(edges(features.kernel)):
@@ -386,13 +388,13 @@ def validate(features: Features, sight: Sight, q: ask.Validate) -> Keyed:
         yield f"3 {_number(place)}", say.ProblemRow("failure", where, error)
 
 
-def explain_join(features: Features, sight: Sight, q: ask.ExplainJoin) -> Keyed:
+def explain_join(features: Features, authorizer: Authorizer, q: ask.ExplainJoin) -> Keyed:
     """Yield the joins by name. Omit joins with a hidden route."""
     shown = [
         record
         for record in features.joins.all()
         if q.name in (None, record.name)
-        and all(sight.sees(Action.META_READ, Address.parse(text)) for text in record.routes)
+        and all(authorizer.sees(Action.META_READ, Address.parse(text)) for text in record.routes)
     ]
     if q.name is not None and not shown:
         raise WiringError(
@@ -405,10 +407,10 @@ def explain_join(features: Features, sight: Sight, q: ask.ExplainJoin) -> Keyed:
         yield record.name, msgspec.convert(metrics, say.JoinRow)
 
 
-def open_payload(features: Features, sight: Sight, q: ask.OpenPayload) -> Keyed:
+def open_payload(features: Features, authorizer: Authorizer, q: ask.OpenPayload) -> Keyed:
     """Yield the payload of an event."""
-    event = _find(features, sight, q.event, Action.PAYLOAD_OPEN)
-    if not sight.opens(event):
+    event = _find(features, authorizer, q.event, Action.PAYLOAD_OPEN)
+    if not authorizer.opens(event):
         raise WiringError(
             f"event {q.event} is older than your grant allows",
             fix="ask the owner of the route for a grant that includes older events",
@@ -424,15 +426,15 @@ def open_payload(features: Features, sight: Sight, q: ask.OpenPayload) -> Keyed:
     yield "0", say.PayloadRow(q.event, event.payload)
 
 
-def audit(features: Features, sight: Sight, q: ask.Audit) -> Keyed:
+def audit(features: Features, authorizer: Authorizer, q: ask.Audit) -> Keyed:
     """Yield the audit entries about routes for which the reader has DEBUG_READ."""
-    sight.require_any(Action.DEBUG_READ)
+    authorizer.require_any(Action.DEBUG_READ)
     for entry in features.access.entries(q.since):
-        if entry.address is None or sight.sees(Action.DEBUG_READ, entry.address):
+        if entry.address is None or authorizer.sees(Action.DEBUG_READ, entry.address):
             yield _number(entry.number), say.AuditRow.of(entry)
 
 
-ANSWERS: Final[dict[type[Any], Handler]] = {
+HANDLERS: Final[dict[type[Any], Handler]] = {
     ask.Catalog: catalog,
     ask.Describe: describe,
     ask.Topology: topology,
@@ -453,10 +455,10 @@ ANSWERS: Final[dict[type[Any], Handler]] = {
 }
 
 
-def answer(features: Features, sight: Sight, request: ask.Request) -> say.Answer:
+def respond(features: Features, authorizer: Authorizer, request: ask.Request) -> say.QueryResponse:
     """Return one page. A `MeshfoldError` becomes a response with its code and message."""
     try:
         request.checked()
-        return page(ANSWERS[type(request.command)](features, sight, request.command), request)
+        return page(HANDLERS[type(request.command)](features, authorizer, request.command), request)
     except MeshfoldError as error:
-        return say.Answer(error=error.code, message=str(error))
+        return say.QueryResponse(error=error.code, message=str(error))

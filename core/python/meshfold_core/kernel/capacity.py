@@ -14,13 +14,13 @@ if TYPE_CHECKING:
     from meshfold_core.model.route import Route
     from meshfold_native import GraphBase
 
-__all__ = ("room_on",)
+__all__ = ("wait_for_capacity",)
 
 #: How often a waiting task checks for a deadlock, in seconds.
-_LOOK_S: Final = 1.0
+_POLL_S: Final = 1.0
 
 
-async def room_on(graph: GraphBase, r: Route[Any], since: float) -> None:
+async def wait_for_capacity(graph: GraphBase, r: Route[Any], since: float) -> None:
     """Wait until a route may have capacity for another event.
 
     :param since: when the task began to wait, by `time.monotonic`
@@ -34,7 +34,7 @@ async def room_on(graph: GraphBase, r: Route[Any], since: float) -> None:
         while not room.is_set():
             task_waits(graph, r, time.monotonic() - since)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_LOOK_S):
+                async with asyncio.timeout(_POLL_S):
                     await room.wait()
     finally:
         task_goes_on(graph)

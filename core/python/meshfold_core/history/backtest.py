@@ -19,12 +19,12 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_native import declare, push_events
 
-__all__ = ("run_trial",)
+__all__ = ("run_backtest",)
 
 Events = list[Event[Any]]
 
 
-def run_trial(
+def run_backtest(
     build: Callable[[Graph], object], inputs: Sequence[tuple[Route[Any], Events]]
 ) -> dict[Route[Any], Events]:
     """Return the events of each route that the operators write. See `History.through`."""

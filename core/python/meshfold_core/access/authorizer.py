@@ -13,10 +13,10 @@ if TYPE_CHECKING:
     from meshfold_core.model.registry import Action
     from meshfold_core.model.route import Route
 
-__all__ = ("OwnerSight", "PrincipalSight", "Sight")
+__all__ = ("Authorizer", "OwnerAuthorizer", "PrincipalAuthorizer")
 
 
-class Sight(Protocol):
+class Authorizer(Protocol):
     """The permissions of a reader, as queries and views need them."""
 
     def sees(self, action: Action, address: Address) -> bool:
@@ -42,7 +42,7 @@ class Sight(Protocol):
         ...
 
 
-class OwnerSight:
+class OwnerAuthorizer:
     """The permissions of the graph's owner: everything is allowed."""
 
     def sees(self, action: Action, address: Address) -> bool:
@@ -60,7 +60,7 @@ class OwnerSight:
         """Do nothing, because everything is allowed."""
 
 
-class PrincipalSight:
+class PrincipalAuthorizer:
     """The current permissions of one principal."""
 
     def __init__(self, access: Access, principal: Principal) -> None:

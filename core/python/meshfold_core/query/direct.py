@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 from meshfold_core.errors import FrameRejected, WiringError
 from meshfold_core.model.event import queried_event
 from meshfold_core.model.registry import Action
-from meshfold_core.query import answers
 from meshfold_core.query import commands as asked
+from meshfold_core.query import handlers
 from meshfold_core.query import rows as say
 
 if TYPE_CHECKING:
-    from meshfold_core.access.sight import Sight
+    from meshfold_core.access.authorizer import Authorizer
     from meshfold_core.features import Features
     from meshfold_core.kernel.kernel import Kernel
 
@@ -25,23 +25,27 @@ __all__ = ("ask", "watch")
 
 def ask(
     features: Features,
-    sight: Sight,
+    authorizer: Authorizer,
     command: asked.Command | str,
     limit: int,
     after: str,
     fields: dict[str, Any],
-) -> say.Answer:
+) -> say.QueryResponse:
     """Run one query; see `Graph.query`.
 
     `watch` blocks until its deadline, so do not call it inside an observer.
     """
     request = _request(command, limit, after, fields)
     if isinstance(request.command, asked.Watch):
-        return _watch(features, sight, request.command, request)
-    return answers.page(answers.ANSWERS[type(request.command)](features, sight, request.command), request)
+        return _watch(features, authorizer, request.command, request)
+    return handlers.page(
+        handlers.HANDLERS[type(request.command)](features, authorizer, request.command), request
+    )
 
 
-async def watch(graph: Kernel, sight: Sight, request: asked.Request, longest_s: float) -> say.Answer:
+async def watch(
+    graph: Kernel, authorizer: Authorizer, request: asked.Request, longest_s: float
+) -> say.QueryResponse:
     """Return the next events of a route without blocking a thread.
 
     Ends when there are enough events, or at the deadline.
@@ -52,7 +56,7 @@ async def watch(graph: Kernel, sight: Sight, request: asked.Request, longest_s: 
 
     request.checked()
     assert isinstance(request.command, asked.Watch)
-    r = answers.visible(graph, sight, request.command.route, Action.PAYLOAD_OPEN)
+    r = handlers.visible(graph, authorizer, request.command.route, Action.PAYLOAD_OPEN)
     rows: list[say.Row] = []
     with (
         graph.stream(r, replay_latest=False, overflow="drop_oldest") as stream,
@@ -60,10 +64,10 @@ async def watch(graph: Kernel, sight: Sight, request: asked.Request, longest_s: 
     ):
         async with asyncio.timeout(min(request.deadline_ms / 1000, longest_s)):
             async for event in stream:
-                if not sight.sees(Action.PAYLOAD_OPEN, r.addr):
+                if not authorizer.sees(Action.PAYLOAD_OPEN, r.addr):
                     break
                 try:
-                    if not sight.opens(event):
+                    if not authorizer.opens(event):
                         continue
                 except FrameRejected:
                     if not rows:
@@ -72,7 +76,7 @@ async def watch(graph: Kernel, sight: Sight, request: asked.Request, longest_s: 
                 rows.append(say.EventRow(queried_event(event)))
                 if len(rows) >= min(request.command.count, request.limit):
                     break
-    return say.Answer(rows)
+    return say.QueryResponse(rows)
 
 
 def _request(command: asked.Command | str, limit: int, after: str, fields: dict[str, Any]) -> asked.Request:
@@ -88,15 +92,17 @@ def _request(command: asked.Command | str, limit: int, after: str, fields: dict[
     return asked.Request(command, limit, after, deadline_ms).checked()
 
 
-def _watch(features: Features, sight: Sight, command: asked.Watch, request: asked.Request) -> say.Answer:
+def _watch(
+    features: Features, authorizer: Authorizer, command: asked.Watch, request: asked.Request
+) -> say.QueryResponse:
     """Return the next events, until there are enough or none arrived within the deadline."""
-    r = answers.visible(features.kernel, sight, command.route, Action.PAYLOAD_OPEN)
+    r = handlers.visible(features.kernel, authorizer, command.route, Action.PAYLOAD_OPEN)
     rows: list[say.Row] = []
     with features.kernel.stream(r, replay_latest=False, overflow="drop_oldest") as stream:
         for event in stream.blocking(request.deadline_ms / 1000):
-            if not sight.sees(Action.PAYLOAD_OPEN, r.addr):
+            if not authorizer.sees(Action.PAYLOAD_OPEN, r.addr):
                 break
             rows.append(say.EventRow(queried_event(event)))
             if len(rows) >= min(command.count, request.limit):
                 break
-    return say.Answer(rows)
+    return say.QueryResponse(rows)
