@@ -198,7 +198,7 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
     ],
     "subtract": [
         ("usual", {"a": 10.0, "types": {"b": int}}, "b < 3; out > 7.0"),
-        ("empty", {"a": 1, "b": 2}, "refused leave one out"),
+        ("empty", {"a": 1, "b": 2}, "refused omit one"),
         ("wrong", {"b": 1}, "a < True; ! takes number"),
         ("extreme", {"b": 1}, f"a < {MIN}; ! 64 bits"),
     ],

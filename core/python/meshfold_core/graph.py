@@ -373,7 +373,7 @@ class Graph(Kernel):
         :param lease: how long a consumer has to acknowledge an entry before it is redelivered
         :param retry: how often an entry is redelivered to a group before it goes to the dead-letter route,
             and the backoff between attempts. Later entries wait during the backoff; with `unordered`, only
-            those with the same key do. None: five attempts without backoff
+            those with the same key do. The default is five attempts without backoff
         :param block_timeout: how long a producer waits before `QueueFull` is raised. None means no limit
         :param weights: the relative share of each partition key under `weighted_fair`
         :param spill: a directory for entries that exceed the capacity, so that the mailbox is never full.

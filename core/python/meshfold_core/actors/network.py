@@ -652,7 +652,8 @@ class Network(Closing):
         >>> [event.kind for event in net.events(timeout=0)]
         ['started']
 
-        :param timeout: end after this many seconds without a report. None: end when the network stops
+        :param timeout: end after this many seconds without a report.
+            By default, the iteration ends when the network stops
         """
         timeout = None if timeout is None else to_seconds(timeout, "timeout")
         for event in self._runtime.reports.read(

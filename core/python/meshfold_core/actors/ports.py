@@ -78,8 +78,8 @@ class In(Generic[T]):
     Declare it in the class of the actor. The port is named after the attribute, without any trailing `_`.
 
     :param of: the type of the values: any type that `Schema.of` accepts, a `Schema`, or a `Var`
-    :param capacity: how many events may wait here, for other inputs or for the actor. Then producers wait.
-        None: 1,024 for the types `float`, `int` and `bool`, and 256 for all others
+    :param capacity: how many events may be queued here before producers block.
+        The default is 1,024 for the types `float`, `int` and `bool`, and 256 for all others
     :raises SchemaMismatch: if the type is not supported
     :raises WiringError: if the capacity is below 1
     """

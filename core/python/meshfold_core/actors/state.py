@@ -45,7 +45,7 @@ class Memory:
 
     state: Any
     pools: dict[str, dict[Any, Any]]
-    #: the pools that the tick which works on it has asked for
+    #: the pools that the current tick has opened
     opened: dict[str, Pool] = dataclasses.field(default_factory=dict, compare=False)
 
     def __reduce__(self) -> tuple[Any, ...]:

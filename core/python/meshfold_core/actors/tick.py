@@ -305,7 +305,7 @@ class Sender(Generic[T]):
         """Send a value. Without credit, wait for at most `timeout` seconds (None: no limit).
 
         :raises EncodeError: if the value does not match the type of the output
-        :raises WouldBlock: if there was no credit in that time, or at once inside an observer;
+        :raises WouldBlock: if there was no credit in that time, or immediately inside an observer;
             nothing was sent
         :raises WiringError: if the actor has stopped
         """

@@ -207,7 +207,7 @@ class Flow:
 
         :param ttl: more than 0, at most a year
         :param seed: the seed from which its values are computed. Its events record the seed and are tainted
-            DET_SEEDED_ENTROPY. None: they are tainted DET_NONREPLAYABLE
+            DET_SEEDED_ENTROPY. Without a seed, they are tainted DET_NONREPLAYABLE
         :raises WiringError: if `ttl` is out of range, or the route was used before
         """
         ttl = to_seconds(ttl, "ttl")

@@ -207,7 +207,7 @@ class Delivery(Generic[T]):
     def nack(self, *, retryable: bool = True, reason: str = "") -> None:
         """Return the entry for redelivery, after the backoff and before later entries. Idempotent.
 
-        :param retryable: False sends the entry to the dead-letter route at once
+        :param retryable: False sends the entry to the dead-letter route immediately
         :param reason: the reason that the dead-letter route shows
         :raises LeaseExpired: if the lease has expired
         """

@@ -213,7 +213,7 @@ class Expr:
     def round(self, digits: int | None = None, to: Rounding = "even") -> Expr:
         """The rounded number.
 
-        :param digits: the number of decimal digits to keep. None: the result is an int
+        :param digits: the number of decimal digits to keep. With None, the result is an int
         :param to: `even` is Python's `round`. `away` rounds ties away from zero. `up`, `down` and `zero`
             always round in that direction. All modes except `even` use the printed decimal form of a float,
             so 2.675 counts as a tie

@@ -164,7 +164,7 @@ class Payloads:
         :raises PayloadGone: if the payload is no longer available
         :raises PayloadDamaged: if a chunk does not match its hash
         :raises GrantDenied: if another node has the payload, and this one holds no grant with PAYLOAD_OPEN
-        :raises TransportTimeout: if that node does not answer
+        :raises TransportTimeout: if that node does not respond
         :raises WiringError: if waiting for that node would block the event loop of this one
         """
         carrier = self._event(event)

@@ -229,7 +229,7 @@ class TensorCodec:
     def from_lists(self, lists: list[Any]) -> Any:
         """Return nested lists as a tensor that is in no record.
 
-        Numbers that its dtype would cut off are rejected.
+        Numbers that its dtype would truncate are rejected.
         """
         dtype, axes = self.tensors[_BARE]
         tensor = numpy.array(lists, dtype, ndmin=len(axes))

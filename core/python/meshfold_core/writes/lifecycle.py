@@ -50,7 +50,7 @@ class Lifecycle(Generic[I, O]):
 
     :param matches: whether a reported value fulfils the target
     :param plan: returns the next request, given the target and the reported value (None before the first
-        report). None: always request the target
+        report). By default, the target itself is requested
     :param retry: the retry policy for the request of a step. Each retry happens in the first epoch after its
         backoff. The default is `Retry(7, backoff=1.0)`.
         A new report that does not fulfil the target begins the next step

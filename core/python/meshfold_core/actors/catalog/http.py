@@ -289,7 +289,7 @@ class HttpReply(Actor):
         self._partly[name] = parts
 
     def _part(self, tick: Tick[None]) -> tuple[str | None, Any]:
-        """Return the id of the request that an event belongs to, and what it adds to the answer."""
+        """Return the id of the request that an event belongs to, and what it adds to the response."""
         event = tick.event(tick.port)
         match tick.port:
             case "request":

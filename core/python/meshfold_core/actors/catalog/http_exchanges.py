@@ -40,7 +40,7 @@ class Listening(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """The answer to a request."""
+    """An HTTP response."""
 
     status: int
     body: bytes = b""

@@ -140,7 +140,7 @@ class Server:
         if self._stop.is_set():
             return Response(HTTPStatus.SERVICE_UNAVAILABLE)
         endpoints = (request.scope["server"], request.scope["client"])
-        # Once to wait for the answer, and once more to send it.
+        # Once to wait for the response, and once more to send it.
         self._listener.set_timeout(self._config.timeout + _LINGER_S, endpoints)
         response = await self._ask(event)
         self._listener.set_timeout(self._config.timeout + _LINGER_S, endpoints)
@@ -163,10 +163,10 @@ class Server:
         return event
 
     async def _ask(self, event: dict[str, Any]) -> Response:
-        """Pass a request to the network, and wait for the answer."""
+        """Pass a request to the network, and wait for the response."""
         name = event["id"]
         future = self._exchanges.waiting[name] = Future[Response]()
-        # From now on it cannot be cancelled, so that an answer never raises.
+        # From now on it cannot be cancelled, so that responding never raises.
         future.set_running_or_notify_cancel()
         answer = asyncio.wrap_future(future)
         self._waiting.add(name)

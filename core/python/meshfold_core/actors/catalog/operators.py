@@ -56,7 +56,7 @@ class _Operator(NamedTuple):
 
 
 class _Stages(Pipeline[Any]):
-    """A pipeline that is only asked for its stages."""
+    """A pipeline that is used only to build stages."""
 
     def take_stages(self) -> tuple[Stage, ...]:
         """An actor continues with its state, so it must not get the latest events of its inputs again."""

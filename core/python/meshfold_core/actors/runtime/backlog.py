@@ -236,7 +236,7 @@ class Backlog:
         return True
 
     def _watch(self) -> None:
-        """Ask to be called when an input may have room. A store looks by itself."""
+        """Register a callback for when an input may have capacity. A store polls instead."""
         with self._lock:
             slots = (
                 self._waiting.keys() - self._watched

@@ -49,7 +49,7 @@ _NO_OPERATOR: Final = 2**32 - 1
 class Host:
     """What the actors of a network share.
 
-    :param changed: tells the store that there is something to write. None: the network has no store
+    :param changed: notifies the store that there is something to write. None: the network has no store
     """
 
     graph: Kernel

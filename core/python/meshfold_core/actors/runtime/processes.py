@@ -92,7 +92,7 @@ class _Child:
             self._pipe.send(packed)
 
     def has_result(self) -> bool:
-        """Return whether the next tick has ended, so that `wait` returns at once."""
+        """Return whether the next tick has ended, so that `wait` returns immediately."""
         if self._ahead is None and self._readable.poll(0):
             with contextlib.suppress(EOFError, OSError):
                 self._ahead = self._pipe.recv()

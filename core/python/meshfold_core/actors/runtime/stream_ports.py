@@ -52,7 +52,7 @@ class StreamPorts:
         return route(self._network, name, f"{own}.opened", schema=FRAMES)
 
     def left(self, port: str) -> Route[str]:
-        """Return the route on which an input tells which streams it no longer reads."""
+        """Return the route on which an input reports which streams it no longer reads."""
         name, _, own = port.rpartition(".")
         return route(self._network, name, f"{own}.left", schema=Schema.str())
 
