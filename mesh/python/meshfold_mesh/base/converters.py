@@ -50,7 +50,7 @@ class Converters:
     def find(self, schema_id: bytes, description: bytes = b"") -> Convert:
         """Return the function that converts values of a schema to that of the route.
 
-        :raises SchemaMismatch: as `Schema.converter`, or if the schema was never described
+        :raises SchemaMismatch: the same as for `Schema.converter`, or if the schema was never described
         """
         schema = self._route.schema
         if schema_id == schema.id or schema_id in schema.upcasters:

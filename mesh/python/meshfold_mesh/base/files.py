@@ -72,7 +72,7 @@ def read_named(path: Path, bytes_max: int, item: str, *, fix: str = "") -> bytes
 def read_named_text(path: Path, bytes_max: int, item: str) -> str:
     """Return the content of a UTF-8 text file.
 
-    :raises ConfigError: as `read_named`, and if it is not UTF-8
+    :raises ConfigError: the same as for `read_named`, and if it is not UTF-8
     """
     raw = read_named(path, bytes_max, item)
     try:

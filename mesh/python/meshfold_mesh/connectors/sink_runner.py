@@ -151,7 +151,7 @@ class _SinkConnection:
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """Write events.
 
-        :raises Rejected: as `Sink.write`
+        :raises Rejected: the same as for `Sink.write`
         :raises OSError: for any other failure; the caller must then `connect` again
         """
         task = self._task

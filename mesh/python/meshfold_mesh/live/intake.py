@@ -71,7 +71,7 @@ class Intake:
     def events(self, batch: Batch, taints: Sequence[Taint] = ()) -> list[Event[Any]]:
         """Return the events of a batch, without duplicates from an earlier batch.
 
-        :raises SchemaMismatch: as `convert`
+        :raises SchemaMismatch: the same as for `convert`
         :raises DecodeError: if the sections are not a batch
         """
         payload = self.convert(batch.schema_id, batch.payload, batch.description)

@@ -1,4 +1,4 @@
-"""`CancelScope`: ends the `with` block of a node when the node cannot continue."""
+"""`CancelScope`: interrupts the `with` block of a node when the node cannot continue."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ log = get_logger("meshfold.node")
 
 
 def is_requested_end(error: BaseException) -> bool:
-    """Whether an exception ends a block on purpose, and not because something has failed.
+    """Return whether an exception is a deliberate shutdown rather than a failure.
 
-    Call it where the block runs.
+    Call it in the task or thread that runs the block.
     """
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_requested_end, error.exceptions))
     if isinstance(error, SystemExit):
         return error.code in (None, 0)
     if isinstance(error, asyncio.CancelledError):
-        # It also comes from awaiting another task that was cancelled.
+        # `CancelledError` is also raised by awaiting another task that was cancelled.
         try:
             task = asyncio.current_task()
         except RuntimeError:
@@ -34,10 +34,9 @@ def is_requested_end(error: BaseException) -> bool:
 
 
 class CancelScope:
-    """Ends a block with an error that only a restart of the program can repair,
-    as `asyncio.TaskGroup` ends its block.
+    """Interrupts a block with a fatal error, in the way that `asyncio.TaskGroup` does.
 
-    Create it in the task that runs the block.
+    It is for errors that only a restart of the program can fix. Create it in the task that runs the block.
     """
 
     def __init__(self) -> None:
@@ -59,7 +58,7 @@ class CancelScope:
         self._task = None
 
     def cancel(self, error: BaseException) -> None:
-        """End the block with this error. Later errors are ignored."""
+        """Interrupt the block with this error. Later errors are ignored."""
         if self._error is not None:
             return
         self._error = error
@@ -75,14 +74,17 @@ class CancelScope:
             self._cancelled = self._task.cancel()
 
     def leave(self) -> None:
-        """Record that the block has ended.
+        """Record that the block has exited.
 
-        An error no longer interrupts anything, and `exit` still raises it.
+        A later error no longer interrupts anything, but `exit` still raises it.
         """
         self._in_block = False
 
     def exit(self, kind: type[BaseException] | None) -> None:
-        """After the node has closed: raise the error instead of the interruption `kind` that it caused."""
+        """Raise the error in place of the interruption `kind` that it caused.
+
+        Call it after the node has closed.
+        """
         if self._error is None:
             return
         if self._task is not None and self._cancelled:

@@ -1,8 +1,8 @@
-"""`DurabilityCheck`: reports a problem if one node declares a route as live, and another as durable.
+"""Reports a problem if one node declares a route as live and another declares it as durable.
 
-The voters are asked about each route that this node begins to read, or to share live. They are asked again
-only while the route has no producer, or has the problem. So whichever side starts later finds the mismatch,
-and a mesh without one pays nothing afterwards.
+The node queries the voters for each route that it starts to read, or to share as a live route. It repeats the
+query only while the route has no producer or has this problem. Whichever side starts later therefore detects
+the mismatch, and a mesh without a mismatch has no ongoing cost.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from meshfold_mesh.rpc.voter_client import VoterClient
 
 __all__ = ("DurabilityCheck",)
 
-#: Seconds between two rounds of requests. The pause doubles, and is reset by a new route.
+#: Seconds between two rounds of queries. The interval doubles, and a new route resets it.
 PAUSE_S_MIN: Final = 2.0
 PAUSE_S_MAX: Final = 30.0
-#: Routes that one round asks about.
+#: Maximum number of routes that are queried in one round.
 ROUND_MAX: Final = 16
 
 _Use = Literal["reads", "publishes"]
@@ -37,24 +37,24 @@ _Use = Literal["reads", "publishes"]
 class _Pending:
     route: Route[Any]
     is_closed: Callable[[], bool]
-    #: whether the last round found a producer, and nothing stored.
-    #: A new durable producer looks like that for a moment
+    #: Whether the last round found a producer but no stored events. A new durable producer briefly looks the
+    #: same.
     seemed_live: bool = False
 
 
 class DurabilityCheck:
-    """See the module."""
+    """Checks the routes of one node, as the module docstring describes."""
 
     def __init__(self, scope: Scope, voters: VoterClient) -> None:
         self._scope = scope
         self._voters = voters
-        #: by use, address and whether it is declared as durable; in the order of their turns
+        #: Keyed by use, address and whether the route is declared as durable, in round-robin order.
         self._pending: dict[tuple[_Use, str, bool], _Pending] = {}
         self._added = asyncio.Event()
         self._is_running = False
 
     def add(self, use: _Use, route: Route[Any], is_closed: Callable[[], bool]) -> None:
-        """Check a route until the result is final, or its user is closed. Any thread may call it."""
+        """Check a route until the result is final or its user is closed. Thread-safe."""
         address = route.addr
         if address.plane == "read" and address.layer not in ("internal", "ephemeral", "site"):
             self._scope.call_soon_threadsafe(partial(self._add, use, route, is_closed))
@@ -78,7 +78,7 @@ class DurabilityCheck:
                 try:
                     is_final = await self._check(key[0], pending)
                 except MeshfoldError:
-                    # Other parts report missing voters and grants.
+                    # Other components report missing voters and grants.
                     is_final = False
                 del self._pending[key]
                 if not is_final:
@@ -86,7 +86,7 @@ class DurabilityCheck:
         self._is_running = False
 
     async def _check(self, use: _Use, pending: _Pending) -> bool:
-        """Report or clear the problem of a route. Return whether there is no need to ask again."""
+        """Report or clear the problem of a route. Return whether the result is final."""
         route = pending.route
         subject = f"{use} {route.text} {'durable' if route.is_durable else 'live'}"
         if pending.is_closed():

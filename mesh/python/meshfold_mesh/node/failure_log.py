@@ -1,6 +1,6 @@
 """Logs the exceptions of the observers and operators in a node's graph.
 
-The graph itself only counts them, and goes on.
+The graph itself only counts them and continues.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ _log = get_logger("meshfold.mesh")
 
 
 class FailureLog:
-    """Logs the newest failure whenever their number has doubled,
-    so that a function that always fails does not fill the log.
+    """Logs the newest failure each time the count doubles, so that a failing function cannot flood the
+    log.
     """
 
     def __init__(self, node: str, graph: Graph) -> None:

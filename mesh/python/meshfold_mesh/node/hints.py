@@ -1,8 +1,8 @@
-"""`Hints`: warns in the log of mistakes that would otherwise only be silent, such as a typo in a route.
+"""Logs warnings about mistakes that would otherwise go unnoticed, such as a typo in a route.
 
-A *look* follows some seconds after the start, and after each new reader. It asks the voters about routes that
-have brought nothing. A route whose producer has merely not started is no mistake, so a warning needs
-evidence: a similar name, or a producer that is not read. Each warning is given once.
+A check runs a few seconds after startup and after each new reader. It queries the voters about routes that
+have delivered no events. A producer that has simply not started yet is not a mistake, so a warning requires
+evidence: a similar route name, or a producer whose route is not read. Each warning is logged once.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ __all__ = ("Hints",)
 
 _log = get_logger("meshfold.mesh")
 
-#: Seconds until a look. It ends before the usual timeout of `Bridge.ready`.
+#: Seconds until a check. The check finishes before the default timeout of `Bridge.ready`.
 LOOK_S: Final = 3.0
-#: Routes of each kind that one look asks about.
+#: Maximum number of routes of each kind that one check queries.
 ASKED_MAX: Final = 8
-#: Warnings of one run.
+#: Maximum number of warnings in one run.
 WARNINGS_MAX: Final = 256
-#: How alike two names must be, from 0 to 1.
+#: The minimum similarity of two names, from 0 to 1.
 LIKENESS_MIN: Final = 0.85
 
 
 class Hints:
-    """See the module."""
+    """Checks the routes of one node, as the module docstring describes."""
 
     def __init__(
         self, me: ThisNode, trust: MeshTrust, scope: Scope, voters: VoterClient, bridges: Bridges
@@ -55,18 +55,18 @@ class Hints:
         self._is_due = False
         self._asked: set[str] = set()
         self._warnings: set[str] = set()
-        #: the inputs of consumers that the next look asks about
+        #: The inputs of consumers that the next check queries.
         self._consumed: list[Route[Any]] = []
         scope.defer(self._check_published)
 
     def look_soon(self) -> None:
-        """Have a look in a moment. Any thread may call it."""
+        """Schedule a check. Thread-safe."""
         if not self._is_due and not self._me.quiet:
             self._is_due = True
             self._scope.spawn_threadsafe("look", self._look)
 
     def consuming(self, route: Route[Any]) -> None:
-        """Have a look at the input of a new consumer. Any thread may call it."""
+        """Schedule a check of a new consumer's input. Thread-safe."""
         if len(self._consumed) < ASKED_MAX and not self._me.quiet:
             self._consumed.append(route)
         self.look_soon()
@@ -115,7 +115,7 @@ class Hints:
             and reader.state in ("starting", "ready")
             and not reader.counters["frames"]
         )
-        # Without voters there is nothing to say. Other parts report that.
+        # No hint is possible without the voters, and other components report that they are unavailable.
         with contextlib.suppress(MeshfoldError):
             for reader in list(islice(idle, ASKED_MAX)):
                 is_live = reader is self._bridges.incoming.get(reader.route.address)
@@ -150,7 +150,7 @@ class Hints:
         return await self._voters.ask_once(FIND_ROUTE, FindRoute(route.address))
 
     async def _explain(self, route: Route[Any], *, is_live: bool) -> str:
-        """Return why a route brings nothing; empty if it has a producer."""
+        """Return why a route delivers no events, or an empty string if it has a producer."""
         answer = await self._find(route)
         similar = answer.similar
         if not is_live:

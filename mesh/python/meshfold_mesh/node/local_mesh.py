@@ -1,4 +1,4 @@
-"""`LocalMesh`: server, authority and context of a mesh on this machine.
+"""`LocalMesh`: the server, authority and context of a mesh on this machine.
 
 `meshfold up` and the tests use it.
 """
@@ -23,19 +23,18 @@ __all__ = ("LocalMesh",)
 
 
 class LocalMesh:
-    """Owns an embedded server and the context of a mesh.
+    """A development mesh on this machine, with an embedded NATS server.
 
-    Stopping it ends both; the state stays in the folder.
+    Stopping it stops the server and removes the context, but the state remains in the directory. The mesh is
+    open: every node may read every route and lead every election.
 
-    The mesh is open, for development: every node may read everything and lead every election.
-
-    :param state_dir: folder of the state; it is created if needed, and locked while the mesh runs
-    :param name: the mesh's name, for `--context`
-    :param voters: names of the voters: one, or an odd number, of which a majority has to run
-    :param port: of the server; None lets the system pick one
-    :param sync_interval: `always` has the server sync each message to its disk before it acknowledges it.
-        With a duration such as `1s` storing is faster, but a power failure loses that much, and producers
-        have to store it again from their outboxes
+    :param state_dir: the state directory. It is created if needed, and locked while the mesh runs
+    :param name: the name of the mesh, for `--context`
+    :param voters: the names of the voters. Their number must be odd, and a majority must be running
+    :param port: the port of the server. None lets the operating system choose one
+    :param sync_interval: with `always`, the server syncs each message to disk before acknowledging it. With a
+        duration such as `1s`, writes are faster, but a power failure loses up to that interval, and producers
+        must resend those events from their outboxes
     """
 
     def __init__(
@@ -90,9 +89,9 @@ class LocalMesh:
         )
 
     def restart_server(self) -> int:
-        """Replace a server that died, and return its port, which is the same.
+        """Restart a server that has died, and return its port, which does not change.
 
-        :raises ConfigError: if it does not start
+        :raises ConfigError: if the server does not start
         """
         assert self.server is not None
         port = self.server.port
@@ -101,7 +100,7 @@ class LocalMesh:
         return port
 
     def announce(self, url: str) -> None:
-        """Write the context file with this URL for the nodes."""
+        """Write the context file, so that nodes connect to this URL."""
         assert self._authority is not None
         self.context = Context(
             self.name,
@@ -122,7 +121,7 @@ class LocalMesh:
         return Node.open(name, context=self.context.path)
 
     def grant(self, name: str, *capabilities: Capability) -> Grant:
-        """Issue a further grant to a node that is not open yet.
+        """Issue an additional grant to a node that is not open yet.
 
         For a running node, use `meshfold grant issue`.
         """

@@ -13,14 +13,14 @@ from meshfold_core.errors import TransportTimeout
 
 __all__ = ("LoopThread",)
 
-#: Seconds after which a close is hurried, and for which it is waited for after that.
+#: Seconds until a graceful close is forced, and seconds to wait after that.
 STOP_S: Final = 15.0
 
 
 class LoopThread:
     """Runs an event loop in a new thread.
 
-    The thread itself ends the last tasks and closes the loop, so no interrupt prevents that.
+    The thread itself cancels the remaining tasks and closes the loop, so an interrupt cannot prevent that.
     """
 
     def __init__(self, name: str) -> None:
@@ -36,7 +36,7 @@ class LoopThread:
             self._loop.close()
 
     def begin(self, opening: Coroutine[Any, Any, object]) -> None:
-        """Run `opening`. If it raises or is interrupted, the thread ends."""
+        """Run `opening`. If it raises or is interrupted, the thread stops."""
         try:
             # No timeout: each step of the start has its own, and a voter may wait for its server.
             asyncio.run_coroutine_threadsafe(opening, self._loop).result()
@@ -46,15 +46,17 @@ class LoopThread:
             raise
 
     def end(self, closing: Coroutine[Any, Any, None], hurry: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run `closing`, and end the thread.
+        """Run `closing`, and stop the thread.
 
-        Ctrl-C runs `hurry`, and is raised after the end. A further one is raised at once.
+        Ctrl-C runs `hurry`, and is re-raised after the thread has stopped. A second Ctrl-C is raised
+        immediately.
 
-        :raises TransportTimeout: if it has not ended in time. It goes on then, as after a further Ctrl-C
+        :raises TransportTimeout: if the thread does not stop in time. It keeps running, as it does after a
+            second Ctrl-C
         """
         closed = asyncio.run_coroutine_threadsafe(closing, self._loop)
         try:
-            # Not `join`: once it was interrupted, it does not wait again.
+            # Avoid `join`, which does not wait again once it has been interrupted.
             concurrent.futures.wait((closed,), STOP_S)
         finally:
             if not closed.done():

@@ -343,8 +343,8 @@ class Node:
             `block`, publish with `apublish` or from another thread, because the node's event loop does the
             sending. On a durable route, up to 262,144 events are buffered for the outbox, and then `reject`
             (the default) or `block` applies
-        :param grace: how long to keep sending without contact to a voter, if that should be shorter than the
-            grace period of the mesh. The minimum is 15 seconds. A consumer whose access is revoked in the
+        :param grace: how long to keep sending without contact with a voter, if that should be shorter than
+            the grace period of the mesh. The minimum is 15 seconds. A consumer whose access is revoked in the
             meantime can keep reading for that long. Afterwards, events are buffered on this node
         :param outbox_bytes: for a route with `retention`, the size of its outbox on this node's disk.
             Defaults to 256 MiB

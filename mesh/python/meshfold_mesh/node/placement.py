@@ -1,6 +1,4 @@
-"""`NodePlacement`: runs the part of a network that belongs to one node,
-and connects it to the other nodes.
-"""
+"""`NodePlacement`: runs one node's part of an actor network, and connects it to the other nodes."""
 
 from __future__ import annotations
 
@@ -28,33 +26,33 @@ if TYPE_CHECKING:
 
 __all__ = ("NodePlacement",)
 
-#: Seconds that a start waits until the broker takes the events of a live output.
+#: Seconds that a start waits for the broker to accept the events of a live output.
 READY_S: Final = 60.0
 #: The default of `capacity`.
 WINDOW_EVENTS: Final = 4096
 
 
 class NodePlacement:
-    """Places a network on a node: `Network(graph, name, placement=NodePlacement(node))`.
+    """Places an actor network on a node: `Network(graph, name, placement=NodePlacement(node))`.
 
-    Use one for each network.
-
-    The node runs the actors that were added with its name as `on`, and those without `on`.
-    The graph decides the rest:
+    Create one placement for each network. The node runs the actors whose `on` is its name, and those without
+    `on`. The rest depends on the graph that contains the network:
 
     - **In the function of `Node.pipeline`**, the network is part of that consumer. Its connections between
-      nodes are durable routes, which deliver each event once. Lossy connections are live.
-    - **In `node.graph`**, all connections are live, nothing is saved, and the network can be edited while it
-      runs. Starting, editing and stopping wait for the node, so in its event loop use `asyncio.to_thread`.
+      nodes are durable routes, which deliver each event exactly once. Lossy connections are live.
+    - **In `node.graph`**, all connections are live, nothing is saved, and you can edit the network while it
+      runs. Starting, editing and stopping block until the node has responded, so use `asyncio.to_thread` in
+      the node's event loop.
 
-    Without the grants to publish and read these routes,
-    `Node.pipeline` or `Network.start` raises `GrantDenied`.
+    If the node has no grants to publish and read these routes, `Node.pipeline` or `Network.start` raises
+    `GrantDenied`.
 
-    :param capacity: in a consumer, an output waits while a reader lacks so many of its events, or 64 frames
-        of byte streams. Connections with `durable=True` do not wait for their reader. None: 4,096
-    :param retention: in a consumer, the retention of the routes of its outputs, with `retention_bytes`,
-        as for `route`. None: seven days
-    :raises WiringError: for a capacity below 1
+    :param capacity: in a consumer, an output applies backpressure while a reader lags by this many events, or
+        by 64 frames of a byte stream. Connections with `durable=True` do not wait for their reader. Defaults
+        to 4,096
+    :param retention: in a consumer, the retention of the output routes. It and `retention_bytes` have the
+        same meaning as for `route`. Defaults to seven days
+    :raises WiringError: if `capacity` is less than 1
     """
 
     def __init__(
@@ -73,9 +71,9 @@ class NodePlacement:
         self._capacity = capacity
         self._retention = retention
         self._retention_bytes = retention_bytes
-        #: of the consumer that has the network, if one does
+        #: The hooks of the consumer that contains the network, if any.
         self._hooks: ConsumerHooks | None = None
-        #: the open bridges by route, direction (True: it leaves) and whether it may lose events
+        #: The open bridges, by route, direction (True for outgoing) and whether they may lose events.
         self._bridges: dict[tuple[Route[Any], bool, bool], Bridge] = {}
         self._wanted: list[tuple[Route[Any], bool, bool]] = []
 
@@ -178,9 +176,9 @@ class NodePlacement:
         return self._node.share(r, flow=flow)
 
     def _close(self, now: Callable[[Route[Any], bool], bool]) -> None:
-        """Close some of the bridges that are no longer wanted.
+        """Close the selected bridges that are no longer needed.
 
-        A node that has stopped has closed them itself.
+        A node that has stopped has already closed them.
         """
         if self._connected():
             self._require_outside()

@@ -1,10 +1,10 @@
-"""`ReplicaProcess`: what a node does beyond the usual if it is one of several processes under one name.
+"""The additional duties of a node that is one of several replicas of a member.
 
-It `prepare`s its folder before the node starts. While the node runs, one of the replicas also runs the
-handlers (`replica_consumers.py`), and one **visits** the replicas that are gone:
-it starts each as a node for a moment, until its outbox is sent.
+`ReplicaProcess.prepare` sets up the replica's folder before the node starts. While the node runs, one replica
+also runs the handlers (see `replica_consumers.py`), and one recovers the outboxes of stopped replicas. It
+does so by briefly starting each of them as a node (a **visit**) until its outbox has been sent.
 
-Invariant: a folder is used by one process at a time, because every node locks its folder while it runs.
+Invariant: only one process at a time uses a folder, because every node locks its folder while it runs.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 __all__ = ("ReplicaProcess",)
 
-#: Seconds between two looks for replicas that are gone, and the longest visit.
+#: Seconds between checks for stopped replicas, and the maximum duration of a visit.
 SWEEP_S: Final = 5.0
 VISIT_S: Final = 10.0
 #: Seconds that a start waits for a lock, and between two attempts.
@@ -55,10 +55,10 @@ LOCK_AGAIN_S: Final = 0.05
 
 
 class ReplicaProcess:
-    """One replica of a member. It claims its folder when it is made.
+    """One replica of a member. It claims its folder when it is created.
 
-    :param member: the enrolment of the member, and `context` the member's
-    :param run_node: runs another node in this process, from a name, a context and options of `Node`
+    :param member: the enrolment of the member; `context` is the member's context
+    :param run_node: runs another node in this process, given a name, a context and options of `Node`
     :raises ConfigError: if the member cannot have replicas, or no folder can be claimed
     """
 
@@ -84,7 +84,10 @@ class ReplicaProcess:
         self._member_is_unvisited = member.store.restart_state.outboxes_path.exists()
 
     async def prepare(self) -> Enrolment:
-        """Have the replica admitted if it is new, and lock its folder. Raises as entering a node does."""
+        """Enrol the replica if it is new, and lock its folder.
+
+        It raises the same errors as entering a node.
+        """
         path = self.folder.path
         if not MemberFolder.exists(path):
             admitting = replica_lock(self._replicas, "admitting")
@@ -93,7 +96,7 @@ class ReplicaProcess:
                 await self._have_admitted()
         enrolment = MemberFolder.open(path).enrolment()
         with as_config_error("start a replica"):
-            # Another replica may be visiting it.
+            # Another replica may be recovering its outbox.
             running = enrolment.store.restart_state.lock
             await _wait_for(running)
             try:
@@ -115,7 +118,7 @@ class ReplicaProcess:
             )
 
     def start(self, session: Session) -> None:
-        """Look for replicas that are gone, until the node ends."""
+        """Check periodically for stopped replicas, until the node stops."""
         scope = session.handler_scope.child("replicas")
         scope.defer(self._sweeping.release)
         scope.every("sweeping", SWEEP_S, partial(self._sweep, session, scope), at_once=False)
@@ -140,9 +143,9 @@ class ReplicaProcess:
         self._member_is_unvisited = False
 
     async def _visit(self, name: str, context: Context, on_sent: Callable[[], Any]) -> None:
-        """A long backlog takes several visits.
+        """Run a stopped replica for up to `VISIT_S`, so that it sends its outbox.
 
-        Between them, a process that has claimed the folder can start.
+        A large backlog takes several visits. Between them, a process that has claimed the folder can start.
         """
         async with self._run_node(name, context, stays=False) as (session, _):
             with contextlib.suppress(TimeoutError):

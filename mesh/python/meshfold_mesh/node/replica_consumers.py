@@ -1,9 +1,8 @@
-"""`ReplicaConsumers`: runs the handlers of a member, and its pipelines that publish,
-in one of its replicas at a time.
+"""Runs a member's handlers and publishing pipelines in only one of its replicas at a time.
 
-The replica that gets the lock also runs the member itself as a node, and gives it the handlers. So offsets
-and dead letters stay in the member's folder and under its name, whichever process has them, and also if the
-member runs without replicas.
+The replica that acquires the lock also runs the member itself as a node, and runs the handlers on that node.
+Offsets and dead letters therefore stay in the member's folder and under its name, regardless of which process
+runs the handlers, and even if the member later runs without replicas.
 """
 
 from __future__ import annotations
@@ -44,23 +43,22 @@ __all__ = ("CompanionNode", "ReplicaConsumers")
 
 #: Seconds between two attempts to take the handlers over.
 LOOK_S: Final = 0.5
-#: Looks after which it is a problem that the other replica does not run a handler.
+#: Number of checks after which a handler that the active replica does not run is reported as a problem.
 MISSED_MAX: Final = 20
 BACKOFF: Final = Backoff(1.0, 10.0)
 
 
 class CompanionNode(NamedTuple):
-    """A further node that a replica runs."""
+    """An additional node that a replica runs."""
 
     session: Session
     pipes: PipelineRunner
 
 
 class _Finishing:
-    """Calls a handler.
+    """Calls a handler, and waits for its result and for its published events to be stored.
 
-    Waits for its result, and until what it has published is on the disk of its replica,
-    or with failover at the broker.
+    The events must be on the replica's disk or, with failover, at the broker.
     """
 
     def __init__(
@@ -83,7 +81,7 @@ class _Finishing:
 
 
 class _SharedConsumer(Supervised, Consumer):
-    """A handler or a pipeline as one replica has it.
+    """One replica's handle for a handler or pipeline.
 
     It is ready immediately while another replica runs the handlers.
     """
@@ -92,13 +90,13 @@ class _SharedConsumer(Supervised, Consumer):
         super().__init__(scope, what)
         self.name = what.removeprefix("the consumer ")
         self._start = start
-        #: the newest run, and the node that has it
+        #: The newest run, and the node that runs it.
         self._run: Consumer | None = None
         self._member: CompanionNode | None = None
         self._scope.defer(self._close_run)
 
     def run_on(self, member: CompanionNode) -> None:
-        """Run as the member, unless it does that already."""
+        """Start running on the member's node, unless that is already the case."""
         if member is not self._member and not self._scope.closing:
             try:
                 self._run = self._start(member)
@@ -111,7 +109,7 @@ class _SharedConsumer(Supervised, Consumer):
                 self._recover()
 
     def stand_by(self) -> None:
-        """Learn that this replica does not run the handlers."""
+        """Become a standby, because this replica does not run the handlers."""
         self._become_ready()
 
     @property
@@ -192,7 +190,7 @@ class ReplicaConsumers:
     def add(
         self, replica: Session, route: Route[Any], spec: HandlerSpec, options: ConsumerOptions | None
     ) -> Consumer:
-        """Declare a handler. Takes and raises what `Session.run_handler` does."""
+        """Declare a handler. The parameters and errors are those of `Session.run_handler`."""
         name = f"{spec.name} of {route.text}" if options is None else options.name
         if name in self._keys():
             raise name_in_use(name, "handler")
@@ -243,7 +241,7 @@ class ReplicaConsumers:
             consumer.stand_by()
 
     def _check_list(self, scope: Scope) -> None:
-        """Report the handlers that this replica has, and the one that runs the handlers has not."""
+        """Report the handlers that this replica declares but the active replica does not."""
         listed: list[str] = []
         with contextlib.suppress(OSError):
             listed = self._list.read_text().split("\n")

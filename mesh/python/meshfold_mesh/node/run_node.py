@@ -21,10 +21,10 @@ async def run_node(
 ) -> None:
     """Run a node and its app until SIGTERM, SIGINT or SIGHUP. Then flush the bridges and stop.
 
-    A signal also ends a start that waits for the server.
+    A signal also interrupts a start that is waiting for the server.
 
     :param on_ready: called when the node is connected
-    :raises MeshfoldError: as entering the node does, or as the app does
+    :raises MeshfoldError: the errors from entering the node, or from the app
     """
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()

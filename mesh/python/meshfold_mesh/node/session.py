@@ -1,8 +1,11 @@
-"""`Session`: the parts of a node between connect and close. It creates them, and orders their start and end.
+"""`Session`: creates the components of a connected node, and orders their startup and shutdown.
 
-Start: restore the state on disk, connect, open the control log of a voter, answer queries, get keys, send
-heartbeats. A node that has joined once does not wait for what needs the mesh (`startup.py`). End: flush the
-bridges, send a last heartbeat, drain the transport, save the state, close the control log.
+At startup, the node restores its state from disk, connects, opens the control log if it is a voter, starts
+serving queries, fetches keys, and starts sending heartbeats. A node that has joined before does not wait for
+the steps that need the mesh (see `startup.py`).
+
+At shutdown, it flushes the bridges, sends a final heartbeat, drains the transport, saves its state, and
+closes the control log.
 """
 
 from __future__ import annotations
@@ -91,33 +94,33 @@ __all__ = ("Session",)
 
 B = TypeVar("B", bound=Bridge)
 
-#: Seconds that the program of a failed node has to leave its block. After that the node closes by itself.
+#: Seconds that the program of a failed node has to exit its block. After that, the node closes itself.
 LEAVE_S: Final = 5.0
 
 
 class _Stages(NamedTuple):
-    """The scopes of a node. They close from the last to the first."""
+    """The scopes of a node. They close in reverse order."""
 
     control_log: Scope
-    #: keys, policy and audit log on the disk
+    #: keys, policy and audit log on disk
     state: Scope
     connection: Scope
-    #: answers and heartbeats
+    #: query handlers and heartbeats
     presence: Scope
-    #: what a voter does, renewals, and checks
+    #: the voter role, renewals and checks
     services: Scope
     live: Scope
     durable: Scope
     work: Scope
-    #: they outlive the handlers, which may call this node
+    #: served calls, which outlive the handlers because those may call this node
     calls: Scope
     handlers: Scope
-    #: the rest of a start without the mesh
+    #: the remaining startup steps after an offline start
     arrival: Scope
 
 
 class _Presence(NamedTuple):
-    """The parts by which a node stays a member, and knows the others."""
+    """The components that maintain a node's membership and its knowledge of other members."""
 
     clock_check: ClockCheck
     credentials: Credentials
@@ -131,16 +134,18 @@ class _Presence(NamedTuple):
 
 
 class _Clients(NamedTuple):
-    """What asks the owners of routes."""
+    """The clients that send requests to the owners of routes."""
 
     writes: WriteClient
     payloads: PayloadClient
 
 
 class Session:
-    """The running parts of one node. Only `Node` and its delegates know it. Other parts get what they use.
+    """The running components of one node.
 
-    :param fail: ends the block of the node with the error of a part that has failed
+    Only `Node` and its delegates use the session. Other components receive only the objects that they need.
+
+    :param fail: interrupts the node's `with` block with the error of a failed component
     """
 
     def __init__(
@@ -188,8 +193,8 @@ class Session:
         )
         clock_check = ClockCheck(me, trust, requester, responder)
         self.voter = self._create_voter_role(clock_check)
-        # The live parts end in reverse order, so the bridges are flushed when the others have delivered what
-        # they still had.
+        # The live components stop in reverse order, so the bridges are flushed after the others have
+        # delivered their remaining events.
         bridge_scope = stages.live.child("bridges")
         stages.live.defer(partial(_close_bridges, bridge_scope))
         self.presence = self._create_presence(clock_check)
@@ -474,14 +479,14 @@ class Session:
             link_runner=self.clients.writes.link_runner,
         )
         made = Calls(self.me, self.trust, recorder, self.bridge_factory, self._stages.calls, make_client)
-        # Two threads may be the first to ask.
+        # Two threads may reach this point at the same time.
         calls: Calls = vars(self).setdefault("calls", made)
         return calls
 
     def shared(self, route: Route[Any]) -> Publisher | None:
-        """Return the open bridge that shares a route.
+        """Return the open publisher of a route, or None.
 
-        For a route that is declared as durable, only one that stores it.
+        For a route that is declared as durable, only a durable publisher counts.
         """
         live = None if route.is_durable else self.bridges.outgoing.get(route.address)
         return self.store.shared(route.address) or (None if live is None or live.state == "closed" else live)
@@ -493,7 +498,10 @@ class Session:
         return self._checked("publishes", self.bridge_factory.share(route, express, fence, flow))
 
     def read(self, route: Route[Any], options: ReadOptions | None) -> Bridge:
-        """Read a route into the graph: from the store with these options, else live. See `Node.read`."""
+        """Read a route into the graph: from the store if options are given, and otherwise live.
+
+        See `Node.read`.
+        """
         self.presence.hints.look_soon()
         bridge = (
             self.bridge_factory.read(route) if options is None else self.store.routes.read(route, options)
@@ -521,7 +529,7 @@ class Session:
     ) -> Bridge | Consumer:
         """Start a handler. See `Node.on`.
 
-        :param options: None for a live route, and for latest values
+        :param options: None for a live or `latest` route
         """
         if options is not None:
             from meshfold_mesh.consumers.handlers.handler_runner import handler_tasks
@@ -540,14 +548,14 @@ class Session:
         return LiveHandler(self.me.graph, self.diagnostics.recorder, self._stages.handlers, route, spec, read)
 
     def start_handler(self, task: HandlerDefinition, *others: HandlerDefinition) -> Consumer:
-        """Start a handler of a durable route, or a sink. Raises as `Node.on`."""
+        """Start a handler of a durable route, or a sink. It raises the errors of `Node.on`."""
         consumer = self.consumer_runtime.consumers.start(task.options, [task, *others])
         self.presence.hints.consuming(task.route)
         self.check_durability("reads", task.route, lambda: consumer.state == "closed")
         return consumer
 
     def site_parts(self) -> LinkParts:
-        """Return the parts that links between sites need."""
+        """Return the components that the links between sites need."""
         from meshfold_mesh.sites.parts import LinkParts
 
         return LinkParts(
@@ -566,15 +574,15 @@ class Session:
         )
 
     async def start(self, wait_s: float | None, *, needs_keys: bool, is_command: bool) -> None:
-        """Connect and take part, or start alone. After an error, `close` ends what was started.
+        """Connect and join the mesh, or start offline. After an error, `close` stops whatever was started.
 
-        :param wait_s: seconds that a node which cannot start alone waits for a server that cannot be reached.
-            None: a voter waits until it can, others do not wait.
-        :param needs_keys: False for a node that only sends queries; it also starts if no voter answers
-        :param is_command: whether the node is of no use without its mesh
-        :raises TransportClosed: if the broker cannot be reached
-        :raises TransportTimeout: if no voter answers
-        :raises MeshfoldError: as the parts raise
+        :param wait_s: seconds that a node which cannot start offline waits for an unreachable server. With
+            None, a voter waits indefinitely and other nodes do not wait
+        :param needs_keys: False for a node that only sends queries, which starts even if no voter responds
+        :param is_command: whether the node is useless without its mesh
+        :raises TransportClosed: if the broker is unreachable
+        :raises TransportTimeout: if no voter responds
+        :raises MeshfoldError: the errors of the components
         """
         me = self.me
         diagnostics = self.diagnostics
@@ -598,16 +606,16 @@ class Session:
             self.store.resume()
 
     def _can_start_alone(self) -> bool:
-        """Whether this node has joined its mesh, or has run in it.
+        """Return whether this node can start offline, because it has joined its mesh or has run in it before.
 
-        A voter is a part of what the others wait for.
+        A voter cannot, because it is part of the mesh that the other nodes wait for.
         """
         me = self.me
         has_joined = bool(me.context.member or self.trust.policy.record.signatures)
         return has_joined and me.identity.tag not in self.trust.known_voters.replicas
 
     def _steps(self, wait_s: float, needs_keys: bool) -> list[Step]:
-        """The part of the start that needs the mesh."""
+        """Return the startup steps that need the mesh."""
         return [
             partial(self._connect, wait_s),
             self._trace_hops,
@@ -627,7 +635,7 @@ class Session:
             await recorder.hops.start(connection.transport, connection.subjects.inbox(self.me.identity.tag))
 
     async def _answer(self) -> None:
-        # Another process may run as a quiet node. Queries for it are not ours to answer.
+        # Another process may run under a quiet node's name, and that process serves its queries.
         if not self.me.quiet:
             await self.responder.start()
 
@@ -645,9 +653,9 @@ class Session:
         self.presence.hints.look_soon()
 
     def _is_persistent(self) -> bool:
-        """Whether this node keeps state on disk.
+        """Return whether this node keeps state on disk.
 
-        The operator may run many times at once; only one of them does.
+        Many operator processes can run concurrently, but only one of them keeps state.
         """
         me = self.me
         if me.quiet or me.identity.name != OPERATOR:
@@ -678,11 +686,17 @@ class Session:
         fail(error)
 
     async def close(self) -> None:
-        """Flush, say goodbye and stop. Idempotent. Raises as `Scope.close`."""
+        """Flush the bridges, send the final heartbeat and stop.
+
+        Idempotent. It raises the errors of `Scope.close`.
+        """
         await self.scope.close()
 
 
 async def _close_bridges(scope: Scope) -> None:
-    """A bridge that cannot be flushed has logged that, and has counted its events as lost."""
+    """Close the bridges and ignore errors.
+
+    A bridge that fails to flush logs that and counts its events as lost.
+    """
     with contextlib.suppress(MeshfoldError):
         await scope.close()

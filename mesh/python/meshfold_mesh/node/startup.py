@@ -1,7 +1,8 @@
-"""`start_in_background`: the steps of a node's start that need the broker or a voter.
+"""Runs the startup steps of a node that need the broker or a voter.
 
-A node that has joined once does not wait for them. It **starts alone**: its program runs and records, and the
-steps are repeated in the background until they succeed. Other nodes wait for them, in `start_within`.
+A node that has joined before does not wait for these steps. It starts offline: its program runs and records
+events, while `start_in_background` retries the steps until they succeed. Other nodes wait for the steps in
+`start_within`.
 """
 
 from __future__ import annotations
@@ -26,29 +27,30 @@ from meshfold_core.logs import get_logger
 
 __all__ = ("Step", "start_in_background", "start_within")
 
-#: Seconds after which a node starts alone, if no step has failed before.
+#: Seconds after which a node starts offline, unless a step fails earlier.
 ALONE_S: Final = 4.0
 BACKOFF: Final = Backoff(0.2, 2.0)
 PROBLEM: Final = "alone"
 
-#: It may be called again after an error.
+#: A startup step. It may be called again after an error.
 Step = Callable[[], Awaitable[object]]
 
 _log = get_logger("meshfold.mesh")
 
 
 async def start_in_background(name: str, scope: Scope, steps: Sequence[Step]) -> None:
-    """Run steps in order.
+    """Run the steps in order.
 
-    Return when they are done, one has to be repeated, or after `ALONE_S`. The rest runs in the scope.
+    Return when they are done, when one has to be retried, or after `ALONE_S`. The remaining steps run in the
+    scope.
 
-    :param name: that of the node, for messages
-    :raises MeshfoldError: if the mesh refuses the node before that.
-        Later, a refusal is a failure of the scope
+    :param name: the node's name, for messages
+    :raises MeshfoldError: if the mesh rejects the node before this function returns. A later rejection fails
+        the scope
     """
     decided = asyncio.Event()
     refusals: list[MeshfoldError] = []
-    #: the kinds of reasons that were logged; empty unless the node has started alone
+    #: The error classes that were logged. It is empty unless the node has started offline.
     reasons: set[type] = set()
 
     def go_on_alone(why: object) -> None:
@@ -80,10 +82,10 @@ async def start_in_background(name: str, scope: Scope, steps: Sequence[Step]) ->
 
 
 async def start_within(name: str, steps: Sequence[Step], wait_s: float) -> None:
-    """Run steps in order. For `wait_s`, repeat one that fails because the server is away or does not answer.
+    """Run the steps in order, and retry for up to `wait_s` while the server is unreachable or unresponsive.
 
-    :param name: that of the node, for messages
-    :raises MeshfoldError: as the steps
+    :param name: the node's name, for messages
+    :raises MeshfoldError: the errors of the steps
     """
     loop = asyncio.get_running_loop()
     end = loop.time() + wait_s
@@ -116,14 +118,14 @@ async def _repeat(step: Step, on_error: Callable[[MeshfoldError], None]) -> None
             if not _may_pass(error):
                 raise
             on_error(error)
-        # Random, because many nodes may wait for the same server.
+        # Add jitter, because many nodes may be waiting for the same server.
         await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
 
 
 def _may_pass(error: MeshfoldError) -> bool:
-    """Whether an error is no decision about the node.
+    """Return whether an error may be transient, as opposed to a rejection of the node.
 
-    A wrong clock makes valid certificates, answers and grants look invalid.
+    A wrong clock makes valid certificates, responses and grants look invalid.
     """
     is_about_tls = isinstance(error, ConfigError) and error.fields.get("item") == "tls"
     # The narrow login allows no subscriptions, and a voter replaces it.

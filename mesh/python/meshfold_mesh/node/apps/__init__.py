@@ -1,3 +1,3 @@
-"""Apps for `meshfold node run`: the host sampler, the reader, and those of users."""
+"""The apps that `meshfold node run` can run: the host sampler, the reader, and user-defined apps."""
 
 __all__ = ()

@@ -1,4 +1,4 @@
-"""Finds the version of an app, so that `meshfold status` can show which nodes run which."""
+"""Determines the version of an app, so that `meshfold status` can show which version each node runs."""
 
 from __future__ import annotations
 
@@ -8,12 +8,10 @@ __all__ = ("find_app_version",)
 
 
 def find_app_version(app: str) -> str:
-    """Return the version of an app `package.module:function` that was just imported, or an empty text.
+    """Return the version of the imported app `package.module:function`, or an empty string.
 
-    Blocks.
-
-    It is `__version__` of the module or of a package above it,
-    or else the version of the distribution that has installed it.
+    The version is the `__version__` of the module or of a parent package, or else the version of the
+    distribution that installed it. This function blocks.
     """
     module, is_users, _ = app.partition(":")
     if not is_users:

@@ -23,7 +23,7 @@ PROCESSES = 5
 class Sample:
     """One measurement.
 
-    `meshfold up` sets `mark` to a random text, to look for it in the traffic of the broker.
+    `meshfold up` sets `mark` to a random string, which it then searches for in the broker's traffic.
     """
 
     values: dict[str, float]
@@ -91,7 +91,7 @@ def routes_of(owner: str = "edge") -> dict[str, Route[Any]]:
 
 
 class Sampler:
-    """Publishes measurements. `marks` has the mark of each stream."""
+    """Publishes measurements. `marks` holds the mark of each stream."""
 
     def __init__(
         self, graph: Graph, routes: dict[str, Route[Any]], marks: dict[str, str] | None = None

@@ -1,4 +1,4 @@
-"""The apps that a node can run. An app is built in, or an `async def app(node, stop)` of the user."""
+"""Loads the app that a node runs: a built-in app, or a user-defined `async def app(node, stop)`."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ __all__ = ("App", "load_app", "run_node")
 
 READY_S: Final = 20.0
 CATALOG_S: Final = 1.0
-#: Events of each route whose causes `why` can find.
+#: Number of events per route that are retained, so that `why` can find their causes.
 HISTORY: Final = 1024
 
-#: An app runs until `stop` is set, or returns earlier. The node continues then.
+#: An app runs until `stop` is set. If it returns earlier, the node keeps running.
 App = Callable[[Node, asyncio.Event], Awaitable[None]]
 
 
@@ -86,15 +86,16 @@ async def _shared(node: Node, wanted: Collection[str]) -> dict[str, Route[Any]]:
 
 
 async def _without_app(node: Node, stop: asyncio.Event) -> None:
-    """A node whose name begins with `link-` runs the links."""
+    """Wait for `stop`. A node whose name starts with `link-` runs the links in the meantime."""
     if node.name.startswith(LINK_PREFIX):
         await first_of(node.admin.run_links(), stop.wait())
     await stop.wait()
 
 
 def load_app(name: str | None, read: list[str]) -> App:
-    """Return an app by name: `sampler`, `reader`, or `package.module:function`,
-    installed or else in the current folder.
+    """Return an app by name: `sampler`, `reader` or `package.module:function`.
+
+    The module must be installed, or else be in the working directory.
 
     :raises ConfigError: if there is no such app, or it is not an `async def app(node, stop)`
     """

@@ -1,4 +1,4 @@
-"""Answers `find_events` from the graph of a node, and from those of its tasks."""
+"""Serves the query `find_events` from the graph of a node and from the graphs of its tasks."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from meshfold_security import Identity
 
 __all__ = ("answer_event_search",)
 
-#: Of the parents of an event among those that were asked for, and of the name of its operator.
-#: So an answer fits a message.
+#: Limits on an event's parents among the queried events and on its operator's name, so that a response fits
+#: into a message.
 PARENTS_MAX: Final = 8
 OPERATOR_CHARS_MAX: Final = 200
 
@@ -29,7 +29,7 @@ OPERATOR_CHARS_MAX: Final = 200
 def answer_event_search(
     me: ThisNode, trust: MeshTrust, responder: Responder, consumer_runtime: ConsumerRuntime
 ) -> None:
-    """Answer `FIND_EVENTS` from now on."""
+    """Register the handler of `FIND_EVENTS`."""
 
     async def answer(sender: Identity, asked: FindEvents) -> FoundEvents:
         authorizer = GrantFilter(me, trust, sender)

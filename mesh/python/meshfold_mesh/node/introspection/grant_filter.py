@@ -1,4 +1,4 @@
-"""`GrantFilter`: what another member may see of this node."""
+"""Filters what another member can see of this node according to that member's grants."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ __all__ = ("GrantFilter",)
 
 
 class GrantFilter:
-    """What a member of the mesh may see of this node's graph.
+    """Decides what a member of the mesh may see of this node's graph.
 
-    The node itself sees everything. Implements `Authorizer`.
+    The node itself sees everything. This class implements `Authorizer`.
     """
 
     def __init__(self, me: ThisNode, trust: MeshTrust, sender: Identity) -> None:
@@ -31,28 +31,28 @@ class GrantFilter:
         self._own = me.is_ours(sender)
 
     def sees(self, action: Action, address: Address) -> bool:
-        """Whether a grant of the sender allows it now.
+        """Return whether a grant of the sender currently allows the action.
 
-        What is left out of a list is not logged as refused.
+        Items that are filtered from a list are not logged as denied.
         """
         return self._own or self._book.probe(self._sender.tag, action, address).allowed
 
     def require(self, action: Action, r: Route[Any]) -> None:
-        """Return if a grant of the sender allows the action on a route.
+        """Check that a grant of the sender allows the action on a route.
 
-        :raises GrantDenied: if none does
+        :raises GrantDenied: if no grant does
         """
         self.require_address(action, r.addr)
 
     def require_address(self, action: Action, address: Address) -> None:
-        """As `require`."""
+        """Like `require`, but for an address."""
         if not self._own:
             self._book.require(self._sender.tag, action, address)
 
     def opens(self, event: Event[Any]) -> bool:
-        """Whether a grant of the sender opens an event. The event is taken off the budget of the grant.
+        """Return whether the sender may decrypt an event, and charge the event to the grant's budget.
 
-        :raises FrameRejected: with reason `limit` if the budget is spent
+        :raises FrameRejected: with reason `limit` if the budget is exhausted
         """
         if not self._own:
             address = event.route.addr
@@ -66,15 +66,15 @@ class GrantFilter:
         return True
 
     def require_any(self, action: Action) -> None:
-        """Return if a grant of the sender has the action on any route.
+        """Check that a grant of the sender allows the action on at least one route.
 
-        :raises GrantDenied: if none does
+        :raises GrantDenied: if no grant does
         """
         if not self._own:
             require_action(self._book, self._sender, action, f"{action.name} here")
 
     def require_member(self) -> None:
-        """Return if the sender holds any grant.
+        """Check that the sender holds at least one grant.
 
         :raises GrantDenied: if it holds none
         """
@@ -82,26 +82,27 @@ class GrantFilter:
             raise missing_grant(self._sender, Action.META_READ, "", "query this mesh")
 
     def may_read(self, route: str) -> bool:
-        """Whether the sender may read the metadata of a route.
+        """Return whether the sender may read the metadata of a route.
 
-        There is none to read of an event without a route.
+        The result is false for an event without a route.
         """
         return bool(route) and (self._reads_all or self.sees(Action.META_READ, Address.parse(route)))
 
     def may_read_address(self, address: Address) -> bool:
-        """As `may_read`."""
+        """Like `may_read`, but for an address."""
         return self._reads_all or self.sees(Action.META_READ, address)
 
     def may_read_free_text(self) -> bool:
-        """Whether the sender may read texts that can name any route and hold any value,
-        such as those of exceptions.
+        """Return whether the sender may read free text, such as exception messages.
+
+        Such text can name any route and contain any value.
         """
         opens_all = self._reads_all and self._has_everywhere(Action.PAYLOAD_OPEN)
         return opens_all or administers(self._book, self._sender)
 
     @cached_property
     def _reads_all(self) -> bool:
-        """It saves a decision for each route of a report."""
+        """Whether the sender may read all metadata, which saves one decision per route of a report."""
         return self._has_everywhere(Action.META_READ)
 
     def _has_everywhere(self, action: Action) -> bool:

@@ -1,6 +1,6 @@
-"""Answers queries of other nodes about the local graph, with the commands and rows of `Graph.query`.
+"""Serves queries from other nodes about the local graph, with the commands and rows of `Graph.query`.
 
-Each answer is filtered by the grants of the sender.
+Each response is filtered by the grants of the sender.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ from meshfold_security import Identity
 
 __all__ = ("answer_graph_queries",)
 
-#: Commands for which the mesh has calls of its own,
-#: whose answers are checked against the grants of their sender.
+#: Commands for which the mesh has dedicated calls, whose responses are checked against the responder's
+#: grants.
 _OWN_CALLS: Final[dict[type, str]] = {Audit: "AUDIT", Catalog: "ROWS", Latest: "LATEST", Trace: "WHY"}
-#: The longest watch. The answer must leave before the server stops to let it through.
+#: The maximum duration of a watch. The response must be sent while the server still permits it.
 WATCH_S_MAX: Final = RESPONSE_S - 10.0
 
 
 def answer_graph_queries(
     me: ThisNode, trust: MeshTrust, responder: Responder, graph_of: Callable[[str | None], Graph]
 ) -> None:
-    """Answer `GRAPH` from now on.
+    """Register the handler of `GRAPH`.
 
-    :param graph_of: returns the graph of a task, or with None that of the node
+    :param graph_of: returns the graph of a task, or the node's own graph for None
     """
 
     async def answer(sender: Identity, asked: GraphQueryRequest) -> QueryResponse:
@@ -53,11 +53,11 @@ def answer_graph_queries(
         graph = graph_of(asked.task)
         authorizer = GrantFilter(me, trust, sender)
         if isinstance(command, Watch):
-            # In the loop: a watch waits, so many of them would use up the threads.
+            # Run in the event loop, because many waiting watches would exhaust the threads.
             return await answer_watch(
                 graph, authorizer, Request(command, asked.limit, "", asked.deadline_ms), WATCH_S_MAX
             )
-        # In a thread, so that a long answer does not delay the bridges.
+        # Run in a thread, so that a long response does not delay the bridges.
         page = await asyncio.to_thread(
             graph.query,
             command,
@@ -73,7 +73,7 @@ def answer_graph_queries(
 
 
 def _without_free_text(page: QueryResponse) -> QueryResponse:
-    """Leave only the kind of each problem. The rest can name any route, and hold any value."""
+    """Redact everything but the kind of each problem, because the rest can contain any route or value."""
     withheld = "withheld: it needs a grant to read all routes"
     rows = [ProblemRow(row.kind, "", withheld) if isinstance(row, ProblemRow) else row for row in page.rows]
     return structs.replace(page, rows=rows)

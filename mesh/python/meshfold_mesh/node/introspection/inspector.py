@@ -1,4 +1,4 @@
-"""`Inspector`: how commands and the console look at a running mesh through one of its nodes."""
+"""`Inspector`: the client with which commands and the console query a running mesh through one node."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ __all__ = ("Inspector", "Peer", "Peers")
 
 T = TypeVar("T")
 
-#: Pages of rows that are taken from one node, which might otherwise send them for ever.
+#: Maximum number of pages that are accepted from one node, which could otherwise send them indefinitely.
 PAGES_MAX: Final = 400
 
 
 class Peer:
-    """A member that can be asked, even while no voter could say where it is."""
+    """A member that can be queried, even while no voter is available to locate it."""
 
     def __init__(self, requester: Requester, identity: Identity) -> None:
         self.name = identity.name
@@ -55,23 +55,23 @@ class Peer:
     async def ask(
         self, call: Call[RequestT, ResponseT], request: RequestT, timeout_s: float | None = None
     ) -> ResponseT:
-        """Send a request, and return the answer. Raises as `NodeAdmin.query`."""
+        """Send a request and return the response. It raises the errors of `NodeAdmin.query`."""
         return await self._requester.ask(self._identity, call, request, timeout_s)
 
     async def report(self, asked: ReportQuery, rows: RowsQuery, timeout_s: float | None = None) -> Report:
-        """Return its report, with all pages of some rows. Raises as `rows`."""
+        """Return the member's report with all pages of the requested rows. It raises the errors of `rows`."""
         report = await self.ask(REPORT, asked, timeout_s)
         return structs.replace(report, rows=await self.rows(rows, timeout_s))
 
     async def rows(self, request: RowsQuery, timeout_s: float | None = None) -> Rows:
         """Return the rows of all pages.
 
-        They are from different moments, but those of one route are from the same.
+        The pages are taken at different times, but the rows of one route are consistent.
 
-        :param timeout_s: for each page
+        :param timeout_s: the timeout for each page
         :raises TooLarge: if there are too many pages
         :raises TransportTimeout: if the pages take longer than a `ListingDeadline` allows
-        :raises MeshfoldError: as `ask`
+        :raises MeshfoldError: the same errors as `ask`
         """
         deadline = ListingDeadline(asyncio.get_running_loop().time, timeout_s or ROWS.timeout_s)
         pages: list[Rows] = []
@@ -89,16 +89,19 @@ class Peer:
 
 @dataclass(frozen=True, slots=True)
 class Peers:
-    """The living members and the voters, by name."""
+    """The online members and the voters, by name."""
 
     by_name: dict[str, Peer]
-    #: the names of the members that the voters no longer hear
+    #: The names of the members whose heartbeats the voters no longer receive.
     silent: list[str]
-    #: False if no voter answered, so that members may be missing
+    #: False if no voter responded, in which case members may be missing.
     complete: bool
 
     async def each(self, ask: Callable[[Peer], Awaitable[T]]) -> Responses[T]:
-        """Ask all at once. Those for which `ask` raises a `MeshfoldError` are `silent` in the result."""
+        """Query all peers concurrently.
+
+        Those for which `ask` raises a `MeshfoldError` are listed in `silent`.
+        """
         fallen = [f"{name}: it fell silent" for name in self.silent if name not in self.by_name]
         return await _each(self.by_name.values(), ask, fallen)
 
@@ -145,7 +148,7 @@ class Inspector:
         self._lineage = lineage
         self._store = store
 
-    # What the node knows itself
+    # Local state
 
     @property
     def voters(self) -> list[str]:
@@ -158,23 +161,23 @@ class Inspector:
         return administers(self._trust.book, self._me.identity)
 
     def require(self, action: Action, route: Route[Any]) -> None:
-        """Return if the node may take an action on a route.
+        """Check that the node may perform an action on a route.
 
         :raises GrantDenied: if it may not
         """
         self._trust.require(action, route)
 
     async def compare_clocks(self) -> dict[str, int]:
-        """Return how many ms the node's clock is ahead of that of each voter that answers."""
+        """Return how many milliseconds the node's clock is ahead of each responding voter's clock."""
         await self._clock_check.compare()
         return dict(self._clock_check.offsets)
 
     def clock_problems(self) -> list[Problem]:
-        """Return what the last comparison has found wrong with the node's clock."""
+        """Return the problems that the last comparison found with the node's clock."""
         return self._clock_check.problems()
 
     async def is_fenced(self) -> bool:
-        """Return whether the server refuses the node a subscription to the inbox of another one."""
+        """Return whether the server denies this node a subscription to another node's inbox."""
         subject = f"{self._connection.subjects.inbox(bytes(8))}.>"
         try:
             probe = await self._connection.transport.subscribe(subject, lambda message: None)
@@ -183,14 +186,14 @@ class Inspector:
         await probe.close()
         return False
 
-    # What it asks the others
+    # Queries to other nodes
 
     async def peers(self, *, follow: bool = False) -> Peers:
-        """Return the nodes to ask.
+        """Return the nodes to query.
 
-        The node itself is not among them, unless it is quiet: then another process may run as it.
+        This node is not included unless it is quiet, in which case another process may run under its name.
 
-        :param follow: keep the member list up to date from now on, because it is needed again and again
+        :param follow: keep the member list up to date from now on, for callers that need it repeatedly
         """
         if follow:
             self._discovery.member_list.subscribe()
@@ -209,7 +212,7 @@ class Inspector:
         request: RequestT,
         timeout_s: float | None = None,
     ) -> ResponseT:
-        """Ask a node by its name, or with None this one. Raises as `NodeAdmin.query`."""
+        """Query a node by name, or this node for None. It raises the errors of `NodeAdmin.query`."""
         if name is None or (name == self._me.name and not self._me.quiet):
             return await self._responder.answer_self(call, request)
         identity = next((voter for voter in self._trust.voters if voter.name == name), None)
@@ -228,8 +231,8 @@ class Inspector:
     async def reports(self) -> Responses[Report]:
         """Return the reports of all `peers`, without rows.
 
-        A leader can change during the wait for a node that does not answer.
-        So after such a wait, the others are asked again.
+        The leader can change while waiting for a node that does not respond, so the other nodes are queried
+        again after such a wait.
         """
 
         def report(peer: Peer) -> Awaitable[Report]:
@@ -257,9 +260,9 @@ class Inspector:
         take: TakeEvents,
         timeout_s: float,
     ) -> list[Gap]:
-        """Give a function the events of `Node.history` part by part, and return the gaps.
+        """Pass the events of `Node.history` to a function in chunks, and return the gaps.
 
-        Raises as that method.
+        It raises the same errors as that method.
         """
         from meshfold_mesh.log.subscriptions.history_gaps import TimeSpan
 

@@ -1,6 +1,4 @@
-"""`LineageResolver`: finds the causes of an event, by asking their producers,
-in this mesh or through the links to other sites.
-"""
+"""Resolves the causes of an event by querying their producers, in this mesh or at linked sites."""
 
 from __future__ import annotations
 
@@ -37,14 +35,14 @@ __all__ = ("LineageResolver",)
 
 #: Timeout of the query to the next node, in seconds.
 ASK_S: Final = 2.0
-#: More for each level that it may follow, so that a node waits longer than those that it waits for.
+#: Additional timeout per remaining level, so that a node waits longer than the nodes that it queries.
 LEVEL_S: Final = 0.2
 #: Seconds for all queries about one event to other sites.
 SITES_S: Final = 10.0
 
 
 class LineageResolver:
-    """The queries of a node about causes."""
+    """Sends the lineage queries of one node."""
 
     def __init__(
         self,
@@ -61,17 +59,19 @@ class LineageResolver:
         self._consumer_runtime = consumer_runtime
 
     async def causes(self, event: str, depth: int = DEPTH_MAX) -> Cause:
-        """Return the tree of causes in this mesh, beginning at this node. Raises as `LineageWalk.walk`."""
+        """Return the tree of causes in this mesh, starting at this node.
+
+        It raises the errors of `LineageWalk.walk`.
+        """
         tasks = self._consumer_runtime.task_graphs()
         return await LineageWalk(self._me.graph, tasks, self._directory.name_of, self._ask_producer).walk(
             event, depth
         )
 
     async def _ask_producer(self, producer: bytes, event: str, depth: int) -> Cause | None:
-        """Return the part of the tree that a producer of this mesh has,
-        or None if it does not run or knows nothing.
+        """Return a producer's part of the tree, or None if it is offline or does not know the event.
 
-        :raises MeshfoldError: if it does not answer
+        :raises MeshfoldError: if it does not respond
         """
         directory = self._directory
         identity = directory.lookup(producer)
@@ -84,7 +84,10 @@ class LineageResolver:
         return await self._ask(identity, WHY, event, depth, ASK_S + LEVEL_S * min(depth, DEPTH_MAX))
 
     async def _ask_task(self, producer: bytes, event: str, depth: int) -> Cause | None:
-        """If its node does not know the event, the answer still names the task."""
+        """Query the node that runs a task.
+
+        The result names the task even if that node does not know the event.
+        """
         task = await self._discovery.find_task(producer)
         if not task.node:
             return None
@@ -102,16 +105,14 @@ class LineageResolver:
         return answer if answer.known or answer.route else None
 
     async def complete(self, tree: Cause) -> Cause:
-        """Return a tree with what other sites know of its unknown events.
+        """Return the tree, completed with what other sites know about its unknown events.
 
-        Only the node that began a query waits for them.
-
-        Also mark the events whose producer is silent.
+        Only the node that started a query waits for other sites. Events whose producer is silent are marked.
         """
         waiting = deque(_unknown_in(tree, DEPTH_MAX))
         if not waiting:
             return tree
-        # By the identity of the leaf: an answer may name the same event again.
+        # Keyed by the leaf's object identity, because a response may name the same event again.
         grafts: dict[int, Cause] = {}
         with contextlib.suppress(MeshfoldError, TimeoutError):
             async with asyncio.timeout(SITES_S):
@@ -136,7 +137,7 @@ class LineageResolver:
         return _grafted(tree, grafts)
 
     async def _ask_again(self, links: list[Identity], event: str, depth: int) -> Cause | None:
-        """The causes may have returned to this mesh."""
+        """Continue with an event whose producer may be in this mesh again."""
         producer = parse_event_id(event)[0]
         if producer == self._me.identity.tag or self._directory.lookup(producer):
             return await self.causes(event, depth)
@@ -153,7 +154,7 @@ class LineageResolver:
 
 
 def _unknown_in(tree: Cause, depth: int) -> list[tuple[Cause, int]]:
-    """Return the unknown events, each with the depth that is left below it."""
+    """Return the unknown events, each with the remaining depth below it."""
     if depth <= 0:
         return []
     below = [leaf for cause in tree.causes for leaf in _unknown_in(cause, depth - 1)]

@@ -1,4 +1,4 @@
-"""Follows the causes of an event from node to node. Each node knows the causes of the events that it made."""
+"""Follows the causes of an event from node to node. Each node knows the causes of its own events."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ from meshfold_mesh.protocol.lineage import DEPTH_MAX, EVENTS_MAX, Cause, unknown
 
 __all__ = ("ASKS_MAX", "LineageWalk")
 
-#: Queries to other nodes for the causes that one event has on one route. A large window would take too long.
+#: Maximum number of remote queries for one event's causes on one route, because a large window would take too
+#: long.
 ASKS_MAX = 16
 
-#: Asks the node that made an event for its part of the tree. None if it has none.
-#: Raises a `MeshfoldError` if it does not answer.
+#: Queries an event's producer for its part of the tree. It returns None if the producer has none, and raises
+#: a `MeshfoldError` if the producer does not respond.
 AskProducer = Callable[[bytes, str, int], Awaitable[Cause | None]]
 
 
@@ -40,14 +41,14 @@ class LineageWalk:
         self._name_of = name_of
         self._ask = ask
         self._walked = 0
-        #: the error of each producer that did not answer. It is not asked again
+        #: The error of each producer that did not respond. Such a producer is not queried again.
         self._silent: dict[bytes, str] = {}
 
     async def walk(self, event: str, depth: int = DEPTH_MAX, budget: int = EVENTS_MAX) -> Cause:
         """Return an event with its causes.
 
-        :param budget: the most events to visit. The causes of an event share it, so that one large window
-            does not hide the others
+        :param budget: the maximum number of events to visit. The causes of an event share it, so that one
+            large window does not hide the others
         :raises WiringError: if `event` is not an event id
         """
         producer, _, _, _ = parse_event_id(event)

@@ -1,7 +1,7 @@
-"""`MeshSearch`: asks all nodes for retained events, and puts their answers together.
+"""Searches all nodes for retained events, and merges their responses.
 
-An event knows its causes, but not its effects. So every node is asked for those,
-once for each step away from the event.
+An event records its causes but not its effects. To find effects, every node is therefore queried once for
+each level of the tree.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ from meshfold_mesh.protocol.lineage import DEPTH_MAX, EVENTS_MAX, Cause
 
 __all__ = ("MeshSearch",)
 
-#: Events whose causes are asked for at once.
+#: Maximum number of events whose causes are resolved concurrently.
 WALKS_MAX: Final = 8
 
 
 class MeshSearch:
-    """One search. A node that has not answered is not asked again."""
+    """One search. A node that did not respond is not queried again."""
 
     def __init__(self, inspector: Inspector) -> None:
         self._inspector = inspector
         self._nodes: dict[str, Callable[[FindEvents], Awaitable[FoundEvents]]] = {}
         self._silent: list[str] = []
-        #: whether events were left out
+        #: Whether events were omitted.
         self._is_truncated = False
 
     async def _find_nodes(self) -> None:
@@ -52,10 +52,7 @@ class MeshSearch:
         self._nodes[""] = partial(inspector.ask, None, FIND_EVENTS)
 
     async def _ask(self, request: FindEvents) -> dict[str, FoundEvent]:
-        """Return the events of all nodes by their ids.
-
-        The word of the node that has made an event counts most.
-        """
+        """Return the events from all nodes, by id. The response of an event's producer takes precedence."""
 
         async def ask(name: str) -> list[FoundEvent]:
             try:

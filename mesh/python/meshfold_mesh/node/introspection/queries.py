@@ -1,7 +1,7 @@
-"""Answers the queries about events, grants and the audit log, which every node answers.
+"""Serves the queries about events, grants and the audit log that every node supports.
 
-The report of a node is made in `reporter.py`, and queries about its graph are in `graph_queries.py`.
-Each answer has only what the sender's grants allow it to see.
+`reporter.py` builds the node's report, and `graph_queries.py` serves queries about its graph. Each response
+contains only what the sender's grants allow it to see.
 """
 
 from __future__ import annotations
@@ -62,12 +62,12 @@ from meshfold_security import Identity
 
 __all__ = ("NodeQueries",)
 
-#: Spans in one answer.
+#: Maximum number of spans in one response.
 NEW_SPANS_MAX = 512
 
 
 class NodeQueries:
-    """Answers queries at one node."""
+    """The query handlers of one node."""
 
     def __init__(
         self,
@@ -108,7 +108,7 @@ class NodeQueries:
     async def _latest(self, sender: Identity, asked: LatestQuery) -> LatestEvent:
         authorizer = GrantFilter(self._me, self._trust, sender)
         address = Address.parse(asked.route)
-        # The grant is checked first: who may not read a route does not learn whether it is here.
+        # Check the grant first, so that a node without read permission cannot learn whether the route exists.
         authorizer.require_address(Action.PAYLOAD_OPEN, address)
         event = self._newest(address)
         if event is None or not authorizer.opens(event):

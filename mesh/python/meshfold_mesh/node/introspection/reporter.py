@@ -1,4 +1,4 @@
-"""`Reporter`: makes the `Report` of a node, as far as the grants of the asker allow."""
+"""Builds the `Report` of a node, filtered by the grants of the requester."""
 
 from __future__ import annotations
 
@@ -58,24 +58,24 @@ if TYPE_CHECKING:
 
 __all__ = ("Reporter",)
 
-#: From this number of rows on, their sums are used again, for a second for each of that many rows.
-#: Otherwise a console that asks every few seconds would take most of the node's time.
+#: From this number of rows, their totals are cached, for one second per this many rows. Otherwise a console
+#: that polls every few seconds would use most of the node's CPU time.
 MANY_ROWS: Final = 1000
-#: Tasks in a report for another member.
+#: Maximum number of tasks in a report for another member.
 TASKS_MAX: Final = 256
 
 
 class _Sums(NamedTuple):
-    """What a report has of the rows of routes."""
+    """The totals of the route rows in a report."""
 
     totals: FlowTotals
     backlogs: list[Problem]
-    #: until when they are used again, by the node's monotonic clock
+    #: When the cached totals expire, by the node's monotonic clock.
     until_ms: int
 
 
 class Reporter:
-    """Collects the state of one node from its parts."""
+    """Collects the state of one node from its components."""
 
     def __init__(
         self,
@@ -105,7 +105,7 @@ class Reporter:
         self._clock_check = clock_check
         self._voter = voter
         self._consumer_runtime = consumer_runtime
-        #: by the asker's tag, and the state of its grants
+        #: Keyed by the requester's tag and the state of its grants.
         self._sums: dict[object, _Sums] = {}
         self._host = socket.gethostname()
         self._links: Callable[[Identity], list[LinkSummary]] = lambda sender: []
@@ -113,7 +113,7 @@ class Reporter:
         self.connectors: ConnectorRegistry | None = None
 
     def show_links(self, section: Callable[[Identity], list[LinkSummary]]) -> None:
-        """Add the links that this node runs to its reports. `section` gets the asker."""
+        """Add the links that this node runs to its reports. `section` receives the requester."""
         self._links = section
 
     async def own(self, sections: tuple[str, ...]) -> Report:
@@ -127,7 +127,7 @@ class Reporter:
         return structs.replace(report, rows=rows)
 
     async def report(self, sender: Identity, asked: ReportQuery) -> Report:
-        """Answer `REPORT`.
+        """Handle the query `REPORT`.
 
         :raises GrantDenied: if the sender holds no grant
         """
@@ -167,7 +167,7 @@ class Reporter:
             problems=self._problems(
                 authorizer, [*sums.backlogs, *self._endings(sender, files), *_late_events(me)]
             ),
-            # Those of consumers are problems while they are retried, and then dead letters.
+            # Failures of consumers are reported as problems while they are retried, and then as dead letters.
             failures=me.graph.failures()[0],
             exceptions=diagnostics.exceptions.count,
             denials=diagnostics.refusals.denials,
@@ -218,7 +218,10 @@ class Reporter:
         return ends_ms
 
     def _endings(self, sender: Identity, files: list[OwnFile]) -> Iterator[Problem]:
-        """Only administrators learn which grants others hold."""
+        """Yield the problems about upcoming expiries.
+
+        Only administrators see those of other members' grants.
+        """
         now_ms = self._me.clock.now_ms()
         for file in files:
             yield from file.problems(self._me.name, now_ms)
@@ -277,13 +280,15 @@ class Reporter:
         return listed if authorizer.may_read_free_text() else without_free_text(self._me.name, listed)
 
     def _reported(self, kind: ProblemKind, problems: Problems) -> Iterator[Problem]:
-        """The oldest come first: they are more likely to be the cause of the others."""
+        """Yield the open problems, oldest first, because older ones are more likely to be the root cause."""
         name = self._me.name
         for subject, text, fix, severity in problems.open():
             yield Problem(kind, name, subject, f"{name}: {text}", fix, severity)
 
     def _control_log_problems(self) -> Iterator[Problem]:
-        """Without this, the mesh could lose its majority unnoticed."""
+        """Report a voter whose control log is impaired, so that the mesh cannot lose its majority
+        unnoticed.
+        """
         name = self._me.name
         control = self._voter.control
         if control is not None and (trouble := control.log.trouble()) is not None:
@@ -326,7 +331,7 @@ class Reporter:
 
 
 def _late_events(me: ThisNode) -> list[Problem]:
-    """The count never falls, so it gives a warning."""
+    """Report late events. This is only a warning, because the count never decreases."""
     late = sum(operator.dropped.get("late", 0) for operator in me.graph.operators())
     text = f"{me.name}: events that its operators have dropped as late since the start: {late}"
     fix = "see `meshfold audit flow`; to take such events, allow more `out_of_orderness` or `grace`"

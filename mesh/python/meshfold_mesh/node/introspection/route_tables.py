@@ -1,6 +1,4 @@
-"""`RouteTables`: makes the rows of a node's routes, in pages for an asker,
-or all of them for the totals of its report.
-"""
+"""Builds the rows of a node's routes: in pages for a requester, or all at once for the report's totals."""
 
 from __future__ import annotations
 
@@ -50,7 +48,7 @@ T = TypeVar("T")
 
 #: A page ends with the route that takes it beyond this size.
 PAGE_BYTES: Final = 384 * 1024
-#: Routes whose rows are made before other tasks get their turn.
+#: Number of routes whose rows are built before yielding to other tasks.
 TURN_ROUTES: Final = 128
 
 
@@ -80,7 +78,7 @@ class RouteTables:
         self._outboxes = outboxes
 
     async def page(self, sender: Identity, asked: RowsQuery) -> Rows:
-        """Answer `ROWS`.
+        """Handle the query `ROWS`.
 
         :raises GrantDenied: if the sender holds no grant
         """
@@ -119,10 +117,7 @@ class RouteTables:
 
 
 class _Tables:
-    """What one request is answered from, by the names of the routes.
-
-    Each table is made when a section needs it.
-    """
+    """The tables for one request, keyed by route name. Each is built when a section first needs it."""
 
     def __init__(
         self,
@@ -142,7 +137,7 @@ class _Tables:
         self._bridges = bridges
         self._authorizer = authorizer
         self._asked = asked
-        #: the ids of the schemas that the rows so far have brought along
+        #: The ids of the schemas that earlier rows have already described.
         self._described: set[str] = set()
         self._runners = consumer_runtime.runners()
         self._task_graphs = consumer_runtime.task_graphs()
@@ -191,7 +186,7 @@ class _Tables:
 
     @cached_property
     def _readers(self) -> dict[str, list[RouteReader]]:
-        """A route can be read from several sites."""
+        """The readers of each route. There can be several, because a route can be read from several sites."""
         return _grouped((bridge.route.text, bridge) for bridge in self._bridges.readers())
 
     @cached_property
@@ -240,7 +235,7 @@ class _Tables:
 
     @cached_property
     def _read_patterns(self) -> list[Address]:
-        """Those of the routes with placeholders that this node reads into its graph."""
+        """The addresses of the routes with placeholders that this node reads into its graph."""
         bridges = self._bridges
         live = [bridge.route.addr for bridge in bridges.matching.values()]
         return live + [reader.route.addr for reader in bridges.stored_patterns.values()]
@@ -322,7 +317,10 @@ class _Tables:
 
 
 def _is_awaited(edge: EdgeInfo) -> bool:
-    """An operator keeps events on purpose, and nobody has to read the reports of a network."""
+    """Return whether an edge's events are expected to be consumed.
+
+    An operator holds events on purpose, and the reports of a network need no reader.
+    """
     return edge.operator is None and edge.route.addr.plane != "debug"
 
 
@@ -334,9 +332,7 @@ def _grouped(pairs: Iterable[tuple[K, T]]) -> dict[K, list[T]]:
 
 
 def _with_producers(directory: Directory, rows: list[FlowRow]) -> list[FlowRow]:
-    """Complete the rows of one reader with what only the node knows:
-    the names of their producers, and whether these run.
-    """
+    """Add what only the node knows to a reader's rows: the producers' names, and whether they are running."""
     newest = {(row.route, row.producer): row for row in rows}
     return [_with_producer(directory, row, newest=newest[row.route, row.producer] is row) for row in rows]
 
@@ -359,9 +355,9 @@ def _with_producer(directory: Directory, row: FlowRow, *, newest: bool) -> FlowR
         producer_name=directory.name_of(tag),
         ended=not runs,
         silent=bool(row.unknown_tail) if is_last_heard and directory.silent(tag) else None,
-        # If it runs, it was only silent.
+        # A producer that is still running was only silent.
         unknown_tail=0 if runs and from_store else row.unknown_tail,
-        # These follow from what the producer claims.
+        # These values are derived from what the producer claims.
         published=clamp(row.published),
         offered=clamp(row.offered),
         dropped={reason: clamp(count) for reason, count in row.dropped.items()},

@@ -26,9 +26,9 @@ SUITE: Final = "AES-256-GCM"
 def span_attributes(
     context: Context, directory: Directory, book: GrantStore, subjects: Subjects, bridges: Bridges
 ) -> SpanAttributes:
-    """Return the functions that give the attributes.
+    """Return the functions that compute the attributes.
 
-    They run in the thread that exports spans, and change nothing.
+    They run in the thread that exports spans, and have no side effects.
     """
     broker = urlsplit(context.url.partition(",")[0])
 

@@ -17,16 +17,17 @@ PAYLOAD_BYTES_MAX: Final = 16 * 1024
 
 
 def preview_value(value: Any) -> str:
-    """Return a value as text: numbers with four digits, objects as `name value, name value`,
-    the first items of lists.
+    """Format a value briefly.
+
+    Numbers have four digits, objects appear as `name value, name value`, and lists show their first items.
     """
     return _text(value)[:CHARS_MAX]
 
 
 def preview_event(event: Event[Any] | None) -> str:
-    """Return the value of an event as text, or its size if it is large.
+    """Format the value of an event, or its size if it is large.
 
-    Empty without an event, or if its payload is not here.
+    The result is empty if there is no event, or if its payload is not available.
     """
     if event is None:
         return ""
@@ -50,5 +51,5 @@ def _text(value: Any) -> str:
 
 
 def _field(name: Any, item: Any) -> str:
-    # The name of a nested object is left out: `values percent 3` becomes `percent 3`.
+    # The name of a nested object is omitted: `values percent 3` becomes `percent 3`.
     return _text(item) if isinstance(item, dict) else f"{name} {_text(item)}"

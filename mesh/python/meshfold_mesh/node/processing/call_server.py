@@ -1,13 +1,13 @@
-"""`CallServer`: runs the function of `Node.serve` for the calls of one address.
+"""Runs the function of `Node.serve` for the calls to one address.
 
-It shares the route of the requests without publishing on it.
-That is how callers find it, as they find any owner.
+The server shares the request route without publishing on it, so that callers discover it like any other route
+owner.
 
-Invariants
+Invariants:
 - The caller's grant and budget are checked for each call, before its request is decoded.
-- A call that is declined has not run. A function does not begin after its deadline,
-  and an `async def` is cancelled at it.
-- Calls that wait are bounded, and no caller takes more than half of their places.
+- A declined call has not run. A function never starts after its deadline, and an `async def` function is
+  cancelled at the deadline.
+- The number of queued calls is bounded, and no caller can occupy more than half of the queue.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from meshfold_security import Identity
 
 __all__ = ("CallServer",)
 
-#: The calls that wait or run, and the bytes of their requests.
+#: Limits on the queued and running calls, and on the total size of their requests.
 OPEN_CALLS_MAX: Final = 4096
 OPEN_BYTES_MAX: Final = 64 * 1024 * 1024
 
@@ -47,7 +47,7 @@ _log = get_logger("meshfold.mesh")
 class CallServer(Bridge):
     """Serves one call until it is closed.
 
-    :param announcing: the bridge of the route of the requests; it is closed with this one
+    :param announcing: the bridge of the request route, which is closed together with the server
     """
 
     def __init__(
@@ -71,8 +71,8 @@ class CallServer(Bridge):
         self._requests = ValueReader(call.request)
         self._threads = CallThreads(spec.name, spec.function)
         self._places = asyncio.Semaphore(spec.concurrency)
-        #: the deadline of each open call, and their load by caller:
-        #: a call counts for its size, and at least for its share
+        #: The deadline of each open call, and the load by caller. A call counts with its size, but at least
+        #: with its equal share of the limit.
         self._open: dict[asyncio.Timeout, None] = {}
         self._loads: Counter[bytes] = Counter()
         self._tally: Counter[str] = Counter()
@@ -85,7 +85,7 @@ class CallServer(Bridge):
 
     @property
     def is_serving(self) -> bool:
-        """Whether it takes calls."""
+        """Whether the server accepts calls."""
         return not self._scope.closing
 
     async def _wait_ready(self, timeout_s: float) -> Self:
@@ -103,8 +103,8 @@ class CallServer(Bridge):
         """Run the function, unless the call is late or too many are open.
 
         :raises GrantDenied: if the caller may not make this call
-        :raises FrameRejected: with reason `limit` beyond the budget of its grant
-        :raises SchemaMismatch, DecodeError: if the request does not fit
+        :raises FrameRejected: with reason `limit` if the budget of its grant is exceeded
+        :raises SchemaMismatch, DecodeError: if the request does not match the schema
         """
         size_bytes = len(invocation.request.data)
         self._trust.admit_request(caller, self.route, size_bytes)
@@ -160,15 +160,15 @@ class CallServer(Bridge):
             task = asyncio.current_task()
             if task is None or task.cancelling():
                 raise
-            # The function has waited for something that was cancelled.
+            # The function awaited something that was cancelled.
             return self._failed(RuntimeError(repr(error)))
         self._tally["handled"] += 1
         return InvocationOutcome("answered", self._me.clock.now_ms(), answer)
 
     async def _run(self, request: object) -> object:
-        """Call the function, and free its place when it has ended.
+        """Call the function, and release its slot when it has finished.
 
-        A thread cannot be cancelled, so that may be later.
+        A thread cannot be cancelled, so the slot may be released after the deadline.
         """
         in_thread = None
         try:
@@ -198,16 +198,16 @@ class CallServer(Bridge):
         return InvocationOutcome("raised", self._me.clock.now_ms(), error=RaisedError.of(error))
 
     def _log_once(self, error: BaseException) -> None:
-        """The caller gets no traceback.
+        """Log the traceback, which the caller does not receive.
 
-        It is logged once for each class, so that callers cannot fill the log.
+        It is logged once per exception class, so that callers cannot flood the log.
         """
         if type(error) not in self._logged:
             self._logged.add(type(error))
             _log.warning("%s has raised for a call of %s", self._spec.name, self._call.text, exc_info=error)
 
     async def _finish(self) -> None:
-        """Give the calls that run `CLOSE_S` to end, and cancel the rest."""
+        """Wait up to `CLOSE_S` for the running calls, and then cancel the rest."""
         await self._wait_for_calls()
         for deadline in self._open:
             if not deadline.expired():

@@ -1,4 +1,4 @@
-"""`Calls`: the calls that one node serves and makes. It is created when the first one is used."""
+"""`Calls`: the remote calls that one node serves and makes. It is created on first use."""
 
 from __future__ import annotations
 
@@ -74,10 +74,10 @@ class Calls:
             return server
 
     async def answer(self, caller: Identity, invocation: InvocationRequest) -> InvocationOutcome:
-        """Answer `invoke`. Raises as `CallServer.answer`."""
+        """Handle the request `invoke`. It raises the errors of `CallServer.answer`."""
         if self._serves(invocation.address):
             return await self._servers[invocation.address].answer(caller, invocation)
         if not self._me.is_ours(caller):
-            # Who may not make a call does not learn whether it is served.
+            # A node without permission to make the call must not learn whether it is served.
             self._trust.book.require(caller.tag, Action.WRITE_REQUEST, parse_address(invocation.address))
         return InvocationOutcome("not_served", self._me.clock.now_ms())

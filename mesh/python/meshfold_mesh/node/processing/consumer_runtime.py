@@ -32,7 +32,7 @@ __all__ = ("ConsumerRuntime",)
 
 
 class ConsumerRuntime:
-    """Creates the parts for consumers on first use."""
+    """Creates the consumer components on first use."""
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class ConsumerRuntime:
         self._store = store
         self._consumers: ConsumerRegistry | None = None
         self._queues: Queues | None = None
-        #: any thread may be the first to use one of the two
+        #: Guards the creation of both components, because any thread may be the first to use them.
         self._creating = threading.Lock()
 
     @property
@@ -114,7 +114,7 @@ class ConsumerRuntime:
         )
 
     def task_client(self, name: TaskName) -> TaskClient:
-        """Return a connection to whichever node runs a task."""
+        """Return a client for whichever node runs a task."""
         from meshfold_mesh.consumers.task_client import TaskClient
 
         directory = self._trust.directory
@@ -140,9 +140,7 @@ class ConsumerRuntime:
         return await self._discovery.find(id=tag.hex())
 
     def declared(self) -> list[str]:
-        """Return the names of the consumers for which this node is a candidate,
-        or would be without a failure.
-        """
+        """Return the names of the consumers for which this node is a candidate, including failed ones."""
         return [] if self._consumers is None else self._consumers.failover_names()
 
     def runners(self) -> list[TaskRunner]:
@@ -150,7 +148,7 @@ class ConsumerRuntime:
         return [] if self._consumers is None else self._consumers.runners()
 
     def producer_ended(self, tag: bytes, incarnation: bytes, clean: bool) -> None:
-        """Tell the tasks that an incarnation of a producer has ended."""
+        """Notify the tasks that an incarnation of a producer has ended."""
         for runner in self.runners():
             runner.producer_ended(tag, incarnation, clean=clean)
 
@@ -169,7 +167,7 @@ class ConsumerRuntime:
             await self._consumers.close_handlers()
 
     def graph(self, task: str | None) -> Graph:
-        """Return the graph of the task `CONSUMER/TASK`, or with None the node's own.
+        """Return the graph of the task `CONSUMER/TASK`, or the node's own graph for None.
 
         :raises WiringError: if this node does not run the task
         """

@@ -1,4 +1,4 @@
-"""`LiveHandler`: a handler of a live route, or of the latest values of a route. It has no offset."""
+"""`LiveHandler`: the handler of a live or `latest` route. It has no offset."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ PRODUCER_S: Final = 1.0
 class LiveHandler(Bridge):
     """See `Node.on`.
 
-    :param read: brings the route into the graph. It returns the bridge,
-        or None if a reader of the store does that already
+    :param read: subscribes the graph to the route. It returns the bridge, or None if a store reader already
+        delivers the route
     """
 
     def __init__(
@@ -46,7 +46,7 @@ class LiveHandler(Bridge):
         self._read = read
         self._tally: Counter[str] = Counter()
         self._calls: HandlerCalls[int] | None = None
-        # Before the first await, so that it has what the program publishes next.
+        # Subscribe before the first await, so that the handler receives what the program publishes next.
         self._events = GraphEvents(graph, route, spec.name)
         self._scope.defer(self._events.close)
         self._handling = self._scope.child("handler")

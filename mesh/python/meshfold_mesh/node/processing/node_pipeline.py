@@ -1,8 +1,8 @@
-"""`silent_for` in the pipelines of a node: a node that is away,
-cut off or behind must not take that for the silence of others.
+"""Implements `silent_for` for the pipelines of a node.
 
-On durable inputs, each value sets a timer for its key, counted from its arrival.
-The timers follow a watermark: the read time (`consumers/pipelines/read_time.py`).
+A node that is offline, disconnected or lagging must not mistake that for the silence of a producer. On
+durable inputs, each value therefore sets a timer for its key, measured from its arrival, and the timers
+follow a watermark: the read time (see `consumers/pipelines/read_time.py`).
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ class NodePipeline(Pipeline[T, Consumer]):
             return super().silent_for(duration)
         read_time = read_time_route(stored)
         timers = _Timers(partial(_hold, positive_ns(duration, "silent_for")), None, _report, None)
-        # The first stage makes a pair of each value,
-        # which tells it from the read times that enter at the second.
+        # The first stage wraps each value in a pair, to distinguish it from the read times that enter at the
+        # second stage.
         return self.stage(
             Stage("with_key"),
             Stage("with_key", ports=(Port(0, read_time),)),
@@ -46,7 +46,7 @@ class NodePipeline(Pipeline[T, Consumer]):
 
 
 class _Timers(Process):
-    """A `Process` whose values have the time of their arrival, and whose watermark is the read time."""
+    """A `Process` whose values are timestamped with their arrival, and whose watermark is the read time."""
 
     def __call__(
         self, key: str | None, value: Any, time: int | None = None, watermark: int | None = None

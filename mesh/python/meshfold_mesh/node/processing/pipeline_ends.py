@@ -22,9 +22,9 @@ class NodePipelineEnds(NamedTuple):
     """Implements `PipelineEnds`."""
 
     graph: Graph
-    #: calls a function with the pipes of this process, as soon as the node is entered
+    #: Calls a function with the pipeline runner of this process, as soon as the node is entered.
     declare: Callable[[str, Callable[[PipelineRunner], Any]], Any]
-    #: the same with the pipes of the member. Of several replicas, one at a time has those
+    #: The same with the member's pipeline runner, which only one replica at a time has.
     declare_once: Callable[
         [str, Callable[[PipelineRunner], Consumer], Callable[[PipelineRunner], bool]], Consumer
     ]
@@ -33,7 +33,7 @@ class NodePipelineEnds(NamedTuple):
     def publish(self, pipeline: FinishedPipeline, options: ConsumerArguments) -> Consumer:
         """Run a pipeline that ends with `into`, `materialize` or `install`.
 
-        Raises as `Node.pipe` describes.
+        It raises the errors that `Node.pipe` documents.
         """
         if any(route.has_history for route in pipeline.inputs):
             return self._consume(pipeline, options)
@@ -85,7 +85,7 @@ class NodePipelineEnds(NamedTuple):
         )
 
     def observe(self, pipeline: FinishedPipeline, *, is_stream: bool) -> Operator:
-        """Run a pipeline that ends with `observe` or `stream`. Raises as `Node.pipe` describes."""
+        """Run a pipeline that ends with `observe` or `stream`. It raises the errors of `Node.pipe`."""
         stored = [route for route in pipeline.inputs if route.has_history]
         if not stored:
             operator = pipeline.install(self.graph)

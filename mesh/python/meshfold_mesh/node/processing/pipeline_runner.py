@@ -1,10 +1,9 @@
-"""`PipelineRunner`: runs the pipelines of `Node.pipe` and `Node.pipeline`,
-reads their inputs and shares their outputs.
+"""Runs the pipelines of `Node.pipe` and `Node.pipeline`, reads their inputs and shares their outputs.
 
 | a pipeline with | runs |
 |---|---|
 | a durable input and outputs | as a consumer (`consumers/pipelines`) |
-| a durable input and a stream | in a graph of its own, from the first stored event |
+| a durable input and a stream | in a separate graph, from the first stored event |
 | only live inputs | in the node's graph |
 """
 
@@ -51,21 +50,21 @@ def is_private(route: Route[Any]) -> bool:
 
 
 def withhold_retained(share: Bridge) -> None:
-    """Give new readers of a live route no earlier event.
+    """Stop sending retained events to new readers of a live route.
 
-    An actor that restarts would process it a second time.
+    An actor that restarts would otherwise process them a second time.
     """
     if isinstance(share, OutgoingBridge):
         share.withhold_retained()
 
 
 class PipelineRunner:
-    """The pipelines of one node. Any thread may use it.
+    """The pipelines of one node. Thread-safe.
 
-    :param share: shares a route, unless it is shared
-    :param read: reads a route into the node's graph, unless it is read
-    :param check: has the declaration of a durable input compared with that of its producer
-    :param store: is loaded only if a pipeline has a durable input
+    :param share: shares a route, unless it is already shared
+    :param read: reads a route into the node's graph, unless it is already read
+    :param check: compares the declaration of a durable input with the producer's declaration
+    :param store: the durable log, which is loaded only if a pipeline has a durable input
     """
 
     def __init__(
@@ -114,7 +113,7 @@ class PipelineRunner:
         return True
 
     def start_consumer(self, options: ConsumerOptions, tasks: Sequence[GraphDefinition]) -> TaskConsumer:
-        """Run the tasks of a pipeline or a queue. Raises as `Node.pipeline`."""
+        """Run the tasks of a pipeline or a queue. It raises the errors of `Node.pipeline`."""
         from meshfold_mesh.consumers.pipelines.read_time import is_read_time
 
         inputs = [route for route in tasks[0].live_inputs if not is_read_time(route)]
@@ -135,9 +134,11 @@ class PipelineRunner:
         return consumer
 
     def start_live(self, pipeline: FinishedPipeline, operator: Operator | None = None) -> Consumer:
-        """Run a pipeline with live inputs in the node's graph. Raises as `Pipeline.into` of `Node.pipe`.
+        """Run a pipeline with live inputs in the node's graph.
 
-        :param operator: if it is already installed there. It is closed after an error
+        It raises the errors of `Pipeline.into` of `Node.pipe`.
+
+        :param operator: the operator, if it is already installed in that graph. It is closed after an error
         """
         operator = operator or pipeline.install(self._me.graph)
         try:
@@ -168,7 +169,7 @@ class PipelineRunner:
     def replay(self, pipeline: FinishedPipeline, graph: Graph, operator: Operator) -> None:
         """Feed a graph that has only this pipeline, until it is closed.
 
-        Raises as `Pipeline.stream` of `Node.pipe`.
+        It raises the errors of `Pipeline.stream` of `Node.pipe`.
         """
         from meshfold_mesh.consumers.pipelines.read_time import is_read_time
 
