@@ -1,3 +1,3 @@
-"""Consumers: named code on durable routes, with its checkpoints. See `README.md`."""
+"""The runtime of consumers: handlers, pipelines, sinks and queues on durable routes. See `README.md`."""
 
 __all__ = ()

@@ -1,4 +1,4 @@
-"""`ConsumerAdmin`: answers an operator's commands for the tasks that this node runs, whatever their kind."""
+"""Serves an operator's commands for the tasks that this node runs, for all kinds of consumers."""
 
 from __future__ import annotations
 
@@ -36,15 +36,16 @@ from meshfold_security import Identity
 
 __all__ = ("ConsumerAdmin",)
 
-#: Seconds that an answer waits for a task that is being restored, and for the checkpoint with a command.
+#: Seconds that a response waits for a task that is being restored, and for the checkpoint that contains a
+#: command.
 RESTORE_S: Final = 1.0
 APPLY_S: Final = 7.0
 
 
 class ConsumerAdmin:
-    """Checks grants, and answers a change only after its checkpoint.
+    """Checks grants, and confirms a change only after it is in a checkpoint.
 
-    :param find: returns the open consumer with a name
+    :param find: returns the open consumer with a given name
     """
 
     def __init__(
@@ -63,7 +64,7 @@ class ConsumerAdmin:
         return None if consumer is None else consumer.runner(task)
 
     async def _wait_for(self, tasks: list[tuple[str, str]]) -> list[TaskRunner]:
-        """Return those of some tasks that run here.
+        """Return the runners of those of the given tasks that run on this node.
 
         :raises NotLeader: if none does
         """
@@ -90,7 +91,7 @@ class ConsumerAdmin:
 
     async def _show(self, sender: Identity, asked: ShowTasks) -> RunningTasks:
         book = self._book
-        # Before the lookup, so that a refusal does not tell which names exist.
+        # Check before the lookup, so that a denial does not reveal which names exist.
         if not holds_action(book, sender, Action.KEY_ADMIN) and not (
             asked.tasks and all(may_run(book, sender, name) for name, _ in asked.tasks)
         ):
@@ -132,11 +133,15 @@ class ConsumerAdmin:
     def _row(
         self, sender: Identity, runner: TaskRunner, letter: DeadLetterRecord, *, with_value: bool
     ) -> DeadLetterRow:
-        """The message of an exception often has parts of the value, so both need the same grant."""
+        """Return the row of a dead letter.
+
+        An exception message often contains parts of the value, so the reason and the value need the same
+        grant.
+        """
         book = self._book
         address = Address.parse(letter.address)
         decision = book.probe(sender.tag, Action.PAYLOAD_OPEN, address)
-        # A letter can be from before the grant.
+        # A dead letter can be older than the grant.
         may_open = (decision.allowed and not decision.limits) and (
             not book.opens_since(sender.tag, Action.PAYLOAD_OPEN, address)
             or administers(book, sender, (address.text,))

@@ -24,20 +24,20 @@ __all__ = ("BatchDecoder", "DecodedBatch", "incomplete_input")
 class DecodedBatch(NamedTuple):
     """The new events of a batch.
 
-    Those that cannot be converted are as they were stored, in work items of their own.
+    Events that cannot be converted keep their stored form, in separate work items.
     """
 
     items: list[WorkItem]
-    #: why it has none, if it cannot be decoded
+    #: Why the batch cannot be decoded, if that is the case.
     error: str = ""
-    #: whether it has none because its route keeps only the latest values
+    #: Whether the batch was rejected because its route retains only the latest values.
     is_refused: bool = False
 
 
 class BatchDecoder:
-    """Decodes the batches of some inputs.
+    """Decodes the batches of a set of inputs.
 
-    :param reject: counts a refusal, by its reason and its route
+    :param reject: counts a rejection by reason and route
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class BatchDecoder:
         self._intakes = {route: Intake(route, reject) for route in inputs}
 
     async def decode(self, batch: Batch) -> DecodedBatch:
-        """Return the events of a batch. Raises as `DurableLog.state`.
+        """Return the events of a batch. It raises the errors of `DurableLog.state`.
 
         :raises SchemaMismatch: with the field `waits`, if another version of the program can probably read it
         :raises WiringError: if an input has snapshots
@@ -87,9 +87,9 @@ class BatchDecoder:
 
 
 def _waiting_for_program(route: str, why: str) -> SchemaMismatch:
-    """Return the error for an event that another version of the program can probably use.
+    """Return the error for an event that another version of the program can probably read.
 
-    The task waits in front of it.
+    The task pauses before that event.
     """
     return SchemaMismatch(
         why, fix="deploy the version that reads it, or roll its producer back", route=route, waits=True

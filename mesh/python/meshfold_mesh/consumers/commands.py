@@ -1,4 +1,7 @@
-"""The effect of an operator's commands on a checkpoint, for all kinds of consumers. No network, no clock."""
+"""Applies an operator's commands to a checkpoint, for all kinds of consumers.
+
+This module uses no network and no clock.
+"""
 
 from __future__ import annotations
 
@@ -17,23 +20,23 @@ _PART: Final = "commands"
 
 
 class AppliedCommands(msgspec.Struct, array_like=True):
-    """The last commands. They are saved with their effects, so each happens once."""
+    """The most recent commands. They are saved with their effects, so each is applied exactly once."""
 
     seek: CommandResult = CommandResult()
-    #: the last request about dead letters, and its answer
+    #: The last dead-letter request, and its response.
     request: str = ""
     letters: ChangedDeadLetters = ChangedDeadLetters()
-    #: of a pipeline: how far it had read before a backward seek, by the broker's clock
+    #: For a pipeline: how far it had read before a backward seek, by the broker's clock.
     moved_back_from_ns: int = 0
 
     @classmethod
     def of(cls, saved: Mapping[str, bytes]) -> AppliedCommands:
-        """Return those in the parts of a checkpoint."""
+        """Read the applied commands from the parts of a checkpoint."""
         return msgspec.msgpack.decode(saved[_PART], type=cls) if _PART in saved else cls()
 
     @property
     def parts(self) -> dict[str, bytes]:
-        """Its part of the next checkpoint."""
+        """Its contribution to the next checkpoint."""
         return {_PART: msgspec.msgpack.encode(self)} if self.seek.id or self.request else {}
 
 
@@ -47,9 +50,9 @@ def input_counts(offset: ReaderOffset, routes: Sequence[Route[Any]]) -> list[Inp
 
 
 def moved(offset: ReaderOffset, command: ConsumerCommand) -> ReaderOffset | None:
-    """Return the offset after a command.
+    """Return the offset after a command, or None for the offset of a new consumer.
 
-    None is that of a new consumer. A backward seek never moves forward, and a forward seek never back.
+    A backward seek never moves forward, and a forward seek never moves back.
     """
     if command.action == "reset":
         return None
@@ -63,7 +66,7 @@ def moved(offset: ReaderOffset, command: ConsumerCommand) -> ReaderOffset | None
 def skipped_events(
     offset: ReaderOffset, routes: Sequence[Route[Any]], command: ConsumerCommand
 ) -> int | None:
-    """Return how many events a command leaves out. None if that is not known."""
+    """Return how many events a command skips, or None if that is unknown."""
     if not command.is_forward or moved(offset, command) is offset:
         return 0
     passed = {count.route: count for count in input_counts(offset, routes)}

@@ -15,12 +15,12 @@ __all__ = ("Consumer", "TaskStatus")
 
 @dataclass(frozen=True, slots=True)
 class TaskStatus:
-    """Where a task of a consumer runs, and what it has done.
+    """The status of one task of a consumer: where it runs, and its counters.
 
-    :param name: the number of a partition, or `main` if the consumer has none
-    :param node: the node that runs it; None during a takeover
-    :param token: the number of that node's fencing token; 0 without failover
-    :param counters: as `Consumer.counters`, for this task
+    :param name: the partition number, or `main` if the consumer is not partitioned
+    :param node: the node that runs the task, or None during a takeover
+    :param token: the number of that node's fencing token, or 0 without failover
+    :param counters: the same as `Consumer.counters`, for this task only
     """
 
     name: str
@@ -30,14 +30,14 @@ class TaskStatus:
 
 
 class Consumer(ABC):
-    """Named code on durable routes: a handler, a pipeline, a sink or a queue.
+    """A handle for a named handler, pipeline, sink or queue that processes durable routes.
 
-    It owns one offset, one retry policy, its dead letters and perhaps a state. A checkpoint saves them
-    together with its outputs: on the disk of its node, or with `failover=True` at the broker.
-    `meshfold consumer` lists and controls consumers.
+    A consumer has an offset, a retry policy, dead letters and optionally state. A checkpoint saves them
+    atomically with its outputs, on the node's disk or, with `failover=True`, at the broker. Use
+    `meshfold consumer` to list and control consumers.
     """
 
-    #: its name in commands
+    #: The name by which commands refer to the consumer.
     name: str
 
     @property
@@ -48,39 +48,39 @@ class Consumer(ABC):
     @property
     @abstractmethod
     def counters(self) -> dict[str, Any]:
-        """What it has done, as of its last checkpoint. They survive restarts and takeovers.
+        """The counters as of the last checkpoint. They survive restarts and takeovers.
 
-        A pipeline has the events that it has `read` and `published`. If there are any, it also has: attempts
-        that `failed`; events that were `missed` in the store, `recovered` later, `refused` as invalid, `late`
-        for their window, or `skipped` by an operator; dead letters that were `redriven` or `discarded`;
-        `lost_commits`; and `states_dropped` by `reset_state`.
+        A pipeline counts the events that it has `read` and `published`. The following counters appear once
+        they are not zero: attempts that `failed`; events that were `missed` in the store, `recovered` later,
+        `refused` as invalid, `late` for their window, or `skipped` by an operator; dead letters that were
+        `redriven` or `discarded`; `lost_commits`; and `states_dropped` by `reset_state`.
         """
 
     @property
     @abstractmethod
     def running(self) -> tuple[str, ...]:
-        """The names of the tasks that this node runs now. Empty while it stands by."""
+        """The names of the tasks that this node currently runs. It is empty while the node is a standby."""
 
     @abstractmethod
     def tasks(self) -> list[TaskStatus]:
-        """Return all its tasks, on whichever node, as of the last seconds."""
+        """Return the status of all tasks, on any node. It can be a few seconds old."""
 
     @abstractmethod
     def ready(self, timeout: Duration = 15.0) -> Reply[Self]:
-        """Wait until it runs, on this node or with failover on any node.
+        """Wait until the consumer runs on this node or, with failover, on any node.
 
-        After `failover` was added or removed, it also returns while another node has the checkpoint, so that
-        a rolling deploy continues.
+        After `failover` has been added or removed, the call also completes while another node still holds the
+        checkpoint, so that a rolling deployment can continue.
 
         :param timeout: how long to wait
-        :raises TransportTimeout: if it does not run in time
-        :raises WiringError: if it was closed
-        :raises Exception: the error that made it fail on this node
+        :raises TransportTimeout: if the consumer does not run in time
+        :raises WiringError: if the consumer was closed
+        :raises Exception: the error that caused the consumer to fail on this node
         """
 
     @abstractmethod
     def close(self) -> Reply[None]:
-        """Stop it on this node, after a last checkpoint.
+        """Take a final checkpoint, and stop the consumer on this node.
 
         With failover, another node takes over immediately. Idempotent.
         """

@@ -1,13 +1,13 @@
-"""`DeadLetters`: what a task has given up, and keeps for `redrive`. All kinds of consumers use it.
+"""The dead-letter store of a task, which keeps failed events for `redrive`. All kinds of consumers use it.
 
-A letter keeps the schema that its event had, and is converted only when it is redriven. The store is one part
-of the checkpoint: a list of changes, which is written anew when a third of it is obsolete. So a checkpoint
-costs what has changed.
+A dead letter keeps the original schema of its event, and is converted only when it is redriven. The store is
+one part of the checkpoint: a log of changes that is compacted when a third of it is obsolete. The cost of a
+checkpoint is therefore proportional to what has changed.
 
-Invariants
-- No letter is dropped to make room. A task whose store is full takes no new events.
-- An event has at most one letter for each group.
-- A letter that is redriven stays until its event is done, or has a new letter.
+Invariants:
+- No dead letter is dropped to make room. A task whose store is full accepts no new events.
+- An event has at most one dead letter per group.
+- A redriven dead letter is kept until its event has been processed or has a new dead letter.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ from meshfold_native import pack_events, redact, unpack_events
 
 __all__ = ("DEAD_BYTES_MAX", "DeadLetterRecord", "DeadLetters")
 
-#: A store with so many letters, or so many bytes, is full.
+#: The store is full at this number of dead letters, or at this size.
 DEAD_MAX: Final = 10_000
 DEAD_BYTES_MAX: Final = 4 * 1024 * 1024
-#: What a letter may need besides its payload: a reason, two ids, an address and the event's metadata.
+#: What a dead letter may need besides its payload: a reason, two ids, an address and the event's metadata.
 OVERHEAD_BYTES: Final = 2 * REASON_CHARS_MAX + 256
 #: Characters of a value that are shown.
 VALUE_CHARS_MAX: Final = 2000
@@ -50,32 +50,32 @@ class DeadLetterRecord(msgspec.Struct, array_like=True, frozen=True):
 
     #: in the order of their creation
     number: int
-    #: the id of its event, or of the first one
+    #: The id of its event, or of the first of its events.
     id: str
     #: the consumer group of a queue in which it has failed
     group: str
     address: str
-    #: how many events it stands for
+    #: Number of events that it represents.
     events: int
     at_ms: int
     #: the calls that have failed, also before a redrive. 0 if the event was never delivered
     attempts: int
     reason: str
-    #: its event and the key of its schema; empty if there is nothing to deliver again
+    #: The event and the key of its schema. They are empty if there is nothing to redeliver.
     packed: bytes = b""
     schema: bytes = b""
-    #: whether each partition has it, because the partition of its event is not known
+    #: Whether every partition has a copy, because the partition of the event is unknown.
     is_shared: bool = False
 
     @property
     def size_bytes(self) -> int:
-        """About how much it takes in a checkpoint."""
+        """The approximate size in a checkpoint."""
         texts = self.id + self.group + self.address + self.reason
         return len(texts.encode()) + len(self.packed) + 48
 
 
 class _Changes(msgspec.Struct, array_like=True):
-    """They are applied in this order."""
+    """Changes to the store. The fields are applied in this order."""
 
     schemas: dict[bytes, bytes] = {}
     added: list[DeadLetterRecord] = []
@@ -89,11 +89,11 @@ class _Changes(msgspec.Struct, array_like=True):
 class DeadLetters:
     """The dead letters of a task, oldest first.
 
-    :param routes: those that the task knows
+    :param routes: the routes that the task knows
     :param saved: the parts of the last checkpoint, with their increments
-    :param limit_bytes: the limit for a checkpoint, if there is one. The store takes at most a quarter of
-        it, which the last step may exceed by a quarter. An event that is larger than that excess is kept
-        without its payload
+    :param limit_bytes: the size limit of a checkpoint, if any. The store uses at most a quarter of it, and
+        the last step may exceed that share by 25%. An event that is larger than this reserve is kept without
+        its payload
     """
 
     def __init__(
@@ -112,7 +112,7 @@ class DeadLetters:
         self._by_id: dict[str, dict[str, DeadLetterRecord]] = {}
         self._schemas: dict[bytes, bytes] = {}
         self._uses = Counter[bytes]()
-        #: an ordered set of the letters that the task is to take again
+        #: An ordered set of the dead letters that are waiting to be redriven.
         self._redriven: dict[int, None] = {}
         #: by producer and incarnation: no letter has a higher event number
         self._highest: dict[tuple[bytes, bytes], int] = {}
@@ -121,7 +121,7 @@ class DeadLetters:
         #: the events in all letters, and in the shared ones
         self.events = 0
         self.shared_events = 0
-        #: called with each event that has used up its attempts, unless it has a letter already
+        #: Called with each event that has exhausted its attempts, unless it already has a dead letter.
         self.on_failed: Callable[[Event[Any]], object] = id
         self._unsaved = _Changes()
         self._load(saved.get(_PART, b""))
@@ -174,12 +174,12 @@ class DeadLetters:
 
     @property
     def is_full(self) -> bool:
-        """Whether the task has to wait. Events that it has already taken can still be added."""
+        """Whether the task must pause. Events that it has already accepted can still be added."""
         return len(self._letters) >= DEAD_MAX or self._size_bytes >= self._bytes_max
 
     @property
     def has_reserve(self) -> bool:
-        """Whether it has room for another of the events that the task has already taken."""
+        """Whether there is room for another event that the task has already accepted."""
         return self._size_bytes < self._bytes_max * 5 // 4
 
     def gauges(self) -> dict[str, int]:
@@ -187,7 +187,7 @@ class DeadLetters:
         return {"dead_letters": self.events, "dead_letters_full": int(self.is_full)}
 
     def room_for(self, events: Sequence[Event[Any]]) -> int:
-        """Return how many of these events a step may take, in case all of them fail. It is at least one."""
+        """Return how many of these events a step may process, assuming that all fail. The minimum is one."""
         room_bytes = self._bytes_max * 5 // 4 - self._size_bytes
         count = min(len(events), room_bytes // OVERHEAD_BYTES)
         while count > 1 and count * OVERHEAD_BYTES + sum(map(_PAYLOAD_SIZE, events[:count])) > room_bytes:
@@ -206,7 +206,7 @@ class DeadLetters:
         group: str = "",
         is_shared: bool = False,
     ) -> None:
-        """Keep an event with the description of its schema."""
+        """Add a dead letter for an event, with the description of its schema."""
         if attempts and event.id not in self._by_id:
             self.on_failed(event)
         fits = self._keeps_large_payloads or event.payload_size <= self._bytes_max // 4
@@ -220,11 +220,11 @@ class DeadLetters:
     def add_without_event(
         self, letter_id: str, route: Route[Any], reason: str, *, events: int = 1, attempts: int = 0
     ) -> None:
-        """Keep a letter that cannot be redriven. `letter_id` has at most 64 characters."""
+        """Add a dead letter that cannot be redriven. `letter_id` has at most 64 characters."""
         self._retain(self._new_letter(letter_id, "", route.address, events, attempts, reason), b"")
 
     def add_undecodable(self, batch: Batch, reason: str, *, is_shared: bool = False) -> None:
-        """Keep one letter for the new events of a batch that cannot be decoded."""
+        """Add one dead letter for the new events of a batch that cannot be decoded."""
         first = event_id(
             batch.producer, batch.incarnation, batch.route.addr.tag, batch.first_seq + batch.seen
         )
@@ -232,7 +232,7 @@ class DeadLetters:
         self._retain(msgspec.structs.replace(letter, is_shared=is_shared), b"")
 
     def copy(self, other: DeadLetters, letter: DeadLetterRecord) -> None:
-        """Keep a letter of another store, unless this one has one for its event."""
+        """Copy a dead letter from another store, unless this store already has one for its event."""
         if letter.id not in self._by_id:
             self._retain(
                 msgspec.structs.replace(letter, number=self._number + 1), other.description_of(letter)
@@ -271,18 +271,18 @@ class DeadLetters:
     # Reading
 
     def find(self, ids: Collection[str] | None = None) -> list[DeadLetterRecord]:
-        """Return the letters with these ids, or with None all; the oldest first."""
+        """Return the dead letters with these ids, or all for None, oldest first."""
         if ids is None:
             return list(self._letters.values())
         letters = (letter for event in set(ids) for letter in self._by_id.get(event, {}).values())
         return sorted(letters, key=attrgetter("number"))
 
     def has(self, letter: DeadLetterRecord) -> bool:
-        """Return whether a letter was neither removed nor replaced."""
+        """Return whether a dead letter was neither removed nor replaced."""
         return letter.number in self._letters
 
     def event_of(self, letter: DeadLetterRecord) -> Event[Any] | None:
-        """Return the event of a letter, in the schema that it had. None if it has none."""
+        """Return the event of a dead letter in its original schema, or None if it has no event."""
         if not letter.packed:
             return None
         route = self._routes.get(letter.address) or Route.parse(letter.address, schema=Schema.bytes())
@@ -293,7 +293,7 @@ class DeadLetters:
         return self._schemas.get(letter.schema, b"")
 
     def value_text(self, letter: DeadLetterRecord) -> str:
-        """Return the value of its event for people, or else the beginning of its bytes."""
+        """Return a readable form of the event's value, or else the first bytes of its payload."""
         if (event := self.event_of(letter)) is None:
             return "(it has no event that could be delivered again)"
         if (payload := event.payload) is None:
@@ -308,7 +308,7 @@ class DeadLetters:
     # Redriving and removing
 
     def redrive(self, letters: Iterable[DeadLetterRecord]) -> None:
-        """Mark letters that the task is to take again. It removes each when its event is done."""
+        """Mark dead letters for redelivery. The task removes each one after processing its event."""
         numbers = [letter.number for letter in letters if letter.number not in self._redriven]
         self._redriven |= dict.fromkeys(numbers)
         self._unsaved.redriven += numbers
@@ -316,11 +316,11 @@ class DeadLetters:
     def cancel_redrives(self) -> None:
         """Remove all marks. The letters stay."""
         self._redriven.clear()
-        # No change can say that.
+        # A change record cannot express this, so force a full write.
         self._saved_bytes = 0
 
     def redriven(self) -> Iterator[DeadLetterRecord]:
-        """Yield the marked letters. Do not change the store meanwhile."""
+        """Yield the dead letters that are marked for redelivery. Do not modify the store while iterating."""
         return map(self._letters.__getitem__, self._redriven)
 
     def remove(self, letters: Iterable[DeadLetterRecord]) -> None:
@@ -330,9 +330,9 @@ class DeadLetters:
                 self._discard(letter)
 
     def remove_those_of(self, events: Sequence[Event[Any]]) -> None:
-        """Remove the letters of events that are read again after a backward seek.
+        """Remove the dead letters of events that are read again after a backward seek.
 
-        They are events of one producer, in order.
+        The events must be from one producer, and in order.
         """
         if events and events[0].seq <= self._highest.get((events[0].producer, events[0].incarnation), -1):
             self.remove(self.find([event.id for event in events]))
@@ -340,7 +340,7 @@ class DeadLetters:
     def _discard(self, letter: DeadLetterRecord) -> None:
         self._unsaved.removed.append(letter.number)
         self._redriven.pop(letter.number, None)
-        # While the store is loaded, its replacement may be there already, or be gone again.
+        # While the store is loading, the replacement may already be present, or may have been removed again.
         groups = self._by_id.get(letter.id, {})
         if groups.get(letter.group) is letter:
             del groups[letter.group]

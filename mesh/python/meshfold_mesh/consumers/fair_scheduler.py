@@ -1,6 +1,4 @@
-"""`FairScheduler`: lets the tasks of a node use its event loop one after the other,
-and leaves time for all else.
-"""
+"""Lets the tasks of a node take turns on its event loop, and leaves time for other work."""
 
 from __future__ import annotations
 
@@ -12,8 +10,8 @@ __all__ = ("STEP_S", "FairScheduler")
 
 #: Seconds that a step should take.
 STEP_S: Final = 0.02
-#: Seconds without steps after `STEP_S` of them. Renewing a lease takes many rounds of the event loop, so one
-#: round is too little.
+#: Seconds without steps after `STEP_S` of steps. Renewing a lease takes many iterations of the event loop, so
+#: yielding once is not enough.
 REST_S: Final = 0.001
 
 
@@ -25,7 +23,7 @@ class FairScheduler:
         self._busy_s = 0.0
 
     async def run(self, step: Callable[[], object]) -> None:
-        """Call a function when the tasks that have asked earlier have had their turn."""
+        """Call a function after the tasks that were queued earlier have had their turn."""
         loop = asyncio.get_running_loop()
         async with self._lock:
             if self._busy_s >= STEP_S:

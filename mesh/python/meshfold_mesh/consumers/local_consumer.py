@@ -1,7 +1,4 @@
-"""`LocalConsumer`: a consumer without failover.
-
-It runs on this node, and has its checkpoints on this node's disk.
-"""
+"""`LocalConsumer`: a consumer without failover, which runs on this node and keeps its checkpoints on disk."""
 
 from __future__ import annotations
 
@@ -69,9 +66,9 @@ class _LocalSupervisor(TaskSupervisor):
 
 
 class LocalConsumer(TaskConsumer):
-    """It starts without a broker and without a voter, unless its last version has had failover.
+    """Starts without a broker or a voter, unless the previous version had failover.
 
-    :raises WiringError: if the node's folder is temporary; otherwise as `TaskConsumer`
+    :raises WiringError: if the node's folder is temporary, and in the cases listed for `TaskConsumer`
     """
 
     def __init__(

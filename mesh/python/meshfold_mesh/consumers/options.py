@@ -38,7 +38,7 @@ class ConsumerOptions:
     """Validated options. `Node.pipeline` describes them."""
 
     name: str
-    #: None is the default of its kind
+    #: None selects the default for the kind of consumer.
     retry: Retry | None
     since: Since
     failover: bool

@@ -21,7 +21,7 @@ _EVENT_HEAD: Final = struct.Struct(">24xI")
 
 
 def described(route: Route[Any], packed: bytes) -> bytes:
-    """Return packed events of a route behind the description of its schema."""
+    """Return the packed events of a route, prefixed with the description of its schema."""
     description = route.schema.description
     return _LENGTH.pack(len(description)) + description + packed
 
@@ -48,9 +48,9 @@ def converted_items(
 ) -> list[WorkItem]:
     """Return events in the schema of their route.
 
-    Those that cannot be converted stay as they are, in work items of their own.
+    Those that cannot be converted are unchanged, in separate work items.
 
-    :param description: of the schema that their values have
+    :param description: the description of the schema of their values
     :param convert: converts from that schema, if the caller has found it already
     """
     route = events[0].route

@@ -20,8 +20,8 @@ from meshfold_mesh.rpc.voter_client import TRANSIENT
 
 __all__ = ("Registration",)
 
-#: Seconds between two reports of a task that has moved, and of one that has not.
-#: Each change is a write of the control log.
+#: Seconds between reports for a task that has advanced, and for one that has not. Each change is a write to
+#: the control log.
 REPORT_S: Final = 60.0
 QUIET_REPORT_S: Final = 600.0
 #: Seconds after the first report of a run, which is from before its first event, and after a failure.
@@ -55,7 +55,7 @@ class Registration:
         is_pending = self.command is not None and self.command.id != runner.commands.seek.id
         if is_pending or self._token != runner.checkpoints.token:
             self._token = runner.checkpoints.token
-            # Another node may have applied it, and later ones. Or it was cancelled.
+            # Another node may have applied this command and later ones, or it may have been cancelled.
             self.command = None
             self._reported = None
             self._was_answered.clear()
@@ -65,12 +65,12 @@ class Registration:
             await wait_for_event(self._was_answered, WAIT_S)
 
     def end(self) -> None:
-        """Learn that the run has ended."""
+        """Record that the run has ended."""
         self._final = self._request()
         self._runner = None
 
     async def apply_commands(self, runner: TaskRunner) -> NoReturn:
-        """Give each command to a run, once, until cancelled."""
+        """Apply each command to a run exactly once, until cancelled."""
         while True:
             self._has_command.clear()
             if (command := self.command) is not None and command.id != runner.commands.seek.id:
@@ -121,7 +121,7 @@ class Registration:
             pause_s = REPORT_S
 
     async def report(self) -> None:
-        """Report now, and learn of a command. Raises as `VoterClient.ask`."""
+        """Report now, and fetch any pending command. It raises the errors of `VoterClient.ask`."""
         async with self._reporting:
             if (request := self._request()) is None:
                 return
@@ -133,7 +133,7 @@ class Registration:
                 self._was_answered.set()
 
     async def finish(self) -> None:
-        """Report where the task has ended, if the voters answer immediately."""
+        """Report the task's final offset, if the voters respond promptly."""
         if self._context.log.reachable and self._request() != self._reported:
             with contextlib.suppress(MeshfoldError, TimeoutError):
                 async with asyncio.timeout(WAIT_S):

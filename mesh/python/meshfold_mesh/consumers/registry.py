@@ -37,7 +37,7 @@ COUNTERS: Final = (
 
 
 class ConsumerRegistry:
-    """Starts consumers, and closes them with the node. Any thread may use it."""
+    """Starts consumers, and closes them with the node. Thread-safe."""
 
     def __init__(self, host: ConsumerHost, scope: Scope, responder: Responder) -> None:
         self._host = host
@@ -52,7 +52,7 @@ class ConsumerRegistry:
     def start(self, options: ConsumerOptions, tasks: Sequence[TaskDefinition]) -> TaskConsumer:
         """Run the tasks of a consumer, or with failover become a candidate for them.
 
-        Raises as `Node.pipeline`.
+        It raises the errors of `Node.pipeline`.
         """
         name = options.name
         with self._lock:

@@ -1,9 +1,8 @@
-"""What a supervisor needs to run a task, whatever its kind and wherever its checkpoints are.
+"""The interfaces through which a supervisor runs any kind of task, wherever its checkpoints are stored.
 
-Nouns
-- A **task** is the part of a consumer that has one checkpoint: a partition, or the whole consumer.
-- A `TaskDefinition` lives as long as the declaration.
-  It creates a `TaskRunner` from the last checkpoint, for each **run**.
+A **task** is the part of a consumer that has one checkpoint: a partition, or the whole consumer. A
+`TaskDefinition` lives as long as the declaration. For each **run**, it creates a `TaskRunner` from the last
+checkpoint.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ AskReader = Callable[[str, OffsetQuery], Awaitable[ReadOffset | None]]
 
 
 class RunContext(NamedTuple):
-    """The parts of a node that the tasks of one consumer use."""
+    """The components of a node that the tasks of one consumer use."""
 
     me: ThisNode
     diagnostics: Diagnostics
@@ -49,9 +48,9 @@ class RunContext(NamedTuple):
     durable: DurableRoutes
     voters: VoterClient
     scheduler: FairScheduler
-    #: asks the node with a name how far it has read. None if there is no answer
+    #: Queries a node by name for how far it has read. It returns None if there is no response.
     ask_reader: AskReader
-    #: for their problems
+    #: The scope in which the tasks report their problems.
     scope: Scope
     #: returns the last reported counters of another task of the consumer
     counters_of: Callable[[str], Mapping[str, int]]
@@ -76,7 +75,7 @@ class TaskDefinition(ABC):
     outputs: tuple[Route[Any], ...]
     #: the limit for one checkpoint at the broker, with its outputs
     state_bytes: int
-    #: that of its consumer, if it is a partition
+    #: The partitioner of the consumer, if the task is a partition.
     partitioner: Partitioner | None = None
     #: whether it has a state besides its offset and dead letters,
     #: and whether that may be dropped if its keys change
@@ -87,7 +86,8 @@ class TaskDefinition(ABC):
     def open(self, context: RunContext, checkpoints: Checkpoints) -> AbstractAsyncContextManager[TaskRunner]:
         """Restore the task from its last checkpoint, for one run.
 
-        :raises WiringError, SchemaMismatch: if the checkpoint does not fit this version of the program
+        :raises WiringError, SchemaMismatch: if the checkpoint is incompatible with this version of the
+            program
         :raises StoreDamaged: if it is not valid
         """
 
@@ -96,7 +96,7 @@ class TaskDefinition(ABC):
         return
 
     def local_counters(self) -> dict[str, Any]:
-        """Return what `Consumer.counters` has of this process only."""
+        """Return the entries of `Consumer.counters` that cover only this process."""
         return {}
 
     # For a `Handover`
@@ -111,18 +111,18 @@ class TaskDefinition(ABC):
     def offset(self, saved: Mapping[str, bytes]) -> ReaderOffset | None:
         """Return the offset in the parts of a checkpoint, with their increments.
 
-        None if it has none. Raises as `open`.
+        None if it has none. It raises the errors of `open`.
         """
 
     @abstractmethod
     async def hand_over(
         self, context: RunContext, checkpoints: Checkpoints, offset: NewOffset | None = None
     ) -> dict[str, bytes]:
-        """Send the outputs of the last checkpoint.
+        """Send the outputs of the last checkpoint, and return the parts that the next one has to replace.
 
-        Return the parts that the next one has to replace. Raises as `open`.
+        It raises the errors of `open`.
 
-        :param offset: with this, return all parts of a task without state and dead letters
+        :param offset: if given, return all parts of a task that has this offset, no state and no dead letters
         """
 
 
@@ -137,8 +137,8 @@ class TaskRunner(ABC):
     totals: ConsumerTotals
     #: seconds that a closing consumer waits for `flush`
     flush_s = 2.0
-    #: whether events have effects before their checkpoint.
-    #: Then `flush` is also called before the task alone moves to another node
+    #: Whether events have side effects before their checkpoint. If so, `flush` is also called before just
+    #: this task moves to another node.
     has_effects = False
 
     @property
@@ -150,18 +150,18 @@ class TaskRunner(ABC):
     async def run(self) -> None:
         """Process events. Return if the task has to be restored from its last checkpoint.
 
-        :raises MeshfoldError: as `Checkpoints.commit` and `LogReader.poll`
+        :raises MeshfoldError: the same as for `Checkpoints.commit` and `LogReader.poll`
         """
 
     @abstractmethod
     async def flush(self) -> None:
-        """Return when the last checkpoint has all that is done. It is called when the consumer closes.
+        """Wait until all finished work is in a checkpoint. It is called when the consumer closes.
 
         :raises NotLeader: if the run has ended
         """
 
     async def wait_until_started(self) -> None:
-        """Return when `Consumer.ready` should, while `run` runs."""
+        """Wait for the condition of `Consumer.ready`, while `run` is running."""
         return
 
     def read_offset(self, asked: OffsetQuery) -> ReadOffset | None:
@@ -182,9 +182,12 @@ class TaskRunner(ABC):
 
     @abstractmethod
     def changing(self) -> AbstractAsyncContextManager[None]:
-        """Let a block that awaits nothing call `redrive` or `discard`, and take a checkpoint after it.
+        """Return a context in which `redrive` or `discard` can be called, and that takes a checkpoint on
+        exit.
 
-        :raises NotLeader: if the run has ended; the change may be in a checkpoint or not
+        The block must not await anything.
+
+        :raises NotLeader: if the run has ended; the change may or may not have been saved
         """
 
     @abstractmethod
@@ -202,7 +205,7 @@ class TaskRunner(ABC):
     async def seek(self, command: ConsumerCommand) -> None:
         """Save the effect of a command, and its result in `commands`.
 
-        Then `run` returns. Raises as `changing`.
+        Then `run` returns. It raises the errors of `changing`.
 
         If it is started before `run`, no event is processed before it.
         """
@@ -211,15 +214,15 @@ class TaskRunner(ABC):
 
     @abstractmethod
     def offset(self) -> ReaderOffset:
-        """Return its offset, as of now. Do not change it."""
+        """Return its offset, as of now. Do not modify it."""
 
     @abstractmethod
     def saved_offset(self) -> ReaderOffset:
-        """Return the offset in its last checkpoint. Do not change it."""
+        """Return the offset in its last checkpoint. Do not modify it."""
 
     @abstractmethod
     def progress(self, offset: ReaderOffset) -> TaskProgress:
-        """Return how far it has come, with one of those offsets."""
+        """Return the task's progress at one of those offsets."""
 
     def queue_details(self) -> QueueDetails | None:
         """Return the jobs and the groups of a queue."""

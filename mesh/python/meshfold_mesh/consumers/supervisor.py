@@ -21,16 +21,16 @@ _log = get_logger("meshfold.mesh")
 
 #: Seconds before a restart after an error. With failover, another node can win the election meanwhile.
 RETRY_S: Final = 1.0
-#: The same if only another version of the program, or a command, can help.
+#: The delay if only another version of the program, or a command, can resolve the error.
 WAIT_S: Final = 5.0
-#: The same if the next run is going to do something else.
+#: The delay if the next run will behave differently.
 RESTART_S: Final = 0.25
-#: A problem ends when the task has run for so long after that pause.
+#: A problem is cleared when the task has run for this long after the delay.
 RECOVERED_S: Final = 3.0
 
 
 def is_transient(error: MeshfoldError) -> bool:
-    """Whether an error can end without a change of the program."""
+    """Return whether an error can resolve itself without a change to the program."""
     return error.retryable or isinstance(error, GrantDenied | StoreDamaged)
 
 
@@ -60,7 +60,7 @@ class TaskSupervisor(ABC):
         self.holds_task = False
         #: when its problem may end, by the clock of the event loop
         self._problem_until = 0.0
-        #: whether it waits before an event that only another version of the program can use
+        #: Whether the task is paused before an event that only another version of the program can read.
         self._is_outdated = False
 
     @abstractmethod
@@ -101,7 +101,9 @@ class TaskSupervisor(ABC):
         """Called when its run ends, for whichever reason."""
 
     async def run(self) -> None:
-        """Run the task until cancelled, or until an error that only a change of the program can end."""
+        """Run the task until cancelled, or until an error occurs that only a change to the program can
+        fix.
+        """
         name = self.definition.name
         try:
             while True:
@@ -124,7 +126,8 @@ class TaskSupervisor(ABC):
         Raise the error if the consumer is to fail on this node.
         """
         if isinstance(error, TooLarge) and error.fields.get("because") == "step":
-            # The next run takes smaller steps, and gives up an event that is too much alone.
+            # The next run takes smaller steps, and makes a dead letter of an event that is too large on its
+            # own.
             return RESTART_S
         if is_transient(error):
             return RETRY_S
@@ -143,11 +146,11 @@ class TaskSupervisor(ABC):
         raise error
 
     def _start_failed(self, error: MeshfoldError) -> None:
-        """Called when an actor cannot start, or the first events may not be read. The task is tried again."""
+        """Called when an actor cannot start, or the first events may not be read. The task is retried."""
         return
 
     def _clear_old_problem(self) -> None:
-        """Call it while the task runs, on whichever node."""
+        """Clear the problem once it has expired. Call it while the task runs on any node."""
         if self._scope.loop.time() >= self._problem_until:
             self._scope.clear(self.definition.name.election)
             self._is_outdated &= self.runner is None

@@ -21,18 +21,18 @@ from meshfold_security import Identity
 
 __all__ = ("TaskClient",)
 
-#: After so many seconds without an answer, the voters are asked whether another node has taken over.
+#: After this many seconds without a response, the client queries the voters about a takeover.
 SUSPECT_S: Final = 1.0
 #: Seconds between two attempts, and between two such checks.
 PAUSE_S: Final = 0.2
 
 
 class TaskClient:
-    """The connection to the host of one task.
+    """A client for the host of one task.
 
-    Voters let only nodes with the consumer's grant become its host.
+    The voters allow only nodes with the consumer's grant to become its host.
 
-    :param find: returns the living member with a tag
+    :param find: returns the online member with a given tag
     """
 
     def __init__(
@@ -59,10 +59,10 @@ class TaskClient:
     async def ask(
         self, call: Call[RequestT, ResponseT], request: RequestT, timeout_s: float | None = None
     ) -> ResponseT:
-        """Repeat a query until a host answers it.
+        """Retry a request until a host responds.
 
-        :raises TransportTimeout: if none does in time
-        :raises MeshfoldError: the error that it answered with, unless a retry can help
+        :raises TransportTimeout: if no host responds in time
+        :raises MeshfoldError: the error with which the host responded, unless it is retryable
         """
         because = "no answer"
         try:
@@ -88,7 +88,10 @@ class TaskClient:
     async def change_letters(
         self, action: Literal["redrive", "discard"], events: Iterable[str] | None, timeout_s: float
     ) -> ChangedDeadLetters:
-        """Redrive or discard the dead letters with some ids, or with None all. Raises as `ask`."""
+        """Redrive or discard the dead letters with the given ids, or all for None.
+
+        It raises the errors of `ask`.
+        """
         ids = None if events is None else [events] if isinstance(events, str) else list(events)
         request = ChangeDeadLetters(*self._name, secrets.token_hex(8), action, ids)
         return await self.ask(CONSUMER_LETTERS, request, timeout_s)

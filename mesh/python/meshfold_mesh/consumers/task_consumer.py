@@ -33,7 +33,7 @@ __all__ = ("ConsumerHost", "TaskConsumer")
 
 
 class ConsumerHost(NamedTuple):
-    """The parts of a node that its consumers use."""
+    """The components of a node that its consumers use."""
 
     me: ThisNode
     trust: MeshTrust
@@ -108,14 +108,17 @@ class TaskConsumer(Supervised, Consumer):
                 self._host.trust.require(Action.OWN, route)
 
     def runner(self, task: str) -> TaskRunner | None:
-        """Return the present run of a task on this node, for the parts of this package."""
+        """Return the current run of a task on this node, for the parts of this package."""
         supervisor = self._supervisors.get(task)
         runner = None if supervisor is None else supervisor.runner
         return runner if runner is not None and runner.checkpoints.is_valid else None
 
     @property
     def has_ended(self) -> bool:
-        """Whether it writes nothing any more. Its `state` is `closed` earlier, before its last checkpoint."""
+        """Whether the consumer has stopped writing.
+
+        Its `state` becomes `closed` before the final checkpoint.
+        """
         return self._scope.closed
 
     def is_restoring(self, task: str) -> bool:

@@ -13,7 +13,7 @@ __all__ = ("WorkItem",)
 
 @dataclass(frozen=True, slots=True)
 class WorkItem:
-    """The next thing for a task to do: take some events, make dead letters of them, or call `action`."""
+    """The next unit of work for a task: process events, turn them into dead letters, or call `action`."""
 
     events: list[Event[Any]]
     #: why the events cannot be used, if so, and the description of the schema that their values have then
@@ -22,10 +22,10 @@ class WorkItem:
     action: Callable[[], None] | None = None
     #: whether every partition makes dead letters of these events
     is_shared: bool = False
-    #: False if the next run does not need to know of it
+    #: False if the item does not need to be recorded for the next run.
     needs_checkpoint: bool = True
 
     @property
     def size(self) -> int:
-        """How far it moves the task on."""
+        """The number of units by which the item advances the task."""
         return 1 if self.action else len(self.events)

@@ -1,3 +1,3 @@
-"""What a checkpoint consists of, and how it is stored on the disk of a node."""
+"""The contents of a checkpoint, and its storage on a node's disk."""
 
 __all__ = ()

@@ -1,9 +1,10 @@
-"""`Checkpoints`: where a task saves its offset, state, dead letters and outputs:
-on the disk (`disk.py`) or at the broker.
+"""`Checkpoints`: the interface through which a task saves its offset, state, dead letters and outputs.
 
-Invariants
-- A checkpoint is stored completely or not at all.
-- Its outputs leave only after it is stored, and each of them does.
+The implementations store checkpoints on disk (`disk.py`) or at the broker.
+
+Invariants:
+- A checkpoint is stored atomically.
+- Every output of a checkpoint is sent, but only after the checkpoint has been stored.
 """
 
 from __future__ import annotations
@@ -22,20 +23,20 @@ __all__ = ("Checkpoints",)
 class Checkpoints(ABC):
     """The checkpoints of one task, for the node that runs it."""
 
-    #: whether they are on this node's disk, so that the task must work without a broker
+    #: Whether the checkpoints are on this node's disk, in which case the task must work without a broker.
     is_local: bool
     #: the name from which the producer id of the outputs is derived
     origin_name: bytes
-    #: whether the numbers of earlier outputs may have been used twice,
-    #: so that the outputs need a new incarnation
+    #: Whether earlier sequence numbers of the outputs could be reused, in which case the outputs need a new
+    #: incarnation.
     needs_new_incarnation = False
-    #: the checkpoints that the broker has lost for good since the last run
+    #: Number of checkpoints that the broker has permanently lost since the last run.
     lost = 0
     #: the number of the fencing token of the run; 0 without failover
     token = 0
     #: the guard of the outputs, such as their fencing token
     guard = ""
-    #: the limit for a checkpoint with its outputs; None if there is none
+    #: The size limit of a checkpoint including its outputs, or None.
     limit_bytes: int | None = None
 
     @property
@@ -58,41 +59,42 @@ class Checkpoints(ABC):
 
     @property
     def events_max(self) -> int:
-        """How many input events the next checkpoint may have."""
+        """The maximum number of input events in the next checkpoint."""
         return sys.maxsize
 
     @abstractmethod
     def input_bytes_max(self, committed_bytes: int) -> float:
-        """Return how many bytes of inputs the next checkpoint may have,
-        after those that this run has committed.
+        """Return the maximum input bytes in the next checkpoint, given the bytes that this run has
+        committed.
         """
 
     @abstractmethod
     def wants_snapshot(self, parts: SavedParts | None = None) -> bool:
-        """Return whether the next checkpoint should have no increments.
+        """Return whether the next checkpoint should be a full snapshot.
 
-        :param parts: those that were captured with increments.
-            If they are too many, the caller captures them again
+        :param parts: parts that were captured incrementally. If the increments are too large, the caller
+            captures them again in full
         """
 
     @abstractmethod
     async def commit(
         self, parts: SavedParts, outputs: list[OutputBatch], origin: Origin, events: int
     ) -> None:
-        """Store a checkpoint. When this returns, every later run finds it.
+        """Store a checkpoint. Once this returns, every later run will find it.
 
-        :param parts: all parts of the state. Only those that have changed are written
-        :param events: the input events since the last checkpoint
-        :raises TooLarge: if it exceeds a limit; nothing was stored
-        :raises Fenced, NotLeader: if another node has taken over, or the lease has ended
-        :raises StoreUnavailable, StoreDamaged: if it cannot be stored. It may be stored anyway
+        :param parts: all parts of the state. Only the changed ones are written
+        :param events: the number of input events since the last checkpoint
+        :raises TooLarge: if the checkpoint exceeds a limit; nothing was stored
+        :raises Fenced, NotLeader: if another node has taken over, or the lease has expired
+        :raises StoreUnavailable, StoreDamaged: if the write failed. The checkpoint may have been stored
+            anyway
         """
 
     @abstractmethod
     async def send(self, outputs: list[OutputBatch], origin: Origin) -> None:
         """Release the outputs of a stored checkpoint.
 
-        Readers drop those that they already have. Raises as `commit`.
+        Readers drop those that they already have. It raises the errors of `commit`.
         """
 
     async def maintain(self, request_checkpoint: Callable[[], object]) -> None:

@@ -1,8 +1,8 @@
-"""`DiskCheckpoints`: the checkpoints of a task without failover, in the SQLite file of its node.
+"""Stores the checkpoints of a task without failover in its node's SQLite file.
 
-They are encrypted rows: a snapshot, and the changes after it. One transaction has a checkpoint and the
-outbox rows of its outputs. The committer shares that transaction with the other consumers, sources and
-routes of the node.
+The checkpoints are encrypted rows: a snapshot, followed by changes. One transaction contains a checkpoint and
+the outbox rows of its outputs. The committer shares that transaction with the node's other consumers, sources
+and routes.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ from meshfold_security.at_rest import AtRestCipher
 
 __all__ = ("DiskCheckpoints", "FailoverMarker")
 
-#: A snapshot follows when the changes have so many bytes, and at least as many as the last snapshot.
+#: A snapshot is taken when the changes reach this size and are at least as large as the last snapshot.
 CHANGES_BYTES: Final = 256 * 1024
-#: Bytes of inputs after which a checkpoint is due. They are read again after a crash.
+#: Input bytes after which a checkpoint is due. Up to this much is read again after a crash.
 INPUT_BYTES: Final = 8 * 1024 * 1024
 #: Bytes that are loaded at once.
 LOAD_BYTES: Final = 4 * 1024 * 1024
@@ -45,17 +45,17 @@ _RECORD: Final = msgspec.msgpack.Decoder(ChangelogRecord)
 
 
 class FailoverMarker(msgspec.Struct, array_like=True, frozen=True):
-    """What a node knows of a consumer's checkpoints at the broker, without asking."""
+    """What a node knows locally about a consumer's checkpoints at the broker."""
 
-    #: whether it has declared the consumer with failover,
-    #: so that the broker may have a newer checkpoint than its disk
+    #: Whether the node has declared the consumer with failover, in which case the broker may have a newer
+    #: checkpoint than the disk.
     has_failover: bool = False
-    #: of the lease under which the checkpoint has last moved to a disk; 0 if it never has
+    #: The token of the lease under which the checkpoint last moved to a disk, or 0 if it never did.
     token: int = 0
 
 
 class DiskCheckpoints(Checkpoints):
-    """Lives as long as the declaration of its task. Call `open` before each run."""
+    """The disk checkpoints of one task, for as long as it is declared. Call `open` before each run."""
 
     is_local = True
 
@@ -81,9 +81,9 @@ class DiskCheckpoints(Checkpoints):
         return self._state
 
     async def open(self) -> None:
-        """Load the last checkpoint. It waits for one that an earlier run has passed to the committer.
+        """Load the last checkpoint. First wait for any write that an earlier run has submitted.
 
-        :raises MeshfoldError: as `LocalStore`
+        :raises MeshfoldError: the same as for `LocalStore`
         :raises StoreDamaged: if the checkpoint cannot be decrypted
         """
         await self._committer.wait_for_writes()
@@ -144,13 +144,16 @@ class DiskCheckpoints(Checkpoints):
         self._outputs.written()
 
     async def replace(self, parts: Mapping[str, bytes], marker: FailoverMarker) -> None:
-        """Store a checkpoint that no run has made, together with a marker. It waits while the disk fails."""
+        """Store a checkpoint that does not come from a run, together with a marker.
+
+        It waits while the disk fails.
+        """
         record = self.state.snapshot(0, self.state.number + 1, parts, [])
         values = {self._marker_key: msgspec.msgpack.encode(marker)}
         await self._write(record, [], values, partial(self._marked, marker))
 
     def set_marker(self, marker: FailoverMarker) -> asyncio.Event:
-        """Begin to store a marker. Return an event that is set when it is on the disk."""
+        """Start storing a marker. Return an event that is set once the marker is on disk."""
         values = {self._marker_key: msgspec.msgpack.encode(marker)}
         return self._committer.write([], values, partial(self._marked, marker))
 

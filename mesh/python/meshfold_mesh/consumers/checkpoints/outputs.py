@@ -1,4 +1,4 @@
-"""`Outputs`: the outboxes of a consumer on one node.
+"""The outboxes of a consumer on one node.
 
 They let the node work offline, and refill a broker that has lost data.
 """
@@ -28,23 +28,21 @@ from meshfold_native import batch_events
 
 __all__ = ("Outputs",)
 
-#: A larger batch cannot be sealed.
+#: A larger batch cannot be encrypted and sent.
 BATCH_BYTES_MAX: Final = 60 * 1024 * 1024
 #: Seconds that closing waits for the broker.
 CLOSE_S: Final = 3.0
 
 
 class Outputs:
-    """A writer for each output with a history, for all tasks of the consumer.
+    """Holds one writer per durable output, shared by all tasks of the consumer.
 
-    The writers also run while this node stands by.
+    The writers also run while this node is a standby. Live and `latest` outputs are **forwarded** instead:
+    they are published in the node's graph, which shares them.
 
-    Live outputs and latest values are **forwarded** instead:
-    published in the node's graph, which shares them.
-
-    :param graph: that of the node
-    :param send_early: whether a row may be sent while it is being written,
-        because its checkpoint is already stored
+    :param graph: the node's graph
+    :param send_early: whether a row may be sent while it is being written, because its checkpoint is already
+        stored
     """
 
     def __init__(
@@ -81,7 +79,7 @@ class Outputs:
         scope.defer(self._send_briefly)
 
     async def open(self) -> None:
-        """Continue with the outboxes of earlier runs. It may be repeated. Raises as `LocalStore`."""
+        """Recover the outboxes of earlier runs. It can be retried, and raises the errors of `LocalStore`."""
         for writer in self.writers.values():
             if not writer.outbox.is_open:
                 await self._earlier.hand_over(
@@ -112,7 +110,7 @@ class Outputs:
         return [self.writers[output.address].seal(output, header, output.schema_id) for output in outputs]
 
     def is_live(self, output: OutputBatch) -> bool:
-        """Return whether a batch is for a live route, so that no later run may send it again."""
+        """Return whether a batch is for a live route, in which case no later run may send it again."""
         route = self._forwarded.get(output.address)
         return route is not None and not route.is_durable
 
@@ -121,9 +119,8 @@ class Outputs:
         return output.address in self._forwarded
 
     async def forward(self, outputs: Sequence[OutputBatch], origin: Origin) -> None:
-        """Publish the batches that have no writer.
-
-        Return when the latest values among them are on the disk.
+        """Publish the batches that have no writer, and wait until the latest values among them are on
+        disk.
         """
         latest: set[str] = set()
         for output in outputs:
@@ -154,9 +151,9 @@ class Outputs:
                 writer.outbox.notify()
 
     async def wait_until_sent(self) -> None:
-        """Return when the broker has all rows that are on the disk.
+        """Wait until the broker has all rows that are on disk.
 
-        :raises MeshfoldError: if it refuses them
+        :raises MeshfoldError: if it rejects them
         """
         for writer in self.writers.values():
             await writer.outbox.until(partial(_is_sent, writer))
@@ -164,7 +161,7 @@ class Outputs:
                 raise error.with_traceback(None)
 
     async def _send_briefly(self) -> None:
-        """What takes longer is sent after the close."""
+        """Wait briefly for the outboxes to drain. The remainder is sent after the close."""
         if self._log.reachable and self._log.policy_sync.hears_voters:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(CLOSE_S):
@@ -172,7 +169,7 @@ class Outputs:
                         await writer.outbox.until(partial(_is_sent, writer))
 
     async def _save(self) -> None:
-        """Write the rest to the disk, and let the node send it."""
+        """Write the rest to disk, and let the node send it."""
         for writer in self.writers.values():
             if writer in self._committer.outputs:
                 if writer.outbox.written < writer.outbox.last:

@@ -1,4 +1,7 @@
-"""The records of a changelog, and the state that follows from them. No network, no clock."""
+"""The records of a changelog, and the state that results from them.
+
+This module uses no network and no clock.
+"""
 
 from __future__ import annotations
 
@@ -22,20 +25,20 @@ __all__ = (
     "unframed",
 )
 
-#: Bytes that a batch needs in the store beyond its events, with its share of the proofs.
+#: The storage overhead of a batch beyond its events, including its share of the proofs.
 FRAME_BYTES: Final = 1024
 #: A state in named parts. An increment is appended to the part of the last commit.
 SavedParts: TypeAlias = Mapping[str, bytes | Increment]
 
-#: The numbers of a run begin at its token times this. So they are above those of earlier runs, even of
-#: lost ones. A run may have more commits: tokens are indexes of the control log, which gets an entry for
-#: each mark, and marks are far fewer commits apart. After restores a token has up to 49 bits, and the
-#: product must fit into 63.
+#: The commit numbers of a run start at its token times this constant, so they are higher than those of all
+#: earlier runs, including lost ones. A run may have more commits than this: tokens are indexes in the control
+#: log, which gets an entry for each mark, and marks are far fewer commits apart. After restores, a token has
+#: up to 49 bits, and the product must fit into 63 bits.
 LEASE_COMMITS: Final = 1 << 12
 
 
 def framed(data: bytes) -> bytes:
-    """Return bytes behind their length, for a part that consists of its increments."""
+    """Prefix data with its length, for a part that consists of increments."""
     return len(data).to_bytes(4) + data
 
 
@@ -54,7 +57,7 @@ def next_number(last: int, token: int) -> int:
 
 
 def commits_between(after: int, last: int) -> int:
-    """Return how many commits there were at least after one number, up to another."""
+    """Return the minimum number of commits after `after`, up to and including `last`."""
     return max(0, min(last - after, (last - 1) % LEASE_COMMITS + 1))
 
 
@@ -66,7 +69,7 @@ class OutputBatch(msgspec.Struct, array_like=True, frozen=True):
     count: int
     meta: bytes
     payload: bytes
-    #: a successor that stores it may have another schema
+    #: A successor that stores this batch may have a different schema.
     schema_id: bytes
     #: whether an event has the taint TRUST_MIXED_SOURCES, so that the batch must not be compressed
     mixed_sources: bool = False
@@ -88,19 +91,19 @@ class ChangelogRecord(msgspec.Struct, array_like=True, frozen=True):
     #: None removes a part
     parts: dict[str, bytes | None] = {}
     outputs: list[OutputBatch] = []
-    #: of a change: the number of the commit before it, and the bytes to append to parts
+    #: For a change: the number of the previous commit, and the bytes to append to parts.
     after: int = 0
     increments: dict[str, bytes] = {}
 
 
 @dataclass(slots=True)
 class ChangelogState:
-    """The last commit that counts."""
+    """The state after the last valid commit."""
 
     #: the highest token so far
     token: int = 0
     number: int = 0
-    #: each part as it was last written whole, and what was appended to it since
+    #: Each part as it was last written in full, and what has been appended to it since.
     parts: dict[str, bytes] = field(default_factory=dict[str, bytes])
     appended: dict[str, bytearray] = field(default_factory=dict[str, bytearray])
     outputs: list[OutputBatch] = field(default_factory=list[OutputBatch])
@@ -108,7 +111,7 @@ class ChangelogState:
     unreachable: int = 0
 
     def apply(self, record: ChangelogRecord) -> bool:
-        """Take the next record of the changelog. Return whether it counts."""
+        """Apply the next record of the changelog. Return whether it is valid."""
         if record.token < self.token:
             return False
         self.token = record.token
@@ -157,10 +160,7 @@ class ChangelogState:
         return whole, appended
 
     def added_bytes(self, parts: SavedParts) -> int:
-        """Return the bytes by which these parts are longer than those of the state.
-
-        Shorter ones do not count.
-        """
+        """Return by how many bytes these parts exceed those of the state. Shorter parts are ignored."""
         return sum(
             len(part.data)
             if isinstance(part, Increment)
@@ -178,7 +178,7 @@ class ChangelogState:
     def change(
         self, token: int, number: int, parts: SavedParts, outputs: list[OutputBatch]
     ) -> ChangelogRecord:
-        """Return the record after which the state has these parts. It has only those that differ."""
+        """Return a record that changes the state to these parts. It contains only the parts that differ."""
         changed: dict[str, bytes | None] = {name: None for name in self.parts if name not in parts}
         increments: dict[str, bytes] = {}
         for name, part in parts.items():

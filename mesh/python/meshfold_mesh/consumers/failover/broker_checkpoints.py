@@ -1,5 +1,5 @@
-"""`BrokerCheckpoints`: the checkpoints of a task with failover, in its changelog at the broker,
-for one run under one lease.
+"""Stores the checkpoints of a task with failover in its changelog at the broker, for one run under one
+lease.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ __all__ = ("BrokerCheckpoints",)
 
 #: Bytes of inputs after which reading waits for a checkpoint.
 READ_BYTES: Final = 256 * 1024
-#: A checkpoint takes several round trips. If these are longer than so many seconds, it has more inputs,
-#: up to the factor.
+#: A checkpoint takes several round trips. If they take longer than this many seconds, a checkpoint covers
+#: more inputs, up to the given factor.
 ROUND_TRIP_S: Final = 0.02
 READ_FACTOR_MAX: Final = 16
 #: Seconds between two checks of the store and the keys.
@@ -35,7 +35,7 @@ CHECK_S: Final = 5.0
 
 
 class BrokerCheckpoints(Checkpoints):
-    """Commits to a changelog that is claimed."""
+    """Commits to a changelog that this run has claimed."""
 
     is_local = False
 
@@ -71,7 +71,7 @@ class BrokerCheckpoints(Checkpoints):
 
     @property
     def is_valid(self) -> bool:
-        """Whether the lease lasts."""
+        """Whether the lease is still valid."""
         return self.lease.valid
 
     @property
@@ -110,18 +110,18 @@ class BrokerCheckpoints(Checkpoints):
         self._trimmer.committed()
 
     async def replace(self, parts: Mapping[str, bytes]) -> None:
-        """Store a checkpoint that no run has made, and remove all earlier ones from the changelog.
+        """Store a checkpoint that does not come from a run, and remove all earlier ones from the changelog.
 
-        Raises as `commit`.
+        It raises the errors of `commit`.
         """
         self.changelog.request_snapshot()
         await self.changelog.commit(parts, [])
         await self._trimmer.trim()
 
     async def send(self, outputs: list[OutputBatch], origin: Origin) -> None:
-        """Return when the broker has the outputs.
+        """Wait until the broker has stored the outputs.
 
-        So only those of the last checkpoint can be missing after a takeover.
+        After a takeover, only the outputs of the last checkpoint can therefore be missing.
         """
         header = EntryHeader(self.lease.token.number, origin)
         for output in outputs:
@@ -136,8 +136,8 @@ class BrokerCheckpoints(Checkpoints):
         await first_of(self._trimmer.run(), self._watch_store(request_checkpoint))
 
     async def _watch_store(self, request_checkpoint: Callable[[], object]) -> None:
-        """Write a snapshot with the keys of this run, and when they are rotated,
-        so that no successor needs old ones.
+        """Write a snapshot with this run's keys, and again after each rotation, so that no successor needs
+        old keys.
         """
         route = self._task.name.changelog
         keys = None

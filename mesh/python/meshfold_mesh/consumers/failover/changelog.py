@@ -46,7 +46,7 @@ class ChangelogReader:
     """The state after the records that were read so far.
 
     :param log_reader: reads the changelog from its first record
-    :param generation: of the store, before the log reader was made
+    :param generation: the generation of the store before the log reader was created
     """
 
     def __init__(self, log_reader: LogReader, generation: str) -> None:
@@ -58,14 +58,14 @@ class ChangelogReader:
         self.changes_bytes = 0
 
     def apply(self, batch: Batch) -> bool:
-        """Take the next batch of the log reader. Return whether it is a record that counts."""
+        """Apply the next batch from the log reader. Return whether it is a valid record."""
         data = batch.payload or b""
         self.changes += 1
         self.changes_bytes += len(data) + FRAME_BYTES
         try:
             record = _RECORD.decode(data)
         except msgspec.MsgspecError:
-            return False  # Not a record, for any run. If it was a commit, the next one is unreachable.
+            return False  # Every run rejects this record. If it was a commit, the next one is unreachable.
         counts = self.state.apply(record)
         if counts and record.kind == "snapshot":
             self.changes = 0
@@ -73,29 +73,31 @@ class ChangelogReader:
         return counts
 
     async def follow(self) -> None:
-        """Read until cancelled. Raises as `LogReader.next`."""
+        """Read until cancelled. It raises the errors of `LogReader.next`."""
         async for batch in self.log_reader:
             self.apply(batch)
 
 
 #: Seconds after which a stored record counts as lost, if the broker has nothing more to deliver.
 READ_S: Final = 5.0
-#: Records in a row that may be lost before the run ends.
+#: Number of consecutive records that may be lost before the run stops.
 ATTEMPTS_MAX: Final = 4
-#: A snapshot follows after so many commits or bytes, but not before the changes are as large as the state.
+#: A snapshot is taken after this many commits or bytes, but not before the changes are as large as the state.
 CHANGES_MAX: Final = 128
 CHANGES_BYTES: Final = 1024 * 1024
-#: Standbys follow the changelog of a larger state, and its runs do not begin with a snapshot.
+#: Above this state size, standbys follow the changelog, and a run does not start with a snapshot.
 LARGE_STATE_BYTES: Final = 1024 * 1024
-#: The state is to blame for a commit that is too large if it takes these parts of `state_bytes`, now and in
-#: the last commit. Otherwise the step is: by its outputs, or by what it has added.
+#: An oversized commit is attributed to the state if the state uses these fractions of `state_bytes`, both now
+#: and in the last commit. Otherwise it is attributed to the step, through its outputs or its additions to the
+#: state.
 STATE_PART: Final = 0.9
 EARLIER_STATE_PART: Final = 0.5
 
 
 def changelog_bytes(spec: TaskDefinition) -> int:
-    """The space of a changelog: a snapshot, changes of up to twice its size, the next snapshot,
-    and their frames.
+    """Return the space that a changelog needs.
+
+    That is a snapshot, changes of up to twice its size, the next snapshot, and their frames.
     """
     return 4 * spec.state_bytes + CHANGES_BYTES
 
@@ -115,18 +117,18 @@ class TaskChangelog:
         self._route = spec.name.changelog
         self._origin = Origin.logical(spec.name.election.encode(), os.urandom(8))
         self._written = 0
-        #: of the records of this run
+        #: The total size of this run's records.
         self.written_bytes = 0
         self.limit = CommitLimit()
         #: the number of the last commit that this run has sent, even if it was not read back
         self.last_sent = 0
         self._needs_snapshot = False
         self._unmarked = 0
-        #: the bytes of the parts that the last commit has whole
+        #: The size of the parts that the last commit contains in full.
         self._whole_bytes = 0
         #: where the last snapshot of this run is in the store; earlier records are not needed
         self.snapshot_seq = 0
-        #: a commit of which the voters should know: each snapshot, and one of every `CHANGES_MAX`
+        #: A commit to report to the voters: every snapshot, and one in every `CHANGES_MAX` commits.
         self.next_mark = 0
 
     @property
@@ -136,7 +138,7 @@ class TaskChangelog:
 
     @property
     def generation(self) -> str:
-        """That of the store, before the changelog was read."""
+        """The generation of the store before the changelog was read."""
         return self._reader.generation
 
     @property
@@ -147,7 +149,10 @@ class TaskChangelog:
 
     @property
     def writers(self) -> set[str] | None:
-        """The nodes that have ever declared it, after `claim`. None if they are too many to know."""
+        """The nodes that have ever declared the changelog, or None if there are too many.
+
+        Valid after `claim`.
+        """
         told = self._log_reader.entries.following.writers
         return (
             {Identity.parse(writer.identity).name for writer in told}
@@ -185,9 +190,9 @@ class TaskChangelog:
         self._needs_snapshot = True
 
     def takes_increments(self, parts: SavedParts) -> bool:
-        """Whether the increments among these parts leave room for outputs.
+        """Return whether the increments among these parts leave room for outputs.
 
-        They may take half of what the whole parts leave.
+        They may use half of the space that the full parts leave.
         """
         whole, appended = self.state.sizes(parts)
         return not appended or appended <= (self._spec.state_bytes - whole) // 2
@@ -195,7 +200,7 @@ class TaskChangelog:
     async def commit(self, parts: SavedParts, outputs: list[OutputBatch]) -> None:
         """Store a state with its outputs, in one write.
 
-        When this returns, every later run finds them. Raises as `claim`.
+        When this returns, every later run finds them. It raises the errors of `claim`.
 
         :raises TooLarge: if they exceed `state_bytes`
         """
@@ -212,7 +217,7 @@ class TaskChangelog:
                 self._record_commit(record.kind, seq)
                 return
             if record.kind == "change":
-                # If the change has counted after all, its increments must not be appended again.
+                # If the change was applied after all, its increments must not be appended again.
                 has_counted = self.state.number == first
                 record = self.state.snapshot(
                     token, first, self.state.joined() if has_counted else parts, outputs
@@ -246,9 +251,9 @@ class TaskChangelog:
         return StoreDamaged(f"the broker does not return what it stored of {path}", path=path, offset=0)
 
     async def _write(self, record: ChangelogRecord) -> int:
-        """Append a record and read up to it.
+        """Append a record, and read the changelog up to it.
 
-        Return its place in the store, or 0 if it is not known to count.
+        Return its sequence number in the store, or 0 if it is not known to be valid.
         """
         self._lease.check()
         data = msgspec.msgpack.encode(record)
@@ -299,7 +304,7 @@ class TaskChangelog:
 
 
 class ChangelogTrimmer:
-    """Trims after the commits of one run, while the stream has one generation."""
+    """Trims the changelog after the commits of one run, within one generation of the stream."""
 
     def __init__(self, log: DurableLog, route: Route[Any], changelog: TaskChangelog) -> None:
         self._log = log
@@ -309,13 +314,13 @@ class ChangelogTrimmer:
         self._marked = 0
 
     def committed(self) -> None:
-        """Learn of a commit."""
+        """Signal that a commit was stored."""
         self._committed.set()
 
     async def run(self) -> None:
         """Trim until cancelled.
 
-        If the voters or the broker do not answer, try again after the next commit.
+        If the voters or the broker do not respond, retry after the next commit.
         """
         while True:
             await self._committed.wait()

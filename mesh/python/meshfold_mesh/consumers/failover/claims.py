@@ -1,5 +1,5 @@
-"""`TaskClaims`: takes the leases and changelogs of all tasks of a consumer,
-so that one node can rewrite their checkpoints.
+"""Acquires the leases and changelogs of all tasks of a consumer, so that one node can rewrite their
+checkpoints.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ __all__ = ("TaskClaims",)
 
 
 class TaskClaims:
-    """Those of one consumer on one node.
+    """The claims of one consumer on one node.
 
-    :param tasks: the ones that this version declares
+    :param tasks: the tasks that this version declares
     """
 
     def __init__(
@@ -45,16 +45,16 @@ class TaskClaims:
         self.first = tasks[0]
         self.outputs = outputs
         self.roster = Roster(host.voters, host.me.name, [task.name for task in tasks])
-        #: by task; also of those that only another version declares
+        #: By task, including tasks that only another version declares.
         self.candidacies: dict[str, FailoverSupervisor] = {}
 
     def candidate(self, task: TaskDefinition) -> Candidate:
-        """Return what campaigns for a task."""
+        """Return the election candidate for a task."""
         host = self.host
         return Candidate(task.name.election, host.electorate, host.me.clock.physical, self.options.lease_s)
 
     async def has_changelog(self, task: str) -> bool:
-        """Return whether any version has declared a task. Raises as `VoterClient.ask`."""
+        """Return whether any version has declared a task. It raises the errors of `VoterClient.ask`."""
         return await self.context.log.state(TaskName(self.options.name, task).changelog) is not None
 
     async def _task_names(self, *, with_main: bool) -> list[str]:
@@ -89,7 +89,7 @@ class TaskClaims:
     async def all_tasks(self, *, with_main: bool = False) -> AsyncGenerator[dict[str, ClaimedTask]]:
         """Hold the declared tasks, and all others that have a changelog.
 
-        It waits while one of them runs. Raises as `TaskChangelog.claim`.
+        It waits while one of them runs. It raises the errors of `TaskChangelog.claim`.
 
         :param with_main: also the task of a version without partitions
         :raises NotLeader: if another version has declared further tasks meanwhile
@@ -97,7 +97,7 @@ class TaskClaims:
         names = await self._task_names(with_main=with_main)
         async with contextlib.AsyncExitStack() as stack:
             claimed: dict[str, BrokerCheckpoints] = {}
-            # One lease comes first, so that two nodes do not wait for each other.
+            # Acquire one lease before the others, so that two nodes cannot deadlock.
             for group in ([name for name in names if name == "main"], list(filter(str.isdigit, names))):
                 entered = await all_of(stack.enter_async_context(self._claimed(name)) for name in group)
                 claimed.update(zip(group, entered, strict=True))
@@ -108,5 +108,5 @@ class TaskClaims:
             yield {name: ClaimedTask(self.first.renamed(name), claimed[name]) for name in names}
 
     async def announce(self, tasks: Sequence[str], epoch: int) -> None:
-        """Tell the voters which tasks the consumer has from now on. Raises as `VoterClient.ask`."""
+        """Report the consumer's new set of tasks to the voters. It raises the errors of `VoterClient.ask`."""
         await self.context.voters.ask(CONSUMER_TASKS, SetTasks(self.options.name, list(tasks), epoch))

@@ -1,10 +1,8 @@
-"""`CommitLimit`: how many input events one commit may have, so that the lease outlasts it.
+"""Limits the number of input events per commit, so that a commit finishes within the lease.
 
-No network, no clock.
-
-A commit is sent and read back on the connection that also renews the lease, so no renewal is answered
-meanwhile. Its size does not follow from that of its inputs: an event may become many times its size in
-outputs or state.
+A commit is sent and read back on the connection that also renews the lease, so no renewal completes in the
+meantime. The size of a commit cannot be derived from its inputs, because an event can produce many times its
+size in outputs or state. This module uses no network and no clock.
 """
 
 from __future__ import annotations
@@ -18,19 +16,19 @@ __all__ = ("CommitLimit",)
 TRANSFER_S: Final = 0.5
 #: The bytes that the events of a commit may always add.
 BYTES_MIN: Final = 4 * 1024
-#: While the limit is below so many bytes, a write of `BYTES_MIN` that takes so many seconds longer than the
-#: fastest shows a slow connection. That counts for so many writes.
+#: While the limit is below this size, the connection is considered slow if a write of `BYTES_MIN` takes this
+#: many seconds longer than the fastest write. That verdict lasts for this many writes.
 SLOW_BYTES: Final = 48 * 1024
 SLOW_S: Final = 0.15
 SLOW_WRITES: Final = 16
-#: What an event is assumed to add before that is measured,
-#: and the factor by which one commit lowers the estimate at most.
+#: The initial estimate of the bytes that an event adds, and the maximum factor by which one commit lowers the
+#: estimate.
 FIRST_EVENT_BYTES: Final = 128.0
 DECAY_MAX: Final = 4
 
 
 class CommitLimit:
-    """Learns from the writes of one run."""
+    """Adapts the limit to the writes of one run."""
 
     def __init__(self) -> None:
         self._fastest_s = math.inf
@@ -67,7 +65,7 @@ class CommitLimit:
         self._other_bytes = max(0, size_bytes - self._added_bytes)
         target_s = self._fastest_s + TRANSFER_S
         fitting_bytes = size_bytes * target_s / max(seconds, 1e-6)
-        # A small record shows only that the throughput is at least so high.
+        # A small record only gives a lower bound for the throughput.
         self._limit_bytes = fitting_bytes if seconds > target_s else max(fitting_bytes, self._limit_bytes)
         was_slow = size_bytes >= BYTES_MIN and seconds > self._fastest_s + SLOW_S
         self._slow_writes_left = SLOW_WRITES if was_slow else max(0, self._slow_writes_left - 1)

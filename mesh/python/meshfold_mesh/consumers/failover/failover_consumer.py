@@ -1,4 +1,6 @@
-"""`FailoverConsumer`: this node's part in a consumer whose tasks run on whichever node has their lease."""
+"""`FailoverConsumer`: this node's share of a consumer whose tasks run on whichever node holds their
+leases.
+"""
 
 from __future__ import annotations
 
@@ -30,13 +32,14 @@ from meshfold_mesh.member.consumer_names import TaskName, require_consumer_grant
 
 __all__ = ("FailoverConsumer",)
 
-#: Seconds between two reports: with partitions, which are placed by them, and with one task.
+#: Seconds between reports: for a partitioned consumer, whose placement depends on them, and for a single
+#: task.
 PLACE_S: Final = 0.25
 REPORT_S: Final = 1.0
 
 
 class FailoverConsumer(TaskConsumer):
-    """If it fails on this node, the other nodes continue."""
+    """A consumer with failover. If it fails on this node, the other nodes continue."""
 
     def __init__(
         self, host: ConsumerHost, scope: Scope, options: ConsumerOptions, tasks: Sequence[TaskDefinition]
@@ -151,7 +154,7 @@ class FailoverConsumer(TaskConsumer):
             self._context.scope.spawn("acknowledging", partitions.acknowledge())
             first = await self._log.state(self._candidacies["0"].definition.name.changelog)
             if not any(copies) and not (first and (first.events or first.mark)):
-                # A new consumer. Each campaign would only show that.
+                # This is a new consumer, which is all that each campaign would find out.
                 self._reassignment.wait()
 
     async def _report(self, ttl_s: float) -> None:

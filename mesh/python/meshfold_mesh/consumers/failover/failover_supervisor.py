@@ -1,4 +1,7 @@
-"""A node's supervisor for one task: campaign, claim the changelog, run the task, and begin again."""
+"""A node's supervisor for one task with failover.
+
+It repeats a loop: campaign for the lease, claim the changelog, and run the task.
+"""
 
 from __future__ import annotations
 
@@ -32,10 +35,10 @@ _log = get_logger("meshfold.mesh")
 
 #: Seconds to wait for a node that has the commits which the broker has lost.
 REPAIR_S: Final = 15.0
-#: A lease lasts at least so many times as long as large messages may delay the answer to a renewal.
+#: A lease lasts at least this multiple of the time by which large messages can delay a renewal.
 LEASE_DELAYS: Final = 4
-#: After a lease was lost while commits filled a slow connection,
-#: the next one is so many times as long as configured.
+#: After a lease was lost because commits saturated a slow connection, the next lease is this multiple of the
+#: configured one.
 SLOW_LEASES: Final = 4
 
 
@@ -87,7 +90,7 @@ class FailoverSupervisor(TaskSupervisor):
 
         Return whether there is one.
 
-        :raises MeshfoldError: as `DurableLog.declare` and `LocalCopy.load`
+        :raises MeshfoldError: the same as for `DurableLog.declare` and `LocalCopy.load`
         """
         task = self.definition
         await self._log.declare(
@@ -120,7 +123,9 @@ class FailoverSupervisor(TaskSupervisor):
         )
 
     async def run(self) -> None:
-        """Campaign and lead until cancelled, or until an error that only a change of the program can end."""
+        """Campaign and lead until cancelled, or until an error occurs that only a change to the program can
+        fix.
+        """
         try:
             await super().run()
         finally:
@@ -129,7 +134,7 @@ class FailoverSupervisor(TaskSupervisor):
     def resign(self, job: asyncio.Task[object]) -> None:
         """Cancel the job that calls `run`.
 
-        A handler first ends its calls and saves its offset, so that none is repeated.
+        A handler first finishes its calls and commits its offset, so that no event is redelivered.
         """
 
         async def flush_and_cancel() -> None:
@@ -147,9 +152,9 @@ class FailoverSupervisor(TaskSupervisor):
         await self._lead(await self._standby.wait_for(self._campaign()))
 
     async def _campaign(self) -> Lease:
-        """Ask for a longer lease than configured if entries delay its renewals for too long.
+        """Campaign for the lease, and request a longer one if large entries delay the renewals.
 
-        No run could read a large one otherwise.
+        Otherwise no run could ever read a large entry.
         """
         transport = self._log.downlink.transport
         if transport.delay_s:
@@ -201,7 +206,7 @@ class FailoverSupervisor(TaskSupervisor):
             changelog = TaskChangelog(self._log, records, task, lease, self._copy)
             checkpoints = BrokerCheckpoints(self._host, task, lease, changelog, self._outputs)
             checkpoints.lost = await self._restore(changelog)
-            # Event numbers will be used again, so readers must not take them for duplicates.
+            # Sequence numbers will be reused, and readers must not mistake those events for duplicates.
             checkpoints.needs_new_incarnation = checkpoints.lost > 0
             yield checkpoints
 
@@ -227,7 +232,7 @@ class FailoverSupervisor(TaskSupervisor):
     async def _restore(self, changelog: TaskChangelog) -> int:
         """Claim the changelog, and leave the newest state in it.
 
-        Return the number of commits that are lost for good.
+        Return the number of commits that are permanently lost.
 
         :raises StoreDamaged: if the broker has lost commits that another node may still have
         """
@@ -241,8 +246,8 @@ class FailoverSupervisor(TaskSupervisor):
             state.appended = {}
             changelog.request_snapshot()
             state.outputs = memory.outputs
-        # This node may have sent a change behind the gap, and never read it back.
-        # That has not counted, so nothing of it is lost.
+        # This node may have sent a change after the gap without reading it back. That change never took
+        # effect, so nothing of it is lost.
         is_unfinished = self._last_run.commits == (memory.number, state.unreachable)
         highest = max(reported, 0 if is_unfinished else state.unreachable, changelog.mark)
         if lost := commits_between(state.number, highest):

@@ -1,13 +1,13 @@
-"""`Handover`: rewrites the checkpoints of all tasks of a consumer for the assignment that this
-version declares.
+"""Rewrites the checkpoints of all tasks of a consumer for the assignment that this version declares.
 
-Its node holds the leases of all old and new tasks, so none of them runs. It writes twice to each checkpoint:
+The node that runs the handover holds the leases of all old and new tasks, so none of them runs. It writes
+each checkpoint in two phases:
 
-1. It adds the next content as a **pending** part. A task with such a part does not run.
-2. It replaces the content. The first of these writes decides.
+1. It adds the new content as a **pending** part. A task with such a part does not run.
+2. It replaces the content. The first of these writes is the commit point.
 
-After a crash, the next handover first finishes all pending parts if one of them was applied,
-and otherwise removes them.
+After a crash, the next handover applies all pending parts if one of them was applied, and otherwise removes
+them.
 """
 
 from __future__ import annotations
@@ -53,18 +53,18 @@ class AssignmentChange(NamedTuple):
 
     saved_partitions: int
     partitions: int
-    #: by the address of each input whose keys differ: its saved rule
+    #: The saved rule of each input whose keys have changed, by address.
     moved: Mapping[str, str] = {}
     #: whether a rule differs, even if it seems to give the same keys
     is_rewritten: bool = False
 
     @property
     def moves_keys(self) -> bool:
-        """Whether keys get another partition."""
+        """Whether keys move to another partition."""
         return self.saved_partitions != self.partitions or bool(self.moved)
 
     def require_permission(self, task: TaskDefinition) -> None:
-        """:raises WiringError: if it would drop a state that the program wants to keep"""
+        """Raise `WiringError` if the change would discard state and `reset_state` is not set."""
         if not self.moves_keys or not task.has_state or task.resets_state:
             return
         if self.saved_partitions == self.partitions:
@@ -125,16 +125,16 @@ class ClaimedTask(NamedTuple):
         return self.checkpoints.state.parts
 
     async def write(self, parts: Mapping[str, bytes], *, keeps_rest: bool) -> None:
-        """Store a checkpoint. A pending part is never kept. Raises as `Checkpoints.commit`."""
+        """Store a checkpoint. A pending part is never kept. It raises the errors of `Checkpoints.commit`."""
         kept: SavedParts = {name: Increment(b"") for name in self.saved if keeps_rest and name != PENDING}
         origin = Origin.logical(self.checkpoints.origin_name, bytes(8))
         await self.checkpoints.commit({**kept, **parts}, [], origin, 0)
 
 
 class Handover:
-    """One attempt.
+    """One attempt at a handover.
 
-    :param tasks: by name: the declared ones, and all others that have a checkpoint
+    :param tasks: the declared tasks and all others that have a checkpoint, by name
     """
 
     def __init__(
@@ -149,10 +149,11 @@ class Handover:
         self._epoch = max(task.checkpoints.token for task in tasks.values())
 
     async def run(self, announce: Callable[[list[str], int], Awaitable[object]]) -> None:
-        """Raises as `Checkpoints.commit` and `TaskDefinition.hand_over`.
+        """Perform the handover. It raises the errors of `Checkpoints.commit` and `TaskDefinition.hand_over`.
 
-        :param announce: tells the voters the names of the tasks, and the epoch
-        :raises WiringError: if the change is refused. All checkpoints are valid for the earlier version then
+        :param announce: reports the task names and the epoch to the voters
+        :raises WiringError: if the change is rejected. All checkpoints then remain valid for the earlier
+            version
         """
         await self._finish_pending()
         used = [task for task in self._tasks.values() if task.saved]
@@ -176,8 +177,8 @@ class Handover:
                 fix="go back to the earlier version, and redrive or discard them",
                 item="partitions",
             ) from None
-        # A task without partitions does not keep its assignment,
-        # so the removed ones have to show the decision.
+        # An unpartitioned task does not save its assignment, so the removed tasks have to record the
+        # decision.
         await self._apply({name: pending for name, pending in plan.items() if name not in self._declared})
         await announce(self._declared, self._epoch)
         await self._apply({name: plan[name] for name in self._declared})
@@ -205,7 +206,7 @@ class Handover:
         )
 
     async def _plan_same(self, saved: Assignment) -> dict[str, _PendingParts]:
-        """All keys stay where they are, and so do offsets and states."""
+        """Plan a handover in which no key moves, so that offsets and state are preserved."""
         plan: dict[str, _PendingParts] = {}
         for name, task in self._tasks.items():
             earlier = Assignment.of(task.saved).earlier
@@ -217,7 +218,7 @@ class Handover:
 
     async def _plan_move(self, saved: Assignment, change: AssignmentChange) -> dict[str, _PendingParts]:
         old = [self._tasks.get(name) for name in task_names(saved.partitions)]
-        # The broker may have lost some for good.
+        # The broker may have lost some checkpoints permanently.
         valid = [
             task if task and Assignment.of(task.saved).partitions == saved.partitions else None
             for task in old
@@ -271,7 +272,7 @@ class Handover:
     def _usable(
         self, candidates: Iterable[EarlierAssignment], start: ReaderOffset, change: AssignmentChange
     ) -> list[EarlierAssignment]:
-        """Return those that the new partitions need.
+        """Return the earlier assignments that the new partitions need.
 
         :raises WiringError: if a pipeline needs one whose keys this version cannot compute
         """

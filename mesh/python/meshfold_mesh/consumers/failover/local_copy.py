@@ -1,6 +1,4 @@
-"""`LocalCopy`: the last commits of a task on the disk of the node that made them,
-in case the broker loses them.
-"""
+"""A copy of a task's last commits on disk of the node that wrote them, in case the broker loses them."""
 
 from __future__ import annotations
 
@@ -29,7 +27,7 @@ __all__ = ("LocalCopy",)
 DISK_S: Final = 0.5
 #: Seconds without writing after an error.
 RETRY_S: Final = 1.0
-#: Commits that may wait for the disk. After more, a snapshot takes their place.
+#: Maximum number of commits that wait for the disk. Beyond that, a snapshot replaces them.
 WAITING_MAX: Final = 256
 WAITING_BYTES_MAX: Final = 16 * 1024 * 1024
 #: Bytes of a record in one frame.
@@ -41,7 +39,7 @@ _log = get_logger("meshfold.mesh")
 class LocalCopy:
     """A snapshot and the changes after it, as rows with the numbers of their commits.
 
-    They are sealed as the changelog is.
+    They are encrypted in the same way as the changelog.
     """
 
     def __init__(
@@ -63,7 +61,7 @@ class LocalCopy:
     async def load(self) -> ChangelogState:
         """Return the last commit, or an empty state if it is outdated or unreadable.
 
-        Raises as `LocalStore` and `VoterClient.ask`.
+        It raises the errors of `LocalStore` and `VoterClient.ask`.
         """
         state = ChangelogState()
         last = (await self._store.totals(self._key)).last
@@ -94,9 +92,9 @@ class LocalCopy:
         )
 
     async def add(self, record: ChangelogRecord, data: bytes, state: ChangelogState) -> None:
-        """Write a commit that counts, and has led to this state.
+        """Write a valid commit, whose result is `state`.
 
-        An error of the disk is shown as a problem of the node.
+        A disk error is reported as a problem of the node.
 
         :param data: the encoded record
         """
@@ -126,7 +124,7 @@ class LocalCopy:
                 self._discard()
 
     def _discard(self) -> None:
-        """The next commit is written as a snapshot."""
+        """Discard the queued commits, so that the next commit is written as a snapshot."""
         self._waiting.clear()
         self._last = 0
 

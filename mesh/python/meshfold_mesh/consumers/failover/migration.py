@@ -1,19 +1,19 @@
-"""Moves a checkpoint between a disk and the broker, when a new version adds or removes `failover`.
+"""Moves a checkpoint between a disk and the broker when a new version adds or removes `failover`.
 
-The other end is always the changelog of the task `main`, so a `Handover` does the rest for partitions.
-The node holds all leases meanwhile.
+At the broker, the checkpoint is always in the changelog of the task `main`. For partitions, a `Handover` does
+the rest. The node holds all leases during the migration.
 
-| to the broker | to the disk |
+| to the broker | to disk |
 |---|---|
 | 1. set the `FailoverMarker`, and send the outboxes | 1. send the outputs of the last checkpoint |
-| 2. write the checkpoint to the changelog | 2. tell the voters |
-| 3. tell the voters | 3. add a `_Fence` to the changelog |
-| 4. remove it from the disk | 4. write the checkpoint to the disk, and clear the marker |
+| 2. write the checkpoint to the changelog | 2. notify the voters |
+| 3. notify the voters | 3. add a `_Fence` to the changelog |
+| 4. remove it from the disk | 4. write the checkpoint to disk, and clear the marker |
 
-Invariants
-- No task runs from a disk with a marker, or from a changelog with a fence.
-  So it does not run in both places, whichever step was the last.
-- A checkpoint is removed only after a newer or equal one is stored in the other place.
+Invariants:
+- No task runs from a disk with a marker, or from a changelog with a fence. A task therefore never runs in
+  both places, wherever the migration was interrupted.
+- A checkpoint is removed only after an equal or newer one is stored in the other place.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ _log = get_logger("meshfold.mesh")
 POLL_S: Final = 1.0
 #: Seconds that a new consumer without failover waits to learn whether it has a checkpoint at the broker.
 LOOK_UP_S: Final = 2.0
-#: Nodes that a problem names.
+#: Maximum number of nodes that a problem lists.
 NAMED_MAX: Final = 5
 _FENCE: Final = "moved to a disk"
 
@@ -69,9 +69,9 @@ class _Fence(msgspec.Struct, array_like=True):
     The other parts stay until each candidate has copied them.
     """
 
-    #: of the lease under which it has moved
+    #: The token of the lease under which the checkpoint moved.
     token: int
-    #: those that have it on their disks
+    #: The nodes that have the checkpoint on disk.
     nodes: list[str] = []
 
     @classmethod
@@ -94,7 +94,10 @@ def _content(checkpoints: Checkpoints) -> dict[str, bytes]:
 
 
 class _Migration(ABC):
-    """:param waits: called when it has to wait for another node"""
+    """The common part of both directions.
+
+    :param waits: called when the migration has to wait for another node
+    """
 
     def __init__(self, claims: TaskClaims, disk: DiskCheckpoints, waits: Callable[[], object]) -> None:
         self._claims = claims
@@ -139,7 +142,10 @@ class _Migration(ABC):
                 return tasks
 
     def _is_same_consumer(self, task: ListedTask) -> bool:
-        """Unrelated programs may use the same name, such as that of a function."""
+        """Return whether a listed task belongs to this consumer.
+
+        Unrelated programs may use the same name, for example that of a function.
+        """
         theirs = {count.route for count in task.progress.inputs}
         ours = {route.address for route in self._main.inputs}
         return task.kind == self._main.kind and (theirs == ours or not theirs.isdisjoint(ours))
@@ -150,12 +156,12 @@ class _Migration(ABC):
         return has_run_since and any(_has_content(task.saved) for task in tasks.values())
 
     async def _has_other_candidates(self) -> bool:
-        """Ask without becoming one."""
+        """Return whether there are other candidates, without becoming one."""
         await self._roster.exchange({"main": TaskReport(0, 0, False, {}, waits=True)}, 0.0)
         return bool(self._roster.active_nodes)
 
     async def _unless_others_run(self, move: Awaitable[bool]) -> bool:
-        """Give up if a candidate appears.
+        """Run a move, but abort it if a candidate appears.
 
         Otherwise this node might hold some leases while it waits for the rest.
         """
@@ -187,21 +193,18 @@ class MigrationToBroker(_Migration):
         self._has_seen_fence = False
 
     async def run(self) -> None:
-        """Return when no disk has a checkpoint that the consumer has to continue from.
+        """Wait until no disk holds a checkpoint from which the consumer must continue.
 
-        :raises WiringError: if this node has one that does not fit the program.
-            It stays valid for the earlier version
-        :raises TooLarge: if that exceeds `state_bytes`
+        :raises WiringError: if this node's checkpoint is incompatible with the program. It remains valid for
+            the earlier version
+        :raises TooLarge: if that checkpoint exceeds `state_bytes`
         """
         await self._retry("to learn where its checkpoint is")
         self.is_needed = False
         self._has_seen_fence = False
 
     async def require_unfenced(self, checkpoints: Checkpoints) -> None:
-        """:raises NotLeader: if the checkpoint of a claimed task has moved to a disk.
-
-        Then `is_needed` is true
-        """
+        """Raise `NotLeader`, and set `is_needed`, if the checkpoint of a claimed task has moved to a disk."""
         # A broker that loses data may lose a fence.
         if _FENCE in checkpoints.state.parts or (
             checkpoints.lost and self._is_on_disks(await self._listed())
@@ -214,12 +217,10 @@ class MigrationToBroker(_Migration):
         return not any(task.failover for task in listed) and bool(self._holders(listed))
 
     def _holders(self, listed: Sequence[ListedTask]) -> list[str]:
-        """Return the other nodes with a checkpoint on their disks.
+        """Return the other nodes that have a checkpoint on disk.
 
-        If this node has one too, only those that are ahead of it.
-
-        Every reader of a route can register any name.
-        So only the nodes count that may run the consumer with failover.
+        If this node also has one, return only the nodes that are ahead of it. Any reader of a route can
+        register any name, so only nodes that may run the consumer with failover are considered.
         """
         others = [
             task
@@ -284,7 +285,7 @@ class MigrationToBroker(_Migration):
                 await self._discard()
                 return False
             if is_fenced:
-                # The node that has fenced it was forgotten, or has not finished.
+                # The node that fenced the changelog was unregistered, or did not finish.
                 await main.checkpoints.replace(_content(main.checkpoints))
             if _has_content(main.saved):
                 await self._notify_voters("broker", _content(main.checkpoints), main.checkpoints.token)
@@ -331,12 +332,12 @@ class MigrationToDisk(_Migration):
     """
 
     async def run(self) -> None:
-        """Return when this node's disk has the checkpoint to continue from.
+        """Wait until this node's disk has the checkpoint to continue from.
 
         Call it after `DiskCheckpoints.open`.
 
-        :raises WiringError: if the one at the broker does not fit the program.
-            It stays valid for the earlier version
+        :raises WiringError: if the one at the broker is incompatible with the program. It stays valid for the
+            earlier version
         """
         disk = self._disk
         if not (disk.marker.has_failover or disk.state.number) and await self._runs_with_failover():
@@ -350,7 +351,11 @@ class MigrationToDisk(_Migration):
         return may_run(host.trust.book, host.me.identity, self._name)
 
     async def _runs_with_failover(self) -> bool:
-        """A new node may replace those that had failover. Without an answer, it is a new consumer."""
+        """Return whether the consumer runs with failover, because a new node may replace the nodes that ran
+        it.
+
+        If the voters do not respond, the consumer is assumed to be new.
+        """
         if self._may_run and self._context.log.policy_sync.hears_voters:
             with contextlib.suppress(MeshfoldError, TimeoutError):
                 async with asyncio.timeout(LOOK_UP_S):

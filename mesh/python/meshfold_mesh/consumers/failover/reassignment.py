@@ -1,12 +1,11 @@
-"""`Reassignment`: lets a node run tasks only under the assignment of keys that it declares, and changes that
-when all nodes agree.
+"""Ensures that a node runs tasks only under the key assignment that it declares.
 
-A node that finds another assignment, or none, **waits**: it runs no task of the consumer. When all candidates
-wait, the one with the lowest name takes the leases of all tasks, and does a `Handover`. The others try again
-when they see a task with a new epoch.
+A node that finds a different assignment, or none, **waits**: it runs no task of the consumer. When all
+candidates are waiting, the one with the lowest name acquires the leases of all tasks and performs a
+`Handover`. The others retry when they see a task with a new epoch.
 
-Invariant: versions with different assignments never run at the same time. The leases ensure that;
-the roster only keeps them from taking turns.
+Invariant: versions with different assignments never run at the same time. The leases guarantee this. The
+roster only prevents the versions from alternating.
 """
 
 from __future__ import annotations
@@ -30,15 +29,15 @@ from meshfold_mesh.consumers.supervisor import RETRY_S, is_transient
 
 __all__ = ("Reassignment",)
 
-#: Seconds after which it is a warning that this node waits for others.
+#: Seconds after which waiting for other nodes is reported as a warning.
 WAITING_S: Final = 10.0
 
 
 class Reassignment:
-    """That of one consumer on one node.
+    """The reassignment state of one consumer on one node.
 
     :param require_unfenced: see `MigrationToBroker.require_unfenced`
-    :param changed: called when this node begins or ceases to wait
+    :param changed: called when this node starts or stops waiting
     """
 
     def __init__(
@@ -102,7 +101,7 @@ class Reassignment:
         """Act on the last reports.
 
         :param is_idle: whether all campaigns of this node have ended
-        :raises WiringError: as `admit`, if other nodes run another number of partitions
+        :raises WiringError: the same as for `admit`, if other nodes run another number of partitions
         """
         roster = self._roster
         if (other := roster.other_partitions) is not None and self._first.kind != "queue":
@@ -139,7 +138,7 @@ class Reassignment:
             self.close()
 
     def close(self) -> None:
-        """End its warning. Idempotent."""
+        """Clear the warning. Idempotent."""
         self._context.diagnostics.problems.clear(f"assignment of {self._options.name}")
 
     async def _reassign(self) -> None:

@@ -1,4 +1,4 @@
-"""What the candidates of a consumer know about each other. They exchange their reports through the voters.
+"""The roster: the reports that the candidates of a consumer exchange through the voters.
 
 `place` decides which candidate should run which task, by rendezvous hashing with bounded loads.
 """
@@ -47,15 +47,15 @@ def _rank(pair: tuple[str, str]) -> bytes:
 #: Timeout of a report, in seconds. It doubles while the voters are too slow for it.
 ASK_S: Final = CONSUMER_ROSTER.timeout_s
 ASK_S_MAX: Final = 8.0
-#: Equal answers in a row before tasks are handed over.
-#: A new leader of the voters does not know all candidates at first.
+#: Number of consecutive identical responses before tasks are rebalanced. A newly elected leader of the voters
+#: does not know all candidates at first.
 STABLE_ROUNDS: Final = 3
 
 
 class TaskReport(msgspec.Struct, array_like=True, frozen=True):
-    """What a candidate says about one task."""
+    """What a candidate reports about one task."""
 
-    #: of the lease under which it runs the task; 0 if it does not
+    #: The token of the lease under which the candidate runs the task, or 0 if it does not.
     token: int
     #: number of the last commit that it has in memory
     commit: int
@@ -63,11 +63,11 @@ class TaskReport(msgspec.Struct, array_like=True, frozen=True):
     lagging: bool
     #: as of that commit
     counters: dict[str, int]
-    #: whether it waits before an event that only another version of the program can use
+    #: Whether the task is paused before an event that only another version of the program can read.
     outdated: bool = False
     #: whether it runs the task with a state so large that standbys should follow the changelog
     is_large: bool = False
-    #: of the assignment under which it runs the task
+    #: The epoch of the assignment under which the candidate runs the task.
     epoch: int = 0
     #: whether it runs no task, because it cannot use their assignment
     waits: bool = False
@@ -80,9 +80,9 @@ def _active(reports: Mapping[str, Mapping[str, TaskReport]]) -> set[str]:
 
 
 class Roster:
-    """The last reports of the candidates.
+    """The latest reports of the candidates.
 
-    Only those that declare the same tasks as this node share them with it.
+    Only candidates that declare the same tasks as this node share those tasks with it.
     """
 
     def __init__(self, voters: VoterClient, node: str, tasks: Sequence[TaskName]) -> None:
@@ -93,17 +93,20 @@ class Roster:
         self._placed: dict[str, str] = {}
         self._rounds = 0
         self._ask_s = ASK_S
-        #: those of the candidates with other tasks
+        #: The reports of the candidates that declare different tasks.
         self._strangers: dict[str, dict[str, TaskReport]] = {}
         #: the highest commit of each task that a candidate has reported, even one that is gone;
         #: and the highest token of all
         self.highest = Counter[str]()
         self._highest_token = 0
-        #: of each task, from the last node that has run it
+        #: The counters of each task, from the last node that ran it.
         self.last_counters: dict[str, Mapping[str, int]] = {}
 
     async def exchange(self, own: dict[str, TaskReport], ttl_s: float) -> None:
-        """Send our report, and take those of the others. Raises as `VoterClient.ask_once`."""
+        """Send this node's report, and receive those of the others.
+
+        It raises the errors of `VoterClient.ask_once`.
+        """
         request = CandidateReport(self._tasks[0].consumer, int(ttl_s * 1000), msgspec.msgpack.encode(own))
         try:
             answer = await self._voters.ask_once(CONSUMER_ROSTER, request, self._ask_s)
@@ -119,7 +122,7 @@ class Roster:
         reports: dict[str, dict[str, TaskReport]] = {}
         self._strangers = {}
         for node, raw in answer.reports.items():
-            # A candidate whose report does not fit gets no tasks from us.
+            # A candidate whose report is malformed is assigned no tasks by this node.
             with contextlib.suppress(msgspec.MsgspecError):
                 report = msgspec.msgpack.decode(raw, type=dict[str, TaskReport])
                 (reports if report.keys() == own.keys() else self._strangers)[node] = report
@@ -138,13 +141,15 @@ class Roster:
 
     @property
     def epochs(self) -> set[int]:
-        """Those under which our tasks run."""
+        """The epochs under which this node's declared tasks are running."""
         return {task.epoch for report in self._reports.values() for task in report.values() if task.token}
 
     @property
     def other_partitions(self) -> int | None:
-        """The number of partitions of a version with other tasks, if that has run one after ours.
-        0 if it has none.
+        """The number of partitions of a version with different tasks, if it ran more recently than this
+        version.
+
+        The value is 0 if that version is not partitioned.
         """
         for report in self._strangers.values():
             if "queue" not in report and any(task.token > self._highest_token for task in report.values()):
@@ -153,7 +158,7 @@ class Roster:
 
     @property
     def active_nodes(self) -> list[str]:
-        """The candidates that do not wait, of whichever version."""
+        """The candidates of any version that are not waiting."""
         return sorted(_active(self._reports | self._strangers))
 
     @property
@@ -182,9 +187,9 @@ class Roster:
         return self._rounds >= STABLE_ROUNDS
 
     def is_ours(self, name: TaskName) -> bool:
-        """Whether this node should campaign for a task.
+        """Return whether this node should campaign for a task.
 
-        All do for an only task, so that it never moves without need.
+        If there is only one task, all nodes campaign, so that it never moves unnecessarily.
         """
         if len(self._tasks) == 1 or self._placed.get(name.election) == self._node:
             return True

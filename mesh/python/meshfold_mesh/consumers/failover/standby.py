@@ -1,8 +1,7 @@
-"""`Standby`: follows the changelog of a large state while another node runs its task,
-so that a takeover need not read it.
+"""Follows the changelog of a large state while another node runs the task, to speed up a takeover.
 
-That only saves time. After any error it forgets what it has read,
-and the run reads the changelog from its beginning.
+This is only an optimization. After any error, the standby discards what it has read, and the run reads the
+changelog from the beginning.
 """
 
 from __future__ import annotations
@@ -69,14 +68,17 @@ class Standby:
         return ChangelogReader(self._log.follow([self._changelog]), generation)
 
     async def take_reader(self) -> ChangelogReader:
-        """Return a reader for a run, which has to close its log reader. Raises as `DurableLog.generation`."""
+        """Return a reader for a run, which has to close its log reader.
+
+        It raises the errors of `DurableLog.generation`.
+        """
         reader = await self._current_reader()
         self._reader = None
         self._is_wanted.clear()
         return reader
 
     async def close(self) -> None:
-        """Forget what was read. Idempotent."""
+        """Discard what was read. Idempotent."""
         reader = self._reader
         self._reader = None
         if reader is not None:

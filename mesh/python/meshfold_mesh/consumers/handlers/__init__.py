@@ -1,3 +1,6 @@
-"""Handlers: a function that gets each event, concurrently and in order per key. Sinks use the same runner."""
+"""Handlers: functions that receive each event, concurrently but in order per key.
+
+Sinks use the same runner.
+"""
 
 __all__ = ()

@@ -1,8 +1,8 @@
-"""`CrashLoopDetector`: finds the event that ends the process of its handler at every start.
+"""Detects a poison event: one that crashes the handler's process at every start.
 
-A handler that has crashed twice in a row becomes **careful**: it handles one event at a time, and a
-checkpoint says which one that is. An event gets a **strike** if the process ends meanwhile. With three
-strikes it becomes a dead letter.
+After two consecutive crashes, the handler enters isolation mode: it handles one event at a time, and records
+that event in a checkpoint first. If the process crashes during the call, the event gets a **strike**. After
+three strikes, it becomes a dead letter.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ import msgspec
 __all__ = ("STRIKES_MAX", "CrashHistory", "CrashLoopDetector")
 
 STRIKES_MAX: Final = 3
-#: Crashes in a row after which a handler is careful.
+#: Number of consecutive crashes after which a handler enters isolation mode.
 ISOLATE_AFTER: Final = 2
-#: A row of crashes ends when the handler has finished so many events, or all that are stored.
+#: The crash count is reset when the handler has finished this many events, or all stored events.
 SURVIVED_EVENTS: Final = 8192
-#: Seconds for which a handler is careful if no event has a strike. One event at a time is slow.
+#: Seconds that isolation mode lasts if no event has a strike. It is limited because it is slow.
 ISOLATE_S: Final = 10.0
 SUSPECTS_MAX: Final = 16
 
 
 class CrashHistory(msgspec.Struct, array_like=True):
-    """What a checkpoint has of them."""
+    """The crash history that is saved in a checkpoint."""
 
     running: bool = False
     in_a_row: int = 0
@@ -37,10 +37,10 @@ class CrashHistory(msgspec.Struct, array_like=True):
 
 
 class CrashLoopDetector:
-    """The crashes of one task. It changes `crashes`, which must be saved before the first event.
+    """Tracks the crashes of one task. It modifies `crashes`, which must be saved before the first event.
 
-    :param commit: returns when a checkpoint has them
-    :param has_survived: whether this process has seen the last run end, so that it was no crash
+    :param commit: waits until the history is in a checkpoint
+    :param has_survived: whether this process saw the last run end, which means that it did not crash
     """
 
     def __init__(
@@ -88,9 +88,9 @@ class CrashLoopDetector:
             await self._commit()
 
     def finished(self, events: int, *, is_through: bool = False) -> bool:
-        """Count finished events. Return whether that has ended a row of crashes.
+        """Count finished events. Return whether that has reset the crash count.
 
-        :param is_through: whether the handler has finished all that is stored
+        :param is_through: whether the handler has finished all stored events
         """
         self._finished += events
         if not self._crashes.in_a_row or not (is_through or self._finished >= SURVIVED_EVENTS):

@@ -1,9 +1,7 @@
-"""`HandlerInputs`: reads the events of a handler, and knows which of them are finished.
+"""Reads the events of a handler, tracks which are finished, and accounts for each one.
 
-It accounts for each one.
-
-An event is **open** from when it is read until the handler has returned for it, or it is a dead letter.
-The **offset** is everything that was read, without the open events.
+An event is **open** from when it is read until the handler has returned for it or it has become a dead
+letter. The **offset** covers everything that was read, except the open events.
 """
 
 from __future__ import annotations
@@ -47,7 +45,7 @@ class StoredTicket(NamedTuple):
     """What the open events of a batch have in common."""
 
     opened: OpenBatch
-    #: their numbers
+    #: The sequence numbers of the open events.
     pending: set[int]
     account: Account
 
@@ -59,7 +57,7 @@ class ReadBatch(NamedTuple):
     events: list[Event[Any]]
     #: why none of them can be used, if so
     unusable: str
-    #: in a partition, by their numbers: why events are shared dead letters, and the keys that `by` has given
+    #: For a partition, by sequence number: why events are shared dead letters, and the keys from `by`.
     shared: Mapping[int, str] = {}
     keys: Mapping[int, str | None] = {}
 
@@ -94,11 +92,11 @@ class HandlerInputs:
         self.move_to(start, exact=state.head.exact)
 
     def move_to(self, offset: ReaderOffset | None, *, exact: bool) -> None:
-        """Begin at an offset, or with None as a new consumer.
+        """Start at an offset, or as a new consumer for None.
 
-        Call it while there is no log reader. The open events are forgotten.
+        Call it while there is no log reader. The open events are discarded.
 
-        :param exact: False if events behind it may have been delivered
+        :param exact: False if events beyond the offset may already have been delivered
         """
         #: until it has caught up
         self._start = ReaderOffset.decode(
@@ -113,11 +111,11 @@ class HandlerInputs:
         self.accounts.withdraw_pending()
 
     def offset(self) -> ReaderOffset:
-        """Return the offset. Do not change it."""
+        """Return the offset. Do not modify it."""
         return self.progress.offset(self._read)
 
     def found_offset(self) -> ReaderOffset | None:
-        """Return the offset, or None if a new consumer has not found its beginning yet."""
+        """Return the offset, or None if a new consumer has not found its starting point yet."""
         return None if self.is_seeking or self._is_new else self.offset()
 
     @property
@@ -137,7 +135,9 @@ class HandlerInputs:
         return self.log_reader
 
     async def next(self) -> ReadBatch | None:
-        """Return the next events, or None if there are none for a while. Raises as `LogReader.poll`.
+        """Return the next events, or None if there are none for a while.
+
+        It raises the errors of `LogReader.poll`.
 
         :raises WiringError: if the route keeps only its latest values
         """
@@ -165,7 +165,7 @@ class HandlerInputs:
         return None
 
     def _mark(self) -> tuple[StreamOffset, int | None, int, int, int, int]:
-        """What can change in the offset without an event."""
+        """Return the parts of the offset that can change without an event."""
         read = self._read
         return (
             read.stream_offset,
@@ -189,7 +189,7 @@ class HandlerInputs:
             self._close(opened)
             return None
         if self._start.again:
-            # An earlier run has finished these, although not all before them.
+            # An earlier run finished these events, although it did not finish all earlier ones.
             events = [event for event in events if not self._start.has(batch.source, event.seq, event.seq)]
         pending = opened.pending = {event.seq for event in events}
         if not pending:
@@ -234,15 +234,15 @@ class HandlerInputs:
         return events, unusable
 
     def _unconverted(self, batch: Batch) -> list[Event[Any]]:
-        """They are for dead letters, so they have the taint of a redrive."""
+        """Return the events unconverted. They become dead letters, so they carry the taint of a redrive."""
         return self._intake.events(
             structs.replace(batch, schema_id=self._route.schema.id), [Taint.DELIVERY_DUPLICATED]
         )
 
     async def _wait_while_newer(self, batch: Batch, error: SchemaMismatch) -> None:
-        """Wait while the producers have a higher version than this program.
+        """Wait while the producers use a newer schema version than this program.
 
-        Then the next one will read their events.
+        The next version of the program will then read their events.
         """
         scope = self._context.scope
         what = (
@@ -265,7 +265,7 @@ class HandlerInputs:
         self._state.dead.add_without_event(first, self._route, reason, events=header.n_events)
 
     def finish(self, ticket: StoredTicket, seq: int) -> None:
-        """Let the offset pass an event that was handled."""
+        """Advance the offset past an event that was handled."""
         opened, pending, account = ticket
         pending.remove(seq)
         account.pending -= 1
@@ -276,7 +276,7 @@ class HandlerInputs:
     def add_dead_letter(
         self, ticket: StoredTicket, seq: int, reason: str, attempts: int, is_shared: bool
     ) -> None:
-        """Make a dead letter of an open event, as it was stored."""
+        """Turn an open event into a dead letter, in its stored form."""
         batch = ticket.opened.batch
         is_own_schema = batch.schema_id == self._route.schema.id
         description = self._route.schema.description if is_own_schema else batch.description
@@ -292,11 +292,11 @@ class HandlerInputs:
         self._state.changed.set()
 
     def _drop(self, batch: Batch, reason: str, count: int) -> None:
-        """Count events of a batch's incarnation as dropped. A negative count takes that back."""
+        """Count events of a batch's incarnation as dropped. A negative count reverses that."""
         self._dropped[reason] += self.accounts.of(batch).drop(reason, count)
 
     def unseen(self) -> Counter[str]:
-        """Return the events that the present log reader has passed without a batch, by reason."""
+        """Return the events that the current log reader has passed without a batch, by reason."""
         if (log_reader := self.log_reader) is None:
             return Counter()
         return Counter(

@@ -1,9 +1,8 @@
 """`HandlerDefinition` and `HandlerRunner`: a handler, and one run of it.
 
-It gives the events to `HandlerCalls`, and makes dead letters of those that are given up.
-
-The events do not enter a graph. Calls finish out of order, so there is nothing to roll back:
-the offset just leaves out the open events.
+The runner passes events to `HandlerCalls`, and turns those that fail permanently into dead letters. The
+events do not enter a graph. Calls finish out of order, and nothing is rolled back: the offset simply excludes
+the open events.
 """
 
 from __future__ import annotations
@@ -50,11 +49,11 @@ __all__ = ("HandlerDefinition", "HandlerRunner", "Ticket", "handler_tasks")
 #: Where an event comes from: the store, or a dead letter that is redriven.
 Ticket = StoredTicket | DeadLetterRecord
 
-#: Seconds before reading continues after a refusal.
+#: Seconds before reading is retried after a rejection.
 REFUSED_S: Final = 2.0
-#: Seconds that a handler which ends waits for its last checkpoint, after its calls.
+#: Seconds that a stopping handler waits for its final checkpoint, after its calls have finished.
 LAST_CHECKPOINT_S: Final = 3.0
-#: Events that an operator has skipped, and that the handler has not come to yet.
+#: Maximum number of events that an operator has skipped and that the handler has not reached yet.
 SKIPPED_MAX: Final = 64
 
 
@@ -186,7 +185,7 @@ class HandlerRunner(TaskRunner):
             self._state.head.crashes, self._state.commit, has_survived=has_survived
         )
         scope.defer(self._state.end)
-        #: has the reading and the calls, so that both end before the last checkpoint
+        #: Owns the reading and the calls, so that both stop before the final checkpoint.
         self._working = scope.child("working")
         self._working.defer(self._inputs.close)
         self._calls: HandlerCalls[Ticket] = self._create_calls(context, definition.spec)
@@ -200,7 +199,7 @@ class HandlerRunner(TaskRunner):
         self._has_started = asyncio.Event()
         self._is_delivering = False
         self._is_stopping = False
-        #: has the error that ends the run, or None if it is to be restored
+        #: Receives the error that stops the run, or None if the task is to be restored.
         self._outcome: asyncio.Future[BaseException | None] = scope.loop.create_future()
 
     def _create_calls(self, context: RunContext, spec: HandlerSpec) -> HandlerCalls[Ticket]:
@@ -232,7 +231,7 @@ class HandlerRunner(TaskRunner):
         )
 
     async def _work(self) -> None:
-        # If the process ends from now on, the next run knows.
+        # From now on, the next run can tell if this process has crashed.
         self._state.head.exact = False
         await self._state.commit()
         if not self._is_stopping:
@@ -245,7 +244,7 @@ class HandlerRunner(TaskRunner):
             self._outcome.set_result(error)
 
     async def wait_until_started(self) -> None:
-        """Return when it has read its first events, or found that there are none."""
+        """Wait until it has read its first events, or found that there are none."""
         await self._has_started.wait()
 
     async def _read_until_error(self) -> None:
@@ -278,9 +277,10 @@ class HandlerRunner(TaskRunner):
                     self._state.changed.set()
 
     async def _next(self) -> ReadBatch | None:
-        """A refusal does not end the run, because the calls and their retries would begin again.
+        """Return the next batch.
 
-        At its start it does, so that `ready` raises it.
+        A rejection does not stop the run, because the calls and their retries would start over. At the start
+        of a run it does, so that `ready` raises it.
         """
         try:
             read = await self._inputs.next()
@@ -331,7 +331,7 @@ class HandlerRunner(TaskRunner):
         return ""
 
     async def _stop(self) -> None:
-        """Read no further, and end the calls. Those that run get some seconds."""
+        """Stop reading, and stop the calls. Running calls get a few seconds to finish."""
         self._is_stopping = True
         self._is_delivering = False
         if self._reading is not None:
@@ -343,7 +343,7 @@ class HandlerRunner(TaskRunner):
         await self._calls.stop()
 
     def _is_exact(self) -> bool:
-        """Whether no event behind the offset was delivered."""
+        """Return whether no event beyond the offset was delivered."""
         return self._inputs.progress.is_idle and not self._inputs.redelivers
 
     async def flush(self) -> None:
@@ -357,7 +357,7 @@ class HandlerRunner(TaskRunner):
     # The source of `HandlerCalls`
 
     def handled(self, events: Sequence[WaitingEvent[Ticket]]) -> None:
-        """Let the offset pass events."""
+        """Advance the offset past handled events."""
         for waiting in events:
             ticket = waiting.ticket
             if isinstance(ticket, DeadLetterRecord):
@@ -368,7 +368,7 @@ class HandlerRunner(TaskRunner):
         self._finished(len(events))
 
     def on_dead_letter(self, waiting: WaitingEvent[Ticket], reason: str) -> None:
-        """Make a dead letter of an event."""
+        """Turn an event into a dead letter."""
         ticket = waiting.ticket
         attempts = waiting.attempts + (
             waiting.attempts <= (self.definition.options.retry or RETRY_FOREVER).times
@@ -400,7 +400,7 @@ class HandlerRunner(TaskRunner):
         return self._state.dead
 
     def _dead_letter(self, event: _FailedEvent | None = None) -> None:
-        """Make dead letters of an event and of those that have waited, as far as the store has room."""
+        """Turn this event and the waiting failed events into dead letters, as far as the store has room."""
         if event is not None:
             self._given_up.append(event)
         while self._given_up and self.dead.has_reserve:
@@ -422,7 +422,7 @@ class HandlerRunner(TaskRunner):
         self._finished(1)
 
     def _converted(self, letter: DeadLetterRecord) -> Event[Any] | None:
-        """Return the event of a letter in the present schema. None if the handler cannot have it."""
+        """Return the event of a dead letter in the current schema, or None if it cannot be delivered."""
         route = self.definition.route
         event = self.dead.event_of(letter)
         if event is None or event.payload is None or not route.addr.covers(event.route.addr):
@@ -448,7 +448,7 @@ class HandlerRunner(TaskRunner):
     def _owns(self, letter: DeadLetterRecord, event: Event[Any]) -> bool:
         """Return whether the event of a shared letter belongs to this partition.
 
-        Otherwise renew or remove the letter.
+        Otherwise renew or remove the dead letter.
         """
         partition = self._state.partition
         assert partition is not None

@@ -1,10 +1,10 @@
-"""`HandlerState`: all that a handler saves, and the loop that takes its checkpoints.
+"""The saved state of a handler, and the loop that takes its checkpoints.
 
-Invariants
-- No saved offset has an unfinished event. An event that it has was handled,
-  or its dead letter is in the same checkpoint.
-- What the function has published on durable routes for those events is stored first:
-  on the disk, or with failover at the broker.
+Invariants:
+- A saved offset never covers an unfinished event. Each event that it covers was handled, or has a dead letter
+  in the same checkpoint.
+- Whatever the function published on durable routes for those events is stored first: on disk or, with
+  failover, at the broker.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ __all__ = ("HandlerHeader", "HandlerState")
 
 #: Seconds between two checkpoints, unless something waits for one.
 CHECKPOINT_S: Final = 0.1
-#: Seconds after which it is a problem that a checkpoint waits for what the function has published.
+#: Seconds after which a checkpoint that waits for the function's published events is reported as a problem.
 OUTPUTS_S: Final = 30.0
 _HEAD: Final = "handler"
 
@@ -46,22 +46,22 @@ _HEAD: Final = "handler"
 class HandlerHeader(msgspec.Struct, array_like=True):
     """The part of the checkpoint that every handler has."""
 
-    #: of the route that the offset is about
+    #: The address of the route that the offset refers to.
     address: str = ""
     counters: dict[str, int] = {}
-    #: False if events behind the offset may have been delivered
+    #: False if events beyond the offset may already have been delivered.
     exact: bool = True
     #: the ids of events that become dead letters when they are read
     skipped: list[str] = []
     crashes: CrashHistory = msgspec.field(default_factory=CrashHistory)
-    #: of a sink: the digest of the offset that its peer had at this checkpoint
+    #: For a sink: the digest of the offset that its peer had at this checkpoint.
     peer_digest: bytes = b""
-    #: of a sink that a command has moved: no offset of its peer before this time counts
+    #: For a sink after a seek: offsets of its peer from before this time are ignored.
     overrules_until_ns: int = 0
 
     @classmethod
     def of(cls, name: TaskName, saved: Mapping[str, bytes]) -> HandlerHeader:
-        """Return the head in the parts of a checkpoint, or that of a new task.
+        """Return the header in the parts of a checkpoint, or that of a new task.
 
         :raises WiringError: if the checkpoint is that of a pipeline or a queue
         """
@@ -77,11 +77,14 @@ class HandlerHeader(msgspec.Struct, array_like=True):
 
     @property
     def parts(self) -> dict[str, bytes]:
-        """Its part of a checkpoint."""
+        """Its contribution to a checkpoint."""
         return {_HEAD: msgspec.msgpack.encode(self)}
 
     def offset_in(self, route: Route[Any], saved: ReaderOffset | None) -> ReaderOffset | None:
-        """Return where to read on. The events of a new route may be anywhere in the stream."""
+        """Return the offset from which to continue.
+
+        The events of a new route may be anywhere in the stream.
+        """
         is_other_route = saved is not None and self.address != route.address
         return (
             msgspec.structs.replace(saved, stream_offset=StreamOffset())
@@ -91,12 +94,12 @@ class HandlerHeader(msgspec.Struct, array_like=True):
 
 
 class HandlerState:
-    """The state of one run, from the last checkpoint on.
+    """The state of one run, starting from the last checkpoint.
 
-    :param offset: returns the offset of the present; None until the first event is found
-    :param outputs: returns the addresses on which the function may have published since the last time
-    :raises WiringError: if the checkpoint is that of a pipeline or a queue
-    :raises StoreDamaged: if it is not valid
+    :param offset: returns the current offset, or None until the first event is found
+    :param outputs: returns the addresses on which the function may have published since the previous call
+    :raises WiringError: if the checkpoint belongs to a pipeline or a queue
+    :raises StoreDamaged: if the checkpoint is invalid
     """
 
     def __init__(
@@ -127,7 +130,7 @@ class HandlerState:
         if checkpoints.lost:
             self.counters["lost_commits"] += checkpoints.lost
         self.acknowledger = Acknowledger(context.log, route)
-        #: if it is one, it acknowledges together with the others
+        #: Set if the task is a partition, which acknowledges together with the other partitions.
         self.partition: PartitionReader | None = None
         #: set when there is something to save
         self.changed = asyncio.Event()
@@ -150,9 +153,9 @@ class HandlerState:
         return self._is_saving_letters or self.dead.has_unsaved_letters
 
     async def commit(self) -> None:
-        """Return when all changes so far are in a checkpoint.
+        """Wait until all changes so far are in a checkpoint.
 
-        :raises NotLeader: if the run has ended; they may be in one or not
+        :raises NotLeader: if the run has ended; the changes may or may not have been saved
         """
         self.require_running()
         self._waiting.append(done := asyncio.get_running_loop().create_future())
@@ -161,7 +164,7 @@ class HandlerState:
         await done
 
     def require_running(self) -> None:
-        """:raises NotLeader: if the run has ended"""
+        """Raise `NotLeader` if the run has ended."""
         if self._has_ended:
             raise self._over()
 
@@ -172,14 +175,17 @@ class HandlerState:
         )
 
     def end(self) -> None:
-        """Let all who wait for a checkpoint fail. Idempotent."""
+        """Fail all callers that wait for a checkpoint. Idempotent."""
         self._has_ended = True
         for waiter in self._waiting:
             if not waiter.done():
                 waiter.set_exception(self._over())
 
     async def checkpoint_regularly(self) -> NoReturn:
-        """Take a checkpoint after each change, until cancelled. Raises as `Checkpoints.commit`."""
+        """Take a checkpoint after each change, until cancelled.
+
+        It raises the errors of `Checkpoints.commit`.
+        """
         while True:
             await self.changed.wait()
             self.changed.clear()
@@ -191,7 +197,7 @@ class HandlerState:
         """Take one checkpoint. The calls continue while it is stored."""
         checkpoints = self._checkpoints
 
-        # 1. Capture offset and dead letters. Nothing is awaited, so they are of the same moment.
+        # 1. Capture the offset and dead letters. Nothing is awaited, so they are consistent.
         self._is_saving_letters = self.dead.has_unsaved_letters
         parts = self._capture(whole=checkpoints.wants_snapshot())
         if checkpoints.wants_snapshot(parts):
@@ -209,7 +215,7 @@ class HandlerState:
         self.offset.committed()
         self._is_saving_letters = False
 
-        # 4. Answer those who wait for it, and the producers.
+        # 4. Notify the waiting callers and the producers.
         for waiter in self._waiting[:waiting]:
             if not waiter.done():
                 waiter.set_result(None)

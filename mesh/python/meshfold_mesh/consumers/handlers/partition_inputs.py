@@ -25,7 +25,7 @@ __all__ = ("HandlerPartitionInputs",)
 
 
 class HandlerPartitionInputs(HandlerInputs):
-    """That of one run. It has its reader from the start, because each checkpoint has parts of that."""
+    """The inputs of one run. The reader exists from the start, because it contributes to each checkpoint."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class HandlerPartitionInputs(HandlerInputs):
         items = share.decoded.items
         events = [event for item in items for event in item.events]
         if events and events[0].seq <= getattr(self._start.sources.get(batch.source), "last", 0):
-            # An earlier run has finished these, although not all before them.
+            # An earlier run finished these events, although it did not finish all earlier ones.
             events = [event for event in events if not self._start.has(batch.source, event.seq, event.seq)]
         if not events:
             self._state.changed.set()
@@ -93,7 +93,7 @@ class HandlerPartitionInputs(HandlerInputs):
         return ReadBatch(ticket, events, "", shared, share.keys())
 
     def _tainted(self, share: PartitionSlice, numbers: list[int]) -> list[Event[Any]]:
-        """The events of a share are those of a first delivery."""
+        """Return events with the taint of a redelivery, which the events of a slice do not have."""
         events = self._intake.events(share.batch, [Taint.DELIVERY_DUPLICATED])
         return [events[seq - events[0].seq] for seq in numbers]
 

@@ -1,6 +1,6 @@
-"""`SavedOffset`: an offset as a part of a checkpoint.
+"""Saves an offset as a part of a checkpoint.
 
-It is large if a route has many producers, so only its changes are appended.
+The offset is large if a route has many producers, so only its changes are appended.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class SavedOffset:
     """
 
     def __init__(self, saved: Mapping[str, bytes]) -> None:
-        #: as of the last checkpoint; None if that has none. Do not change it
+        #: as of the last checkpoint; None if that has none. Do not modify it
         self.offset: ReaderOffset | None = None
         #: the bytes of the part when it was last written whole, and those that were appended
         self._whole_bytes = 0
@@ -70,7 +70,7 @@ class SavedOffset:
         return {} if offset is None else {_PART: framed(msgspec.msgpack.encode(_OffsetChange(offset)))}
 
     def committed(self) -> None:
-        """Learn that the last capture is stored."""
+        """Record that the last capture was stored."""
         is_whole, data = self._captured
         if is_whole:
             self.offset = None
@@ -88,7 +88,7 @@ class SavedOffset:
         for name in _TABLES:
             table = getattr(self.offset, name)
             changed = getattr(change.offset, name)
-            # Those that were heard last are at the end.
+            # The most recently seen entries are at the end.
             for key in (*change.removed.get(name, ()), *changed):
                 table.pop(key, None)
             table.update(changed)

@@ -1,10 +1,8 @@
-"""`Assignment`: how the keys are spread over the partitions, as a part of each partition's checkpoint.
+"""The assignment of keys to partitions, which is saved in each partition's checkpoint.
 
-No network, no clock.
-
-When it changes, the old partitions have stopped at different offsets. The new ones begin at the offset that
-all have in common, and skip each event that its old partition has already processed. An `EarlierAssignment`
-tells them which.
+When the assignment changes, the old partitions have stopped at different offsets. The new partitions start at
+the offset that all of them had reached, and skip each event that its old partition has already processed. An
+`EarlierAssignment` identifies those events. This module uses no network and no clock.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ ASSIGNMENT: Final = "assignment"
 
 
 def task_names(partitions: int) -> list[str]:
-    """Return the names of the tasks of a consumer with so many partitions, or with 0 without any."""
+    """Return the task names of a consumer with this number of partitions, where 0 means unpartitioned."""
     return [str(number) for number in range(partitions)] or ["main"]
 
 
@@ -44,7 +42,7 @@ def has_run(saved: Mapping[str, bytes]) -> bool:
 
 
 def event_numbers(offset: ReaderOffset) -> dict[bytes, list[tuple[int, int]]]:
-    """Return what decides which events are new for an offset."""
+    """Return the sequence number ranges that determine which events are new for an offset."""
     return {
         source: seen.ranges
         for source, seen in offset.sources.items()
@@ -68,13 +66,13 @@ def _overlap(first: Sequence[tuple[int, int]], second: Sequence[tuple[int, int]]
 
 
 def common_offset(offsets: Sequence[ReaderOffset]) -> ReaderOffset:
-    """Return an offset with only the events that all of these have."""
+    """Return an offset that covers only the events that all of these offsets cover."""
     slowest = min(offsets, key=lambda offset: max(offset.stream_offset.time_ns, offset.since_ns or 0))
     sources: dict[bytes, SequenceRanges] = {}
     for source, seen in slowest.sources.items():
         ranges = seen.ranges
         for offset in offsets:
-            # A faster one may have forgotten the source, or skipped beyond it.
+            # A faster partition may have evicted the source, or skipped beyond it.
             if source in offset.sources:
                 ranges = _overlap(ranges, offset.sources[source].ranges)
             elif not _has_passed(offset, source, seen, slowest):
@@ -92,14 +90,14 @@ class EarlierAssignment(msgspec.Struct, array_like=True):
     """What the partitions of an earlier assignment have processed beyond their common offset."""
 
     epoch: int
-    #: of each partition, with only the sources in which it differs
+    #: The offset of each partition, with only the sources in which it differs.
     offsets: list[ReaderOffset]
-    #: by the address of an input whose keys have changed since: its rule at that time
+    #: The earlier rule of each input whose keys have changed since, by address.
     rules: dict[str, str] = {}
 
     @classmethod
     def of(cls, epoch: int, offsets: Sequence[ReaderOffset], common: ReaderOffset) -> EarlierAssignment:
-        """Return that of partitions which have stopped at these offsets."""
+        """Create the record for partitions that stopped at these offsets."""
         shared = event_numbers(common)
         return cls(
             epoch,
@@ -118,7 +116,7 @@ class EarlierAssignment(msgspec.Struct, array_like=True):
         )
 
     def is_passed(self, reached: ReaderOffset) -> bool:
-        """Return whether a reader at a reached gets none of the processed events any more."""
+        """Return whether a reader at the offset `reached` has passed all of the processed events."""
         next_ns = max(reached.stream_offset.time_ns + 1, reached.since_ns or 0)
         for offset in self.offsets:
             if (offset.since_ns or 0) > next_ns:
@@ -154,22 +152,22 @@ def _has_all(offset: ReaderOffset, batch: Batch) -> bool:
 
 
 class Assignment(msgspec.Struct, array_like=True):
-    """The default is that of a consumer without partitions."""
+    """The saved assignment of a partition. The defaults describe an unpartitioned consumer."""
 
     #: higher after each reassignment
     epoch: int = 0
     partitions: int = 0
     #: as `Partitioner.rules`, also of inputs that only another version has
     rules: dict[str, str] = {}
-    #: those whose offsets this partition has not passed yet
+    #: The earlier assignments whose offsets this partition has not passed yet.
     earlier: list[EarlierAssignment] = []
 
     @classmethod
     def of(cls, saved: Mapping[str, bytes]) -> Assignment:
-        """Return the one in the parts of a checkpoint."""
+        """Read the assignment from the parts of a checkpoint."""
         return msgspec.msgpack.decode(saved[ASSIGNMENT], type=cls) if ASSIGNMENT in saved else cls()
 
     @property
     def parts(self) -> dict[str, bytes]:
-        """Its part of a checkpoint."""
+        """Its contribution to a checkpoint."""
         return {ASSIGNMENT: msgspec.msgpack.encode(self)}

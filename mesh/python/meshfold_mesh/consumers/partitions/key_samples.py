@@ -1,7 +1,7 @@
-"""`KeySamples`: notices when `by` finds other keys in another version of the program, or on another node.
+"""Detects when `by` yields different keys in another version of the program, or on another node.
 
-Functions cannot be compared, and an expression may be written in another way.
-So the keys of some recent events are compared.
+Functions cannot be compared, and equivalent expressions can be written differently, so the keys of some
+recent events are compared instead.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from meshfold_native import pack_events, unpack_events
 
 __all__ = ("KeySamples",)
 
-#: The events that are kept of each input, and the most bytes of them all.
-#: One event is kept even if it is larger.
+#: Number of sample events per input, and the limit on their total size. One event is kept even if it is
+#: larger.
 SAMPLES: Final = 16
 SAMPLES_BYTES: Final = 4 * 1024
 EVENT_BYTES_MAX: Final = 128 * 1024
 #: Milliseconds after which they are replaced.
 REPLACE_MS: Final = 600_000
-#: Keys are compared by the partition that they would have among so many.
+#: Keys are compared by the partition that they would have with this many partitions.
 KEY_NUMBERS: Final = 1021
-#: The nodes compare the keys of the events whose number is a multiple of this or a smaller power of
-#: two: the last few.
+#: Nodes compare the keys of the last few events whose sequence number is a multiple of this, or of a smaller
+#: power of two.
 CHECK_EVENTS: Final = 1024
 CHECKS_MAX: Final = 8
 _PART: Final = "keys of "
@@ -43,13 +43,13 @@ class _Samples(NamedTuple):
     packed: bytes
     #: None if an event has no key
     numbers: list[int | None]
-    #: of the events, if the input has placeholders
+    #: The address of the events, if the input has placeholders.
     address: str
 
 
 class _Encoded(NamedTuple):
     data: bytes
-    #: the events that it was chosen from, and when
+    #: The number of events from which the sample was chosen, and when.
     events: int
     at_ms: int
 
@@ -107,7 +107,7 @@ class KeySamples:
             if encoded is None or len(recent) > encoded.events or now_ms - encoded.at_ms > REPLACE_MS:
                 encoded = self._encoded[route] = _Encoded(self._encode(route), len(recent), now_ms)
             earlier = parts.get(_PART + route.address, b"")
-            # A few events of this process do not replace more of an earlier one.
+            # Do not replace a larger sample from an earlier process with a few events from this one.
             if encoded.events == SAMPLES or len(encoded.data) > len(earlier):
                 parts[_PART + route.address] = encoded.data
         return parts

@@ -1,7 +1,7 @@
-"""`Partitioner`: finds the key of an event, and the partition of that key. No network, no state.
+"""Computes the key of an event, and the partition of that key. This module uses no network and has no state.
 
-An event without a key belongs to partition 0 if `by` is None.
-If `by` gives no key, its partition is not known.
+If `by` is None, an event without a key belongs to partition 0. If `by` yields no key, the partition of the
+event is unknown.
 """
 
 from __future__ import annotations
@@ -30,11 +30,12 @@ __all__ = ("SIDE_INPUT", "KeyedEvents", "PartitionBy", "Partitioner", "is_functi
 #: How events are assigned to partitions: for the only input, or for each input that is partitioned.
 PartitionBy: TypeAlias = Key | Mapping[Route[Any], Key]
 
-#: A **rule** is a `Key` as text: one of these, `_FUNCTION` with a digest, or an expression as JSON.
+#: A **rule** is a `Key` as a string: one of these constants, `_FUNCTION` with a digest, or an expression as
+#: JSON.
 SIDE_INPUT: Final = "side input"
 _EVENT_KEY: Final = "event key"
 _FUNCTION: Final = "function "
-#: Events for which a function is called between two looks at the clock.
+#: Number of function calls between two checks of the clock.
 CALLS_MAX: Final = 256
 _NO_KEY: Final = "`by` gives no key for it"
 
@@ -65,7 +66,9 @@ class KeyedEvents(NamedTuple):
         return shares, keyless
 
     def keys_of(self, events: list[Event[Any]]) -> dict[int, str | None]:
-        """Return the keys that `by` gives for those of some events that it has, by their numbers."""
+        """Return the keys that `by` yields for those of the given events that it contains, by sequence
+        number.
+        """
         first = self.events[0].seq
         own = [event for event in events if first <= event.seq <= self.events[-1].seq]
         if self.keys is not None:
@@ -83,10 +86,10 @@ class KeyedEvents(NamedTuple):
 class Partitioner:
     """The partitions of a consumer, as this version of the program declares them.
 
-    :param keys: of the inputs that are partitioned.
-        Every partition gets all events of the others, the **side inputs**
-    :param timed_inputs: those whose event time all partitions need
-    :raises WiringError: for a key of a route that is no input, or an async function
+    :param keys: the keys of the partitioned inputs. Every partition receives all events of the others, the
+        **side inputs**
+    :param timed_inputs: the inputs whose event time all partitions need
+    :raises WiringError: for a key of a route that is not an input, or an async function
     """
 
     def __init__(
@@ -151,9 +154,9 @@ class Partitioner:
         return KeyedEvents(events, self.rule(route), keys, errors)
 
     def partition_of(self, event: Event[Any]) -> int | str | None:
-        """Return the partition of an event, or why that is not known.
+        """Return the partition of an event, or the reason why it is unknown.
 
-        None if it is of no partitioned input.
+        Return None if the event is not from a partitioned input.
         """
         if self.routes.get(event.route.address) is None or self.rule(event.route) == SIDE_INPUT:
             return None
@@ -167,7 +170,7 @@ class Partitioner:
 def _call(
     function: Callable[[Any], object], events: list[Event[Any]], errors: dict[int, str]
 ) -> list[str | None]:
-    """Return each key as the text that an expression with the same value has."""
+    """Return each key as the string that an expression with the same value would yield."""
     keys: list[str | None] = []
     for event in events:
         try:
@@ -203,7 +206,7 @@ def _rule_of(key: Key, name: str) -> str:
 
 
 def _words_of(code: CodeType) -> Iterator[object]:
-    """Yield what the code of a function consists of, as far as that is the same in each process."""
+    """Yield the elements of a function's code that are the same in every process."""
     yield code.co_code
     yield code.co_names
     for constant in code.co_consts:

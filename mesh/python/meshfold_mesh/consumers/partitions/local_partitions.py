@@ -1,5 +1,5 @@
-"""`LocalPartitions`: what the partitions of a consumer on one node have in common:
-readers, key samples and acknowledgements.
+"""The state that the partitions of a consumer share on one node: readers, key samples and
+acknowledgements.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from meshfold_mesh.protocol.store import AcknowledgingPartitions, StreamOffset
 
 __all__ = ("LocalPartitions",)
 
-#: Seconds between two questions whether a producer waits for `until="processed"`.
+#: Seconds between queries about whether a producer is waiting for `until="processed"`.
 ASK_S: Final = 1.0
 
 
 class LocalPartitions:
-    """Use it in the node's event loop.
+    """The partitions of one consumer on this node. Use it in the node's event loop.
 
-    :param reject: counts a refusal, by its reason and its route
+    :param reject: counts a rejection by reason and route
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class LocalPartitions:
         return reader
 
     def closed(self, reader: PartitionReader) -> None:
-        """Learn that the run of a partition has ended."""
+        """Record that the run of a partition has ended."""
         del self._open[reader.number]
         self._offsets.pop(reader.number, None)
 
@@ -98,7 +98,7 @@ class LocalPartitions:
     # Acknowledgements
 
     def saved(self, number: int, offset: ReaderOffset) -> None:
-        """Learn that a partition has saved an offset."""
+        """Record that a partition has saved an offset."""
         offsets = self._offsets | {number: offset}
         if number in self._open:
             self._offsets = offsets
@@ -113,7 +113,7 @@ class LocalPartitions:
                 reader.request_checkpoint()
 
     async def acknowledge(self) -> None:
-        """Talk to the producers until cancelled."""
+        """Send acknowledgements to the producers until cancelled."""
         await first_of(
             self._query_producers(), *(acknowledger.run() for acknowledger in (*self._saved, *self._unsaved))
         )

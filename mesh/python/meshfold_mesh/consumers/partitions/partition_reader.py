@@ -1,9 +1,9 @@
-"""`PartitionReader`: gives one partition its events, and passes those of other keys.
+"""Delivers its events to one partition, and skips the events of other keys.
 
-A batch without its events costs a partition no step and no checkpoint.
-It saves its offset only now and then, early enough to stay within the retention of its inputs.
+A batch without events for a partition costs that partition no step and no checkpoint. The partition saves its
+offset only occasionally, but early enough to stay within the retention of its inputs.
 
-Invariant: it tells an event time only after the partition has got its share of the events up to that time.
+Invariant: an event time is reported only after the partition has received its events up to that time.
 """
 
 from __future__ import annotations
@@ -34,12 +34,13 @@ from meshfold_mesh.protocol.store import SIZE_BYTES, StreamOffset
 
 __all__ = ("PartitionReader", "PartitionSlice", "ProducerTime")
 
-#: Seconds after which `poll` returns at the latest. So long an event time may wait.
+#: The maximum duration of `poll` in seconds, and therefore the maximum delay of an event time.
 POLL_S: Final = 1.0
 #: Seconds after which an offset that has moved is saved.
 #: It is shorter than the default timeout of a producer.
 IDLE_CHECKPOINT_S: Final = 20.0
-#: It is saved sooner if this part of an input's retention has passed: by time, size or events.
+#: The offset is saved sooner once it has moved by this fraction of an input's retention time, size or event
+#: count.
 RETENTION_PART: Final = 0.25
 
 
@@ -53,7 +54,7 @@ class PartitionSlice(NamedTuple):
     keyed: Sequence[KeyedEvents]
 
     def keys(self) -> dict[int, str | None]:
-        """Return the keys that `by` has given to its events, by their numbers."""
+        """Return the keys that `by` yielded for its events, by sequence number."""
         events = [event for item in self.decoded.items for event in item.events]
         return {seq: key for keyed in self.keyed for seq, key in keyed.keys_of(events).items()}
 
@@ -101,7 +102,7 @@ class _UnsavedOffset:
         self._events = 0
 
     def add(self, batch: Batch) -> bool:
-        """Return whether it has moved too far."""
+        """Add a batch. Return whether the offset has moved far enough to need a checkpoint."""
         if self.due_at == math.inf:
             self.due_at = self._now() + self._interval_s
         self._bytes += len(batch.meta) + len(batch.payload or b"") + 512
@@ -117,7 +118,7 @@ class PartitionReader:
     """The inputs of a partition in one run. It is used in place of a `LogReader`. Implements `ReaderMember`.
 
     :param saved: the parts of its last checkpoint
-    :param offset: its offset. It is changed
+    :param offset: its offset, which is modified in place
     """
 
     def __init__(
@@ -137,12 +138,12 @@ class PartitionReader:
         self._reader.members.append(self)
         self._queue = deque[SplitBatch]()
         self.queued_bytes = 0
-        #: the batches in the queue that it has to do something for
+        #: Number of queued batches that contain work for this partition.
         self._own = 0
         self._woken = asyncio.Event()
         self._unsaved = _UnsavedOffset(group.partitioner.inputs)
-        #: what to add to the counts of the present reader:
-        #: `missed`, `unreadable`, and the expired events of each input
+        #: Counts carried over from earlier readers: `missed`, `unreadable`, and the expired events of each
+        #: input.
         self._carried = Counter[str | Route[Any]]()
         self._has_caught_up = False
         self._read_until_s: float | None = None
@@ -210,11 +211,10 @@ class PartitionReader:
         return split
 
     async def poll(self) -> PartitionSlice | None:
-        """Return its part of the next batch.
+        """Return this partition's slice of the next batch.
 
-        None if there is none for a while, or if `times` has to be called first.
-
-        Cancelling it loses nothing. Raises as `LogReader.poll` and `BatchDecoder.decode`.
+        Return None if there is none for a while, or if `times` has to be called first. The call is safe to
+        cancel. It raises the errors of `LogReader.poll` and `BatchDecoder.decode`.
         """
         if not self._own:
             if self._reader.error is not None and not self._queue:
@@ -259,9 +259,9 @@ class PartitionReader:
         return numbers
 
     def times(self) -> tuple[list[ProducerTime], int]:
-        """Return the event times that are next, and the argument of `times_done`.
+        """Return the next event times, and the argument for `times_done`.
 
-        The slowest is first, so that none overtakes it.
+        The slowest producer comes first, so that no other one overtakes it.
         """
         newest: dict[tuple[Route[Any], bytes], ProducerTime] = {}
         others = list(takewhile(lambda split: not self._is_own(split), self._queue))
@@ -281,7 +281,7 @@ class PartitionReader:
         return bool(self._queue) and not self._is_own(self._queue[0])
 
     def times_done(self, batches: int) -> None:
-        """Let the offset pass the batches of these times."""
+        """Advance the offset past the batches of these times."""
         for _ in range(batches):
             self._pop()
 
@@ -289,7 +289,7 @@ class PartitionReader:
 
     @property
     def offset(self) -> ReaderOffset:
-        """Its offset after the last share. Do not change it."""
+        """The offset after the last slice. Do not modify it."""
         if self._last_offset is not None:
             return self._last_offset
         offset = self._reader.offset_before(self._queue)
@@ -349,17 +349,17 @@ class PartitionReader:
         return self._assignment.parts | self._group.samples.parts(saved, self._group.now_ms())
 
     def committed(self, offset: ReaderOffset) -> None:
-        """Learn that a checkpoint with an offset is stored."""
+        """Record that a checkpoint with an offset is stored."""
         earlier = self._assignment.earlier
         self._assignment.earlier = [older for older in earlier if not older.is_passed(offset)]
         self._group.saved(self.number, offset)
 
     def discard_earlier_assignments(self) -> None:
-        """Learn that a command has moved its offset back, so that it gets all events from there on."""
+        """Record that a command has moved its offset back, so that it gets all events from there on."""
         self._assignment.earlier = []
 
     def stop_reading(self) -> None:
-        """Let all partitions on this node end at the same offset."""
+        """Make all partitions on this node stop at the same offset."""
         self._group.pool.stop()
 
     @property

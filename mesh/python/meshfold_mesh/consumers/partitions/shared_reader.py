@@ -1,14 +1,13 @@
-"""`SharedReader`: downloads, decrypts and splits the inputs once for the partitions on a node that are
-near each other.
+"""Downloads, decrypts and splits the inputs once for all partitions on a node that are at similar offsets.
 
-It puts each batch into the queues of its partitions. If a queue is full while another partition waits for
-events, the slow partitions get a reader of their own. Two readers become one when the first reaches the
-recent batches of the second.
+A `SharedReader` puts each batch into the queues of its partitions. If one queue is full while another
+partition is waiting for events, the slow partitions get a separate reader. Two readers merge when the first
+reaches the recent batches of the second.
 
-Invariants
-- The offset of a partition is the offset of its reader, without the batches in its queue.
-- A partition changes its reader only if that leaves the event numbers in its offset as they are.
-  So partitions that have missed different events do not share a reader.
+Invariants:
+- The offset of a partition is the offset of its reader, minus the batches in its queue.
+- A partition changes readers only if the sequence numbers in its offset stay the same. Partitions that have
+  missed different events therefore never share a reader.
 """
 
 from __future__ import annotations
@@ -32,17 +31,17 @@ from meshfold_mesh.protocol.store import StreamOffset
 
 __all__ = ("QUEUE_BYTES", "ReaderPool", "SharedReader")
 
-#: The limit for the queue of a partition. The queues on one reader have the same batches,
-#: so it is also theirs together.
+#: The size limit of a partition's queue. The queues of one reader contain the same batches, so this also
+#: limits their total.
 QUEUE_BYTES: Final = 32 * 1024 * 1024
 #: Seconds that full queues may hold up the other partitions, in total since all queues were half empty.
 HOLD_S: Final = 0.5
-#: A reader keeps its last batches for others that join it: so many bytes, for so many seconds.
+#: A reader keeps its last batches for others that join it, up to this size and age.
 RECENT_BYTES: Final = QUEUE_BYTES // 4
 RECENT_S: Final = 5.0
 #: Seconds that a new reader waits for one that is behind it, instead of downloading the same.
 FOLLOW_S: Final = 1.0
-#: The range of the pause after it could not join another reader, in seconds.
+#: The range of the backoff, in seconds, after a failed attempt to join another reader.
 JOIN_S_MIN: Final = 0.01
 JOIN_S_MAX: Final = 10.0
 #: Seconds after an error.
@@ -69,10 +68,10 @@ class ReaderMember(Protocol):
         """
 
     def wake(self) -> None:
-        """Let it look at its reader again."""
+        """Wake the partition, so that it checks its reader again."""
 
     def request_checkpoint(self) -> None:
-        """Have it save its offset soon."""
+        """Request that the partition saves its offset soon."""
 
 
 class ReaderPool:
@@ -96,17 +95,17 @@ class ReaderPool:
         self.is_stopping = False
 
     def stop(self) -> None:
-        """Let the first reader stand still, so that all partitions can end at its offset. Idempotent."""
+        """Stop the leading reader, so that all partitions can finish at its offset. Idempotent."""
         if self.readers and not self.is_stopping:
             self.is_stopping = True
             max(self.readers, key=lambda reader: reader.time_ns).stop()
 
 
 class SharedReader:
-    """Reads while it has members.
+    """Reads for as long as it has members.
 
-    :param offset: it changes that as it reads
-    :param seeker: the search for the first event, if its only member has no offset yet
+    :param offset: the offset, which is modified in place while reading
+    :param seeker: the search for the first event, if the only member has no offset yet
     """
 
     def __init__(self, pool: ReaderPool, offset: ReaderOffset, seeker: Seeker | None = None) -> None:
@@ -147,14 +146,14 @@ class SharedReader:
         return self.seeker is None and self.unsplit is None and self.log_reader.is_drained
 
     def offset_before(self, queued: Sequence[SplitBatch]) -> ReaderOffset:
-        """Return the offset of a member with these batches in its queue. Do not change it."""
+        """Return the offset of a member with these batches in its queue. Do not modify it."""
         batches = [(split.batch, split.stream_offset) for split in queued]
         return without_batches(self.log_reader.offset, [*batches, self.unsplit] if self.unsplit else batches)
 
     def remove(self, member: ReaderMember) -> None:
         """Remove a member.
 
-        Without any, the reader ends. One that has stopped stays, because others may still join it.
+        A reader without members is closed, unless it was stopped, because others may still join it then.
         """
         self.members.remove(member)
         self.demand.set()
@@ -254,8 +253,9 @@ class SharedReader:
         return None if batch is None else (batch, stream_offset)
 
     def _check_missed(self) -> None:
-        """A reader that is behind this one has to count the missed events itself,
-        so it cannot join before them.
+        """Handle newly missed events.
+
+        A reader that is behind must count them itself, so it cannot join before them.
         """
         if self.log_reader.offset.missed != self._missed:
             self._missed = self.log_reader.offset.missed
@@ -291,7 +291,7 @@ class SharedReader:
 
     @property
     def _has_slow_members(self) -> bool:
-        """They would be split off again soon."""
+        """Return whether any member has a long queue, and would soon be split off again."""
         return any(member.queued_bytes >= RECENT_BYTES for member in self.members)
 
     def _is_just_ahead_of(self, other: SharedReader) -> bool:

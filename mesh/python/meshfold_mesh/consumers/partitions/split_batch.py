@@ -1,10 +1,8 @@
-"""`SplitBatch`: a stored batch with the events of each partition.
+"""`SplitBatch`: a stored batch, split by partition once for all partitions of a reader.
 
-It is computed once for all partitions on a reader.
-
-If the partition of an event is not known, because `by` fails or its schema cannot be read, every partition
-gets it as a **shared dead letter**. So it is not lost if the versions of two partitions disagree, and a
-redrive after a fix reaches the partition of its key.
+If the partition of an event is unknown, because `by` fails or the schema is incompatible, every partition
+receives the event as a **shared dead letter**. It is therefore not lost if two partitions run different
+versions, and a redrive after a fix reaches the partition of its key.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from meshfold_mesh.protocol.store import StreamOffset
 
 __all__ = ("SplitBatch", "items_by_partition", "without_batches", "without_events")
 
-#: About what a decoded event and a batch take in memory, besides their bytes in the store.
+#: The approximate memory overhead of a decoded event and of a batch, beyond their stored size.
 EVENT_BYTES: Final = 200
 BATCH_BYTES: Final = 2048
 _SEQ: Final = attrgetter("seq")
@@ -51,12 +49,12 @@ class SplitBatch:
 
     @property
     def size_bytes(self) -> int:
-        """About what it takes in memory."""
+        """The approximate size in memory."""
         batch = self.batch
         return 2 * (len(batch.meta) + len(batch.payload or b"")) + EVENT_BYTES * batch.count + BATCH_BYTES
 
     def starting_at(self, seq: int) -> SplitBatch:
-        """Return it for a reader that has the events before a number."""
+        """Return the batch for a reader that already has the events before `seq`."""
         earlier = range(seq)
         shares = {number: without_events(items, earlier) for number, items in self.shares.items()}
         return replace(
@@ -67,8 +65,8 @@ class SplitBatch:
         )
 
     def time_from(self, seq: int) -> SplitBatch:
-        """Return what is left for a partition that has its events, which end before a number:
-        the event time.
+        """Return only the event time, for a partition that has already received its events, which end before
+        `seq`.
         """
         batch = structs.replace(self.batch, seen=seq - self.batch.first_seq, missed=0)
         return SplitBatch(batch, self.stream_offset, DecodedBatch([]), {}, time=self.time)

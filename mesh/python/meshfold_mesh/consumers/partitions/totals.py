@@ -1,8 +1,8 @@
-"""What every partition sees must be counted once: missed and skipped events, and shared dead letters.
+"""Avoids double counting of what every partition sees: missed and skipped events, and shared dead letters.
 
-Each partition keeps its own full count. It shows only what exceeds the counts of all partitions with a lower
-number, as they have last reported them. So the sum over the partitions is the highest count, except for a
-moment after a change.
+Each partition keeps its own full count, but reports only the amount that exceeds the last reported counts of
+all lower-numbered partitions. The sum over the partitions is therefore the highest count, except briefly
+after a change.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _MISSED_REASONS: Final = ("link_loss", "expired", "epoch_unknown")
 
 
 class ConsumerTotals:
-    """The part of one task in the totals of its consumer. A task that is no partition shows all that it has.
+    """One task's contribution to the totals of its consumer. An unpartitioned task reports its full counts.
 
     :param counters_of: returns the last reported counters of another task
     """

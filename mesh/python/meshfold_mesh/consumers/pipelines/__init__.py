@@ -1,3 +1,3 @@
-"""Tasks that run in a graph: ordered, and with a state."""
+"""Tasks that run in a graph, process events in order, and have state."""
 
 __all__ = ()

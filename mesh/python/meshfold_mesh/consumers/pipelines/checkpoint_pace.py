@@ -1,8 +1,8 @@
-"""`CheckpointPace`: how long a pipeline may postpone a checkpoint that no output waits for,
-and what it tells its producers.
+"""Decides how long a pipeline may postpone a checkpoint for which no output is waiting.
 
-Its inputs can be read again, so such a checkpoint only shortens the recovery after a crash.
-The more it writes, the rarer it is. It is taken sooner if a producer waits for `until="processed"`.
+The inputs can be read again, so such a checkpoint only shortens the recovery after a crash. The more it
+writes, the less often it is taken. It is taken sooner if a producer waits for `until="processed"`. This
+module also sends the acknowledgements to the producers.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ __all__ = ("QUIET_S_MIN", "CheckpointPace")
 #: The range of the interval, in seconds. The longest is shorter than the default timeout of a producer.
 QUIET_S_MIN: Final = 1.0
 QUIET_S_MAX: Final = 20.0
-#: Within that range, such checkpoints write so many bytes in a second.
+#: Within that range, the interval is chosen so that these checkpoints write this many bytes per second.
 BYTES_PER_S: Final = 1024
 
 
 class CheckpointPace:
-    """That of one run.
+    """The checkpoint interval of one run.
 
     :param routes: the inputs whose producers get acknowledgements
     :param offset: returns the events that are done
     :param request_checkpoint: called when a producer waits
-    :param linger_s: the least interval, because a checkpoint also ends the `linger` of the outputs
+    :param linger_s: the minimum interval, because a checkpoint also ends the `linger` of the outputs
     """
 
     def __init__(
@@ -46,20 +46,20 @@ class CheckpointPace:
         self._saved = [Acknowledger(log, route) for route in routes]
         self._unsaved = [Acknowledger(log, route, on_awaited=request_checkpoint) for route in routes]
         self._is_postponed = asyncio.Event()
-        #: the present interval, in seconds
+        #: the current interval, in seconds
         self.quiet_s = max(QUIET_S_MIN, linger_s)
         self._least_s = self.quiet_s
 
     def postpone(self) -> float:
-        """Learn that something is done which no checkpoint has. Return the seconds until one is due."""
+        """Record that there is unsaved progress. Return the seconds until a checkpoint is due."""
         if self.quiet_s > QUIET_S_MIN:
             self._is_postponed.set()
         return self.quiet_s
 
     def committed(self, offset: bytes, changed_bytes: int | None) -> None:
-        """Learn that a checkpoint is stored.
+        """Record that a checkpoint was stored.
 
-        :param changed_bytes: what it has written of the state; None if that says nothing about the next one
+        :param changed_bytes: how much state it wrote, or None if that does not predict the next checkpoint
         """
         if changed_bytes is not None:
             self.quiet_s = max(min(changed_bytes / BYTES_PER_S, QUIET_S_MAX), self._least_s)
@@ -69,7 +69,7 @@ class CheckpointPace:
                 acknowledger.saved(saved)
 
     async def run(self) -> None:
-        """Talk to the producers until cancelled."""
+        """Send acknowledgements to the producers until cancelled."""
         await first_of(
             self._query_producers(), *(acknowledger.run() for acknowledger in (*self._saved, *self._unsaved))
         )

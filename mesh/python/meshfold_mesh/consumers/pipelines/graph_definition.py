@@ -44,9 +44,7 @@ class _EndedRun(NamedTuple):
 
 
 async def _restore(create: Callable[[], TaskGraph]) -> TaskGraph:
-    """Installing operators and restoring their state may take longer than a lease lasts,
-    so a thread does it.
-    """
+    """Restore the graph in a thread, because installing operators and their state can outlast a lease."""
     restored = Future[TaskGraph]()
     try:
         await asyncio.to_thread(lambda: restored.set_result(create()))
@@ -98,7 +96,7 @@ class GraphDefinition(TaskDefinition):
         self.live_inputs = spec.live_inputs
         self.remote_ports = spec.remote_ports
         self._last_run = _EndedRun()
-        #: of its live inputs, if they outlast its runs
+        #: The streams of the live inputs, if they outlive the runs.
         self._streams: list[EventStream[Any]] | None = None
 
     def prepare(self, context: RunContext) -> None:
@@ -193,9 +191,9 @@ class GraphDefinition(TaskDefinition):
         return head
 
     def _judge_probe(self, head: TaskHeader, checkpoints: Checkpoints) -> str:
-        """Return why the last probe has failed, if it was ours.
+        """Return why the last probe failed, if this process ran it.
 
-        It does not count if only the lease or the broker was lost.
+        A probe does not count as failed if only the lease or the broker connection was lost.
         """
         last = self._last_run
         if head.probe is None or checkpoints.state.number not in last.checkpoints:

@@ -35,7 +35,8 @@ from meshfold_mesh.protocol.route_rows import FlowRow
 
 __all__ = ("GraphRunner",)
 
-#: Seconds between two checkpoints while a timer waits, because the next run should know for how long.
+#: Seconds between checkpoints while a timer is pending, so that the next run knows how long it has been
+#: waiting.
 TIMER_COMMIT_S: Final = 5.0
 #: Seconds that a closing task may still spend on the events of its own node,
 #: or on reaching the offset of the other partitions.
@@ -77,7 +78,7 @@ class GraphRunner(TaskRunner):
         #: the bytes of inputs that the last checkpoint has, and the events that the steps had taken by then
         self._committed_bytes = 0
         self._committed_events = 0
-        #: where the next run begins, if that is to be elsewhere
+        #: The offset at which the next run starts, if a seek has moved it.
         self._moved_to: bytes | None = None
         self._committed_letters = len(graph.dead)
         self.totals = ConsumerTotals(graph.spec.name.task, context.counters_of)
@@ -149,7 +150,7 @@ class GraphRunner(TaskRunner):
                     await poll_until(lambda: not self.inputs.is_seeking)
 
     def step(self) -> None:
-        """Bring the time of the task to the present, before it is changed from outside.
+        """Advance the task's clock to the current time, before the task is modified from outside.
 
         :raises NotLeader: if the run has ended
         """
@@ -161,7 +162,10 @@ class GraphRunner(TaskRunner):
 
     @contextlib.asynccontextmanager
     async def changing(self) -> AsyncGenerator[None]:
-        """Let a block change the task between two steps, and commit that. Raises as `commit`."""
+        """Let a block change the task between two steps, and commit that.
+
+        It raises the errors of `commit`.
+        """
         async with self._steps.between_steps:
             self.step()
             yield
@@ -230,9 +234,10 @@ class GraphRunner(TaskRunner):
             self._steps.stop()
 
     def _moved_back(self, before: ReaderOffset, since_ns: int) -> None:
-        """The results that were skipped since then are computed again.
+        """Prepare for reprocessing after a backward seek.
 
-        The letter of an event goes when that is read.
+        Results that were skipped since that time are recomputed. The dead letter of an event is removed when
+        the event is read again.
         """
         self.inputs.moved_back()
         self.commands.moved_back_from_ns = max(self.commands.moved_back_from_ns, before.stream_offset.time_ns)
@@ -267,9 +272,9 @@ class GraphRunner(TaskRunner):
         return self.task.queue_details()
 
     async def commit(self) -> None:
-        """Return when all changes so far are in a checkpoint.
+        """Wait until all changes so far are in a checkpoint.
 
-        :raises NotLeader: if the run has ended; they may be in one or not
+        :raises NotLeader: if the run has ended; the changes may or may not have been saved
         """
         if self._ended:
             raise self._over()
@@ -329,11 +334,13 @@ class GraphRunner(TaskRunner):
 
     @property
     def _has_new_dead_letters(self) -> bool:
-        """Whether commands would show a count that a crash takes back."""
+        """Whether there are unsaved dead letters, so that commands would show a count that a crash could
+        undo.
+        """
         return len(self.state.dead) != self._committed_letters
 
     def _is_full(self) -> bool:
-        """Whether the next checkpoint has as much as it should."""
+        """Return whether the next checkpoint has reached its size limits."""
         read_bytes = self.inputs.done_bytes - self._committed_bytes
         has_read_enough = read_bytes >= self.checkpoints.input_bytes_max(self._committed_bytes)
         return has_read_enough or self._room_events() <= 0 or self.state.is_full
@@ -352,7 +359,7 @@ class GraphRunner(TaskRunner):
             try:
                 item = await self.inputs.next()
             except SchemaMismatch:
-                # What was before it is done, whoever reads on.
+                # Commit the earlier events, regardless of which node continues reading.
                 await self.commit()
                 raise
             was_probing = self.state.head.probe is not None
@@ -398,8 +405,7 @@ class GraphRunner(TaskRunner):
 
     async def _checkpoint(self) -> None:
         """Take one checkpoint. Reading continues while it is stored."""
-        # 1. Capture offset, state, dead letters and outputs.
-        #    Nothing is awaited, so all are of the same moment.
+        # 1. Capture the offset, state, dead letters and outputs. Nothing is awaited, so they are consistent.
         offset = self.inputs.encoded_offset() if self._moved_to is None else self._moved_to
         parts, outputs = self._capture(offset)
         counters = dict(self.state.counters)
@@ -416,7 +422,7 @@ class GraphRunner(TaskRunner):
         # 2. Store them in one write.
         await self.checkpoints.commit(parts, outputs, self.state.origin, events)
 
-        # 3. Answer those who wait for it.
+        # 3. Notify the waiting callers.
         self._report_missed(counters)
         self.counters = counters
         self.task.committed(outputs)

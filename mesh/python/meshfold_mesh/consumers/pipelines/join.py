@@ -1,4 +1,4 @@
-"""`MeshJoinPlan`: a join whose keys are spread over the nodes that declare it."""
+"""`MeshJoinPlan`: a join whose keys are partitioned across the nodes that declare it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ __all__ = ("MeshJoinPlan",)
 
 
 class MeshJoinPlan:
-    """A plan for a join across nodes. Made by `Node.plan_join`."""
+    """A plan for a join across nodes. `Node.plan_join` returns one."""
 
     def __init__(
         self,
@@ -46,7 +46,7 @@ class MeshJoinPlan:
         self._consumer: Consumer | None = None
         with Graph() as graph:
             local = self._local(graph)
-        #: the kind of join, as of `JoinPlan`
+        #: The kind of join, as in `JoinPlan`.
         self.kind = local.kind
         self._keys: dict[Route[Any], Key] = {left.route: left.key}
         if self.kind == "broadcast_mirror":
@@ -61,10 +61,12 @@ class MeshJoinPlan:
         return graph.shapes.plan_join("join", self.left, self.right, within=self._within, partitions=1)
 
     def install(self, combine: Callable[..., Any] | Expr | None, sink: Route[Any]) -> Consumer:
-        """Take part in running the join. Its results are published on `sink`. Raises as `Node.pipeline`.
+        """Run this node's share of the join, and publish the results on `sink`.
 
-        :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. None:
-            the tuple of both
+        It raises the errors of `Node.pipeline`.
+
+        :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. With None,
+            the result is a tuple of both values
         """
         wiring = OperatorWiring.of(self.name, lambda graph: self._local(graph).install(combine, sink), [sink])
         wiring = replace(wiring, reset_state=self._reset_state, measure=_measure)
@@ -72,8 +74,8 @@ class MeshJoinPlan:
         return self._consumer
 
     def explain(self) -> JoinExplanation:
-        """Return the choice, its reason, and the distribution of the keys over the running
-        partitions of all nodes.
+        """Return the chosen strategy, the reason for it, and the key distribution over the running
+        partitions.
         """
         plain = JoinExplanation(
             self.name, self.kind, self.reason, (self.left.route.text, self.right.route.text)

@@ -1,7 +1,7 @@
-"""`LiveInputs`: the inputs of a task that have no offset: live routes, latest values, and its read time.
+"""The inputs of a task that have no offset: live routes, latest values, and the read time.
 
-They cannot be read again, so a crash loses their effect since the last checkpoint.
-Each run gets all latest values again.
+They cannot be read again, so a crash loses their effect since the last checkpoint. Each run receives all
+latest values again.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ LOAD_S: Final = 5.0
 
 
 def subscribe(graph: Graph, routes: Iterable[Route[Any]]) -> list[EventStream[Any]]:
-    """Return a stream for each live route among these. The caller closes them."""
+    """Return a stream for each live route in `routes`. The caller must close the streams."""
     return [
         graph.stream(route, capacity=STREAM_EVENTS_MAX, overflow="drop_oldest")
         for route in routes
@@ -44,9 +44,9 @@ def subscribe(graph: Graph, routes: Iterable[Route[Any]]) -> list[EventStream[An
 
 
 class LiveInputs:
-    """Those of one run.
+    """The live inputs of one run.
 
-    :param graph: that of the task
+    :param graph: the task's graph
     """
 
     def __init__(self, graph: Graph) -> None:
@@ -85,7 +85,7 @@ class LiveInputs:
             if route.latest:
                 values = Graph()
                 scope.defer(values.close)
-                # The first values must all fit, because the task does not take any before it has them.
+                # All initial values must fit, because the task consumes none until it has received them all.
                 values.observe(route, self._add_latest)
                 reader = context.durable.read_latest(scope, route, values)
                 if context.log.policy_sync.hears_voters:
@@ -121,9 +121,9 @@ class LiveInputs:
             self._add(WorkItem([], action=publish, needs_checkpoint=False))
 
     def _add_latest(self, event: Event[Any]) -> None:
-        """If the task is far behind, a value replaces the one of its key that waits.
+        """Queue a latest value. If the task lags far behind, it replaces the queued value of the same key.
 
-        So their number is bounded by the keys.
+        The queue is therefore bounded by the number of keys.
         """
         waiting = self._latest.get((event.route, event.key))
         if waiting is not None and len(self.items) >= AHEAD_MAX and waiting is not self.items[0]:
@@ -137,7 +137,7 @@ class LiveInputs:
         self.on_arrival()
 
     def done(self, count: int) -> None:
-        """Learn that so much of the first work item is done."""
+        """Record that `count` units of the first work item are done."""
         item = self.items.popleft()
         for event in item.events:
             if self._latest.get((event.route, event.key)) is item:

@@ -1,4 +1,4 @@
-"""The task that runs the operators which a function of the application installs."""
+"""The task that runs the operators installed by an application's function."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ Build = Callable[[Graph], object]
 #: Operators save the values that they need themselves.
 LATEST_BYTES_MAX: Final = 256 * 1024
 _LATEST: Final = "latest "
-#: The most steps with results of actors before the task returns to its inputs.
+#: Maximum number of steps with actor results before the task returns to its inputs.
 RESULT_STEPS_MAX: Final = 16
 
 
@@ -66,7 +66,7 @@ class OperatorWiring:
     inputs: tuple[Route[Any], ...]
     outputs: tuple[Route[Any], ...]
     routes: tuple[Route[Any], ...]
-    #: whether a saved state that does not fit is dropped. Otherwise the consumer fails
+    #: Whether incompatible saved state is discarded. Otherwise the consumer fails.
     reset_state: bool = False
     #: returns further counters
     measure: Callable[[Graph], Mapping[str, int]] | None = None
@@ -211,7 +211,7 @@ def pipeline_spec(
 
 
 class OperatorsTask(Task):
-    """Its state is that of each operator, by name, and the latest event of each route."""
+    """A task whose state consists of each operator's state, by name, and the latest event of each route."""
 
     def __init__(self, context: TaskContext, wiring: OperatorWiring) -> None:
         super().__init__(context)
@@ -269,9 +269,9 @@ class OperatorsTask(Task):
         self._actors.halt()
 
     def has_room(self) -> bool:
-        """Whether the actors have room, or wait for further events themselves.
+        """Return whether the actors have room, or are themselves waiting for more events.
 
-        A full store needs its redrives.
+        A full dead-letter store still accepts redrives.
         """
         graph = self._graph
         if self._context.dead.is_full:
@@ -351,7 +351,10 @@ class OperatorsTask(Task):
         self._actors.collect(self._context.dead)
 
     def run_timers(self) -> int | None:
-        """See `Task.run_timers`. They wait during a pause, and while the dead letters are full."""
+        """See `Task.run_timers`.
+
+        Timers do not fire during a backoff, or while the dead-letter store is full.
+        """
         graph = self._graph
         # Outside of a step this fires nothing.
         due_ns = graph.advance()
@@ -365,11 +368,11 @@ class OperatorsTask(Task):
         return None if self._is_held else due_ns
 
     def late_events(self) -> int:
-        """Return how many events its operators have dropped as late since it was made."""
+        """Return how many events its operators have dropped as late since it was created."""
         return sum(operator.dropped.get("late", 0) for operator in self._graph.operators())
 
     def clear(self, clearing: Clearing) -> None:
-        """Save no operator any more."""
+        """Stop saving the state of the operators."""
         self._is_cleared = True
 
     def save(self, *, whole: bool) -> SavedParts:

@@ -1,5 +1,5 @@
-"""`PartitionInputs`: the inputs of one partition of a pipeline:
-its own events, the side inputs, and the event time of all others.
+"""The inputs of one pipeline partition: its own events, the side inputs, and the event time of all other
+events.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def _nothing() -> None:
 
 
 class PartitionInputs(TaskInputs):
-    """Those of one run."""
+    """The inputs of one run."""
 
     def __init__(self, context: RunContext, graph: TaskGraph, reader: PartitionReader) -> None:
         super().__init__(context, graph, reader)
@@ -78,7 +78,11 @@ class PartitionInputs(TaskInputs):
         self._partition.times_done(self._timed_batches)
 
     def _redriven_item(self, letter: DeadLetterRecord, item: WorkItem) -> WorkItem:
-        """Only the partition of its key takes the event of a shared letter. The others remove the letter."""
+        """Return the work item of a redriven dead letter.
+
+        For a shared dead letter, only the partition of its key processes the event. The others remove the
+        dead letter.
+        """
         if not letter.is_shared:
             return item
         if item.unusable:

@@ -1,9 +1,9 @@
-"""The **read time** of a pipeline: the time before which it has read all that was stored on its inputs.
+"""The **read time** of a pipeline: the time up to which it has read everything stored on its inputs.
 
-`silent_for` sets its timers by it, so that a node which is stopped,
-offline or behind does not report the silence of others.
+`silent_for` bases its timers on the read time, so that a node which is stopped, offline or lagging does not
+report other nodes as silent.
 
-Invariant: while a reader hears nothing from the broker or has a backlog, the read time stands still.
+Invariant: the read time does not advance while a reader has a backlog or receives nothing from the broker.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ __all__ = ("is_read_time", "publish_read_time", "read_time_route")
 
 #: Seconds between two updates.
 UPDATE_S: Final = 0.25
-#: A longer step of the read time, in seconds, is an outage.
+#: A jump of the read time by more than this many seconds indicates an outage.
 OUTAGE_S: Final = 3.0
-#: Seconds that producers get after an outage to send what they have kept, because they may have had it, too.
+#: Seconds that producers get after an outage to send their backlog, because they may have been affected too.
 SETTLE_S: Final = 5.0
 
 _OWNER: Final = "pipelines"

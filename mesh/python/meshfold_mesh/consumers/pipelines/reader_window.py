@@ -1,11 +1,11 @@
-"""`ReaderWindow`: backpressure from an actor on another node to the output that it reads from the store.
+"""Applies backpressure from an actor on another node to the output that it reads from the store.
 
-The producer asks the reader how far it has come. So neither keeps a state that a restart or a lost
-message could spoil.
+The producer polls the reader for its offset, so neither side keeps state that a restart or a lost message
+could corrupt.
 
-A task reads all its inputs in one order. So if it waits for one reader, it holds up all its producers, and
-nodes can wait for each other in a cycle. Each answer names the nodes that the reader waits for. A producer
-that finds itself among them opens its window, and the broker keeps those events.
+A task reads all of its inputs in a single order. While it waits for one reader, it therefore blocks all of
+its producers, and nodes could deadlock in a cycle. Each response lists the nodes that the reader is waiting
+for. A producer that finds itself in that list opens its window, and the broker buffers the events.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ __all__ = ("ReaderWindow",)
 #: Seconds between two checks of the window: while the reader keeps up with a busy producer, and otherwise.
 BUSY_S: Final = 0.005
 CHECK_S: Final = 0.05
-#: Seconds between two queries while the window has room, or the reader has not moved for so long.
+#: Seconds between queries while the window has room, or after the reader has not advanced for this long.
 QUIET_S: Final = 1.0
-#: A full window lets one event through after so many seconds if the reader finds nothing to read.
-#: The others may have expired.
+#: If the reader finds nothing to read, a full window admits one event after this many seconds, because the
+#: earlier events may have expired.
 PROBE_S: Final = 10.0
 
 
 class ReaderWindow:
-    """Takes the credit of an output while `capacity` of its events have not entered the graph of a reader.
+    """Withholds an output's credit while `capacity` of its events have not entered the reader's graph.
 
-    :param graph: that of the task, whose actors have not started yet
+    :param graph: the task's graph, whose actors have not started yet
     :param reader: the name of the reading node
     """
 

@@ -1,10 +1,10 @@
-"""`SavedOperators`: gives the saved state of operators to the version of the program that runs now.
+"""Restores the saved state of operators into the current version of the program.
 
-Invariants
-- An operator gets only a state that was saved with its name, and with the same stages.
-- A state that does not fit is refused, unless the user has passed `reset_state`.
-- An actor that had nothing to lose may be replaced or removed.
-- The state of an operator that this version does not have is kept for a month. So a rollback loses none.
+Invariants:
+- An operator receives only state that was saved under its name and with the same stages.
+- Incompatible state is rejected, unless the user has passed `reset_state`.
+- An actor that had no state to lose may be replaced or removed.
+- The state of an operator that this version does not have is kept for a month, so a rollback loses nothing.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ class _Known(NamedTuple):
 class SavedOperators:
     """Restores the operators that are installed in a graph.
 
-    :param reset_state: whether an operator whose state does not fit begins without one
-    :raises WiringError, SchemaMismatch: if one does not fit
+    :param reset_state: whether an operator with incompatible state starts empty
+    :raises WiringError, SchemaMismatch: if the state of an operator is incompatible
     """
 
     def __init__(self, graph: Graph, saved: Mapping[str, bytes], *, reset_state: bool) -> None:
@@ -112,7 +112,7 @@ class SavedOperators:
         raise WiringError(what, fix=fix, item=name) from None
 
     def save(self, *, whole: bool, meanwhile: Callable[[], object]) -> dict[str, bytes | Increment]:
-        """Return the parts of the state. Takes and raises what `StateChanges.capture` does."""
+        """Return the parts of the state. The parameters and errors are those of `StateChanges.capture`."""
         states = self._changes.capture(whole=whole, meanwhile=meanwhile)
         parts = {_OPERATOR + name: data for name, data in states.items()}
         if self._changes.empty_actors:

@@ -1,13 +1,14 @@
-"""`StepAttempts`: the failure policy of a pipeline.
+"""The failure policy of a pipeline.
 
-It runs each step after a savepoint, and decides what becomes of one that fails.
+`StepAttempts` runs each step after a savepoint, and decides what happens to a step that fails.
 
-Invariants
-- A step that is tried again, and an event that becomes a dead letter, have left no trace in state or outputs.
-- An attempt counts only if its event was the first of its step.
-  What came before it in a failed step is done again, without a pause.
-- A window or a timer has no event to blame. Its last attempt is kept, so only its result is missing.
-- The count of attempts is not saved: a new run begins at 1.
+Invariants:
+- A step that is retried, and an event that becomes a dead letter, leave no trace in the state or the outputs.
+- An attempt counts only if its event was the first of its step. Earlier events of a failed step are
+  reprocessed without backoff.
+- A failing window or timer cannot be attributed to an event. Its last attempt is kept, so only its result is
+  missing.
+- The attempt count is not saved, so a new run starts at 1.
 """
 
 from __future__ import annotations
@@ -30,13 +31,13 @@ from meshfold_native import push_events, take_result, wall_ns
 
 __all__ = ("DEFAULT_RETRY", "RESULT_PREFIX", "StepAttempts", "StepKind")
 
-#: Few attempts, because an error that repeats holds up all later events.
+#: The default has few attempts, because a persistent error blocks all later events.
 DEFAULT_RETRY: Final = Retry(3)
-#: The results of one step that get a dead letter each. Further ones share a letter.
+#: The results of one step that get a dead letter each. Further ones share a dead letter.
 RESULT_LETTERS_MAX: Final = 100
-#: Characters of an error in the letter of a result, so that its advice is not truncated.
+#: Characters of an error in the dead letter of a result, so that its advice is not truncated.
 _ERROR_CHARS_MAX: Final = 400
-#: The id of the letter of a skipped result begins with this.
+#: The id of the dead letter of a skipped result begins with this.
 RESULT_PREFIX: Final = "result-"
 _RETRYING: Final = "retrying"
 
@@ -47,7 +48,7 @@ StepKind = Literal["input", "initial", "results", "timers", "action"]
 
 @dataclass(slots=True)
 class _Failing:
-    """What is tried again."""
+    """The work that is being retried."""
 
     subject: str
     attempts: int = 0
@@ -56,10 +57,10 @@ class _Failing:
 
 
 class StepAttempts:
-    """Those of one run.
+    """The attempts of one run.
 
-    :param policies: of the operators that have their own, by number
-    :param route: the letters of results are listed under it
+    :param policies: the retry policies of the operators that have their own, by operator number
+    :param route: the route under which the dead letters of results are listed
     """
 
     def __init__(
@@ -86,9 +87,9 @@ class StepAttempts:
         events: list[Event[Any]],
         deliver: Callable[[], object] | None = None,
     ) -> int:
-        """Give the graph some events. Return how many of the first ones are done or dead letters.
+        """Push events into the graph. Return how many leading events are done or have become dead letters.
 
-        :param deliver: what to do instead, for a single event
+        :param deliver: an alternative way to deliver a single event
         """
         context = self._context
         if len(events) > (limit := self._limits.get(kind, EVENTS_MAX)):
@@ -127,7 +128,7 @@ class StepAttempts:
         return bool(self._settle(kind, self._attempt(action), 1, 1, "", lambda: None))
 
     def forget(self, kind: StepKind) -> None:
-        """Learn that nothing of a kind is tried again."""
+        """Record that nothing of this kind is being retried."""
         if self._failing.pop(kind, None) is not None and not self._failing:
             self._context.graph.problems.clear(_RETRYING)
 
@@ -154,7 +155,7 @@ class StepAttempts:
         subject: str,
         take_culprit: Callable[[], Event[Any] | None],
     ) -> int:
-        """End a step of which so many events have begun their turns, and return how many are done."""
+        """Finish a step in which `begun` events have started, and return how many are done."""
         failures = outcome.failures
         if not failures:
             if self._limits and (limit := self._limits.pop(kind, EVENTS_MAX)) * GROWTH < EVENTS_MAX:
@@ -197,7 +198,7 @@ class StepAttempts:
     def _to_retry(
         self, failing: _Failing, blamed: list[StepFailure], failures: list[StepFailure]
     ) -> StepFailure | None:
-        """Return the failure for which the step is tried again, if there is one."""
+        """Return the failure for which the step is retried, if there is one."""
         if blamed:
             is_over = any(
                 failure.is_final or failing.attempts > self._policy(failure).times for failure in blamed

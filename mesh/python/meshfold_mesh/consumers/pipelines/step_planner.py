@@ -1,19 +1,15 @@
-"""`StepPlanner`: how many events a task takes at once, and which event is to blame if its process dies.
+"""Decides how many events a task processes at once, and which event is responsible if its process crashes.
 
-No network, no clock.
+A **step** passes some events to the user's functions. Nothing else on the node runs during a step, unless the
+step runs in a thread. A **probe** is a step that is announced in a commit: if the next run finds the
+announcement, the step did not complete. This module uses no network and no clock.
 
-Nouns
-- A **step** gives some events to the user's functions.
-  Nothing else of the node runs meanwhile, unless the step is in a thread.
-- A **probe** is a step that is announced in a commit.
-  If the next run finds the announcement, the step has not ended well.
-
-Invariants
-- A step is as large as fits into a moment and into the room for outputs, judged by the step before.
-  The producer's batch does not matter.
-- A run that finds a backlog begins with small probes, so each run gets further than the last.
-- After a failed probe, its events are tried one by one.
-  An event that fails `TRIES_MAX` probes alone is given up.
+Invariants:
+- The size of a step is limited by a time budget and by the room for outputs, as estimated from the previous
+  step. It is independent of the producer's batches.
+- A run that finds a backlog starts with small probes, so each run gets further than the previous one.
+- After a failed probe, its events are tried one at a time. An event that fails `TRIES_MAX` probes on its own
+  becomes a dead letter.
 """
 
 from __future__ import annotations
@@ -28,7 +24,7 @@ __all__ = ("EVENTS_MAX", "GROWTH", "SLOW_S", "STEP_S", "TRIES_MAX", "CrashProbe"
 
 #: The most events in one step.
 EVENTS_MAX: Final = 4096
-#: A step has at most so many times the events of the one before.
+#: The maximum factor by which a step can grow over the previous one.
 GROWTH: Final = 4
 #: The probes with which a run begins.
 FIRST_PROBES: Final = 6
@@ -42,7 +38,7 @@ class CrashProbe(msgspec.Struct, array_like=True, frozen=True):
 
     #: how many of the next events are suspect if it fails
     suspects: int
-    #: how often the next event has been tried alone, with this time
+    #: How many times the next event has been tried on its own, including this attempt.
     tries: int
 
 
@@ -83,9 +79,9 @@ class StepPlanner:
         )
 
     def done(self, events: int, seconds: float, output_bytes: int, room_bytes: int) -> None:
-        """Note what a step has taken. It has no events if it was undone.
+        """Record the cost of a step. `events` is 0 if the step was rolled back.
 
-        :param room_bytes: what the outputs of one step may take
+        :param room_bytes: the maximum size of one step's outputs
         """
         if not self._suspects:
             self._probes_left = max(0, self._probes_left - 1)

@@ -18,7 +18,7 @@ from meshfold_mesh.consumers.work_item import WorkItem
 
 __all__ = ("StepRunner",)
 
-#: Seconds after which a function that has not returned is a problem.
+#: Seconds after which a function that has not returned is reported as a problem.
 HANGS_S: Final = 30.0
 #: The shortest sleep, in seconds.
 SLEEP_S_MIN: Final = 0.001
@@ -37,7 +37,7 @@ class StepRunner:
         self.between_steps = asyncio.Lock()
         #: set it when the task may have work that needs no input
         self.has_news = asyncio.Event()
-        #: whether it takes no more events, because the task has to be made anew
+        #: Whether the runner accepts no more events, because the task has to be recreated.
         self.has_stopped = False
         #: whether the last step was announced
         self.is_probing = False
@@ -69,9 +69,9 @@ class StepRunner:
         self.is_probing = False
 
     async def work_on(self, item: WorkItem, commit: Callable[[], Awaitable[None]], events_max: int) -> bool:
-        """Do a work item, or its beginning.
+        """Process a work item, or its first part.
 
-        Return whether that was announced in a commit. Raises as `commit`.
+        Return whether the step was announced in a commit. It raises the errors of `commit`.
         """
         if self.has_stopped:
             return False
@@ -186,7 +186,7 @@ class StepRunner:
                 self._scope.clear(f"{name} hangs")
 
     def _take(self, events: list[Event[Any]]) -> tuple[int, float, int]:
-        """Return the events, the seconds and the bytes of outputs that it has taken."""
+        """Process events, and return the number of events, the seconds and the output bytes."""
         graph = self._graph
         begun_s = self._scope.loop.time()
         output_bytes = graph.output_bytes

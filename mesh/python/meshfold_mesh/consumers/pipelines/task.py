@@ -28,10 +28,10 @@ __all__ = (
     "TaskSpec",
 )
 
-#: The shortest time between two commits of a graph, in seconds. Outputs of this time share a commit.
+#: The minimum time between two commits of a graph, in seconds. Outputs within that time share a commit.
 COMMIT_S: Final = 0.02
 
-#: What a task forgets in a backward seek or a reset: the state of its operators, or its dead letters too.
+#: What a task discards on a backward seek or a reset: the state of its operators, or also its dead letters.
 Clearing = Literal["state", "all"]
 
 
@@ -49,14 +49,14 @@ class Task(ABC):
 
     def __init__(self, context: TaskContext) -> None:
         self._context = context
-        #: of its outputs that wait for a reader on another node
+        #: The windows of the outputs that wait for a reader on another node.
         self.windows: list[ReaderWindow] = []
 
     @abstractmethod
     def take(self, route: Route[Any], events: list[Event[Any]]) -> int:
         """Process the next events of an input.
 
-        Return how many of the first ones are done; it gets the others again.
+        Return how many leading events are done. The others are offered again.
         """
 
     def act(self, action: Callable[[], None]) -> bool:
@@ -67,7 +67,7 @@ class Task(ABC):
     def start(
         self, on_change: Callable[[], object], on_exception: Callable[[str, BaseException], object]
     ) -> None:
-        """Start what runs by itself.
+        """Start the background work.
 
         :param on_change: called in any thread when the task may have work, or has changed outside of a step
         :param on_exception: called in any thread with what a function of the user has raised, and its source
@@ -87,7 +87,7 @@ class Task(ABC):
         return
 
     def caught_up(self) -> None:
-        """Learn that no event waits."""
+        """Record that no event waits."""
         return
 
     def run_timers(self) -> int | None:
@@ -103,17 +103,17 @@ class Task(ABC):
 
     @abstractmethod
     def clear(self, clearing: Clearing) -> None:
-        """Begin empty. The task is saved once more, and then made anew from that.
+        """Clear the task. It is saved once more, and then recreated from that checkpoint.
 
-        :raises WiringError: if this kind of task cannot
+        :raises WiringError: if this kind of task cannot be cleared
         """
 
     def add_dead_letter(self, event: Event[Any], description: bytes, reason: str) -> None:
-        """Make a dead letter of an event whose value has the described schema."""
+        """Create a dead letter of an event whose value has the described schema."""
         self._context.dead.add(event, description, reason)
 
     def late_events(self) -> int:
-        """Return how many events its operators have dropped as late since it was made."""
+        """Return how many events its operators have dropped as late since it was created."""
         return 0
 
     def has_room(self) -> bool:
@@ -125,11 +125,11 @@ class Task(ABC):
         return None
 
     def gauges(self) -> dict[str, int]:
-        """Return figures of the present, for the metrics."""
+        """Return the current gauge values for the metrics."""
         return self._context.dead.gauges()
 
     def backlog(self) -> int:
-        """Return what its lag has besides the events that it has not read."""
+        """Return the backlog that counts towards the lag in addition to the unread events."""
         return 0
 
     def queue_details(self) -> QueueDetails | None:
@@ -137,7 +137,7 @@ class Task(ABC):
         return None
 
     def redrive(self, letters: Sequence[DeadLetterRecord]) -> list[DeadLetterRecord]:
-        """Have dead letters taken again. Their events can be converted. Return those for which that works."""
+        """Schedule dead letters with convertible events for redelivery. Return those that were scheduled."""
         self._context.dead.redrive(letters)
         return list(letters)
 
@@ -148,7 +148,7 @@ class Task(ABC):
 
 @dataclass(frozen=True, slots=True)
 class TaskContext:
-    """What a task is made from."""
+    """The arguments from which a task is created."""
 
     graph: Graph
     #: the parts of the last commit; empty for a new task
@@ -157,7 +157,7 @@ class TaskContext:
     counters: Counter[str]
     #: saved with the state, too
     dead: DeadLetters
-    #: that of the graph. The task gets no event while it is paused
+    #: The clock of the graph. The task receives no events while it is paused.
     clock: TaskClock
 
 

@@ -1,14 +1,14 @@
-"""`TaskActors`: the networks of actors in the graph of a task.
+"""The actor networks in the graph of a task.
 
-An actor without a queue runs within the step of its events, like a function. One with a queue runs apart,
-perhaps in threads or processes: its queued ticks, its state and its unsent results are part of each
-checkpoint, as of one moment.
+An actor without a queue runs within the step of its events, like a function. An actor with a queue runs
+separately, possibly in threads or processes. Each checkpoint contains a consistent snapshot of its queued
+ticks, its state and its unsent results.
 
-Invariants
+Invariants:
 - No actor starts before its state is restored.
 - A tick that has not completed at a checkpoint has changed nothing, and runs again after a restart.
-- A tick that is given up becomes a dead letter in the same checkpoint in which it leaves its queue.
-  It is redriven to its actor alone.
+- A tick that fails permanently becomes a dead letter in the same checkpoint in which it leaves its queue. It
+  is redriven only to its actor.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _JOINED: Final = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]])
 
 
 class TaskActors:
-    """Those that are installed in a graph.
+    """The actors that are installed in a graph.
 
     :param saved: the parts of the last checkpoint
     """
@@ -51,8 +51,8 @@ class TaskActors:
         self._graph = graph
         self._hooks = hooks
         self._actors = {actor.number: actor for actor in installed_actors(graph)}
-        #: a dead letter has one event. So the events of a tick with several are packed into one,
-        #: on a route of its actor
+        #: A dead letter holds one event, so the events of a tick with several inputs are packed into one, on
+        #: a route of its actor.
         self._joined = {
             _joined_route(actor): actor
             for actor in self._actors.values()
@@ -108,7 +108,7 @@ class TaskActors:
 
     @property
     def exempt(self) -> list[int]:
-        """The operators of the actors that are told to skip what fails, and keep nothing of it."""
+        """The operators of the actors whose policy is to skip failures without keeping them."""
         silent = (Skip(), DeadLetter(0))
         return [number for number, actor in self._actors.items() if actor.member.spec.on_failure in silent]
 
@@ -147,9 +147,9 @@ class TaskActors:
                     ) from error
 
     def halt(self) -> None:
-        """Let no actor begin another tick.
+        """Prevent the actors from starting another tick.
 
-        It waits for `start`. Closing the graph then ends their threads and processes.
+        It waits for `start`. Closing the graph then stops their threads and processes.
         """
         self._is_closed = True
         with self._lock:
@@ -161,7 +161,7 @@ class TaskActors:
                     actor.worker.halt()
 
     def initial_done(self, port: Route[Any], count: int) -> None:
-        """Learn that so many more initial events of an input are done."""
+        """Record that `count` more initial events of an input are done."""
         digest, before = self._initial_done[port.address]
         self._initial_done[port.address] = digest, before + count
         del self.initial[port][:count]
@@ -175,7 +175,7 @@ class TaskActors:
     # Failures
 
     def collect(self, dead: DeadLetters) -> None:
-        """Make dead letters of the ticks that were given up. Call it between two steps."""
+        """Turn the permanently failed ticks into dead letters. Call it between two steps."""
         failed_ticks = self._hooks.failed_ticks
         while failed_ticks:
             self._add_letter(dead, failed_ticks.popleft())
@@ -194,7 +194,7 @@ class TaskActors:
                 )
 
     def check_retries(self) -> None:
-        """End the problems of the actors that no longer wait to repeat a tick."""
+        """Clear the problems of the actors that are no longer waiting to retry a tick."""
         for check in list(self._hooks.retrying.values()):
             check()
 
@@ -213,10 +213,7 @@ class TaskActors:
         dead.add(event, event.route.schema.description, reason, attempts=failed.attempts)
 
     def redelivery(self, event: Event[Any]) -> Callable[[], None] | None:
-        """Return what forms the tick again that a redriven event stands for.
-
-        None if it is an ordinary event.
-        """
+        """Return a function that recreates the tick of a redriven event, or None for an ordinary event."""
         if not self._joined or (actor := self._joined.get(event.route)) is None:
             return None
         ports = [actor.wiring.routes[own] for own in actor.member.inputs]

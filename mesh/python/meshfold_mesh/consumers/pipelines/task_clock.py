@@ -1,6 +1,6 @@
-"""`TaskClock`: the clock of a task's graph.
+"""The clock of a task's graph.
 
-Its steady time stands still while no node runs the task, and while that waits to retry.
+Its steady time does not advance while no node runs the task, or while the task waits to retry.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class TaskClock:
         return self._now[1]
 
     def pause(self, seconds: float) -> None:
-        """Hold the steady time. So no window gives up waiting for the event that is tried again."""
+        """Pause the steady time, so that no window closes while an event is being retried."""
         pause_ns = round(seconds * 1e9)
         self._paused_until_ns = self._source.now()[1] + pause_ns
         self._offset_ns -= pause_ns

@@ -1,5 +1,5 @@
-"""The graph of a task, with what must continue after a takeover:
-its clock, its event numbers and its counters.
+"""The graph of a task, with the state that must survive a takeover: its clock, sequence numbers and
+counters.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class TaskHeader(msgspec.Struct, array_like=True):
     shape: str
     incarnation: bytes
     steady_ns: int
-    #: in the inputs; empty before the first event
+    #: The offset in the inputs. It is empty before the first event.
     offset: bytes = b""
     #: the last event number of each route, in the order in which the graph got to know them
     numbers: dict[str, int] = {}
@@ -63,10 +63,10 @@ class TaskHeader(msgspec.Struct, array_like=True):
 
     @classmethod
     def of(cls, spec: TaskSpec, saved: Mapping[str, bytes], wall_ns: int) -> TaskHeader:
-        """Return the head of a saved state, or that of a new task.
+        """Return the header of a saved state, or that of a new task.
 
         :raises WiringError: if the state is that of another kind of consumer
-        :raises StoreDamaged: if it has no valid head
+        :raises StoreDamaged: if it has no valid header
         """
         if not has_run(saved):
             return cls(spec.shape, os.urandom(8), wall_ns)
@@ -92,15 +92,16 @@ class TaskHeader(msgspec.Struct, array_like=True):
 
     @property
     def parts(self) -> dict[str, bytes]:
-        """Its part of a checkpoint."""
+        """Its contribution to a checkpoint."""
         return {_HEAD: msgspec.msgpack.encode(self)}
 
     def offset_in(self, inputs: Sequence[Route[Any]], since_ns: int | None) -> ReaderOffset:
-        """Return where to read on.
+        """Return the offset from which to continue.
 
-        With a new input that is the first stored event; those that were read are left out.
+        With a new input, reading restarts at the first stored event, and skips the events that were already
+        read.
 
-        :param since_ns: where a new task begins, as in `ReaderOffset`
+        :param since_ns: where a new task starts, as in `ReaderOffset`
         """
         offset = ReaderOffset.decode(self.offset) if self.offset else ReaderOffset(since_ns=since_ns)
         addresses = [route.address for route in inputs]
@@ -113,7 +114,7 @@ class TaskHeader(msgspec.Struct, array_like=True):
 class TaskGraph:
     """A task in its graph, as of a commit.
 
-    :param problems: those of its node
+    :param problems: the problems of its node
     """
 
     def __init__(
@@ -156,7 +157,7 @@ class TaskGraph:
         }
         self._clock.step()
         routes = self._declare_routes()
-        # What a task publishes while it is made counts only the first time.
+        # Events that a task publishes during its creation count only the first time.
         self._taps = {} if saved else self._attach_taps()
         self.task = spec.make(TaskContext(graph, saved, self.counters, self.dead, self._clock))
         self._clock.flows = self.task.has_workers
@@ -188,7 +189,10 @@ class TaskGraph:
 
     @property
     def output_linger_s(self) -> float | None:
-        """How long they may wait, by the `linger` of their routes. None if there are none."""
+        """How long the pending outputs may wait, according to their routes' `linger`.
+
+        None if there are none.
+        """
         return min((self._lingers_s[route] for route, tap in self._taps.items() if tap.pending), default=None)
 
     @property
@@ -198,16 +202,16 @@ class TaskGraph:
 
     @property
     def output_bytes(self) -> int:
-        """About how many bytes they have."""
+        """The approximate size of the pending outputs."""
         return sum(tap.pending * self._event_bytes[route] for route, tap in self._taps.items())
 
     @property
     def is_full(self) -> bool:
-        """Whether they should be committed before the next step."""
+        """Whether the pending outputs should be committed before the next step."""
         return self.output_bytes > self.room_bytes
 
     def clear(self, clearing: Clearing) -> None:
-        """Have the task begin empty after the next commit. Raises as `Task.clear`."""
+        """Have the task begin empty after the next commit. It raises the errors of `Task.clear`."""
         self.task.clear(clearing)
         if clearing == "all":
             self.dead.remove(self.dead.find())
@@ -263,8 +267,9 @@ class TaskGraph:
         }, outputs
 
     def _is_numbered(self, route: Route[Any]) -> bool:
-        """The matches of an input with placeholders come last in the graph,
-        and no saved value refers to them.
+        """Return whether a route's sequence number is saved.
+
+        The matches of an input with placeholders come last in the graph, and no saved value refers to them.
         """
         is_match = any(given.addr.key_of(route.addr) is not None for given in self.spec.inputs)
         return route.addr.tokens[2:4] != _STAND_INS and not is_match

@@ -1,12 +1,10 @@
-"""`TaskInputs`: what a task has to do next.
+"""Turns stored batches into work items for a task, and accounts for each event.
 
-It turns stored batches into work items, and accounts for each event.
+Live and durable inputs take turns: the live work items that are waiting when a batch is read come before that
+batch, and later ones come after it.
 
-Invariant: the saved offset has exactly the events that are done.
-So a commit can happen after any event, and a successor need not get the same batches.
-
-Live and durable inputs take turns: the live work items that wait when a batch is read come before it,
-and later ones after it.
+Invariant: the saved offset covers exactly the events that are done. A commit can therefore happen after any
+event, and a successor does not need to receive the same batches.
 """
 
 from __future__ import annotations
@@ -60,7 +58,7 @@ class CurrentBatch:
     """A batch that was read, and is not done."""
 
     batch: Batch
-    #: of the offset before it was read
+    #: The stream offset before the batch was read.
     stream_offset: StreamOffset
     #: None until it is decoded
     items: deque[WorkItem] | None = None
@@ -82,9 +80,9 @@ class TaskInputs(ABC):
         inputs = graph.spec.inputs
         self.reader = reader
         self.live = LiveInputs(graph.graph)
-        #: whether the last work item is from there
+        #: Whether the last work item came from the live inputs.
         self._is_live = False
-        #: of all batches that are done
+        #: The total size of the finished batches.
         self.done_bytes = 0
         self._graph = graph
         self._clock = context.me.clock
@@ -109,7 +107,7 @@ class TaskInputs(ABC):
 
     @abstractmethod
     async def _poll(self) -> None:
-        """Read on, and perhaps put a batch in hand. Cancelling it loses nothing."""
+        """Continue reading, and possibly set the current batch. It is safe to cancel."""
 
     async def _decode(self, in_hand: CurrentBatch) -> None:
         """Call `_begin`, if `_poll` has not."""
@@ -117,14 +115,14 @@ class TaskInputs(ABC):
 
     @abstractmethod
     async def drain(self) -> None:
-        """Return when the task has done what it should before it closes."""
+        """Wait until the task has done what it should before it closes."""
 
     @abstractmethod
     def _offset_before(self, in_hand: CurrentBatch, read: ReaderOffset) -> ReaderOffset:
         """Return the offset without the unfinished events."""
 
     def offset(self) -> ReaderOffset:
-        """Return where a successor has to read on."""
+        """Return the offset from which a successor must continue."""
         offset = self.reader.offset
         if offset.missed:
             self._graph.counters["missed"] = offset.missed
@@ -135,9 +133,10 @@ class TaskInputs(ABC):
         return b"" if self.is_seeking else self.offset().encode()
 
     async def next(self) -> WorkItem | None:
-        """Return what is to be done, until `done` says that it is. None if there is nothing to do yet.
+        """Return the next work item, or None if there is none yet.
 
-        Raises as `LogReader.poll` and `BatchDecoder.decode`.
+        The same item is returned until `done` reports it as finished. It raises the errors of
+        `LogReader.poll` and `BatchDecoder.decode`.
         """
         self._redriven = None
         self._is_live = False
@@ -195,7 +194,7 @@ class TaskInputs(ABC):
             self.live.begin_turn()
 
     def _begin(self, in_hand: CurrentBatch, decoded: DecodedBatch, *, counts_all: bool = True) -> None:
-        """Account for the batch in hand, and let its work items follow.
+        """Account for the current batch, and queue its work items.
 
         :param counts_all: False if another partition counts the events that cannot be used
         """
@@ -218,7 +217,7 @@ class TaskInputs(ABC):
         self._advance(in_hand, 0)
 
     def done(self, count: int) -> None:
-        """Record that so much of the last work item is done."""
+        """Record that `count` units of the last work item are done."""
         if (redriven := self._redriven) is not None:
             if self._graph.task.late_events() > redriven.late_before:
                 self._graph.task.add_dead_letter(redriven.event, redriven.description, TOO_LATE)
@@ -260,9 +259,9 @@ class TaskInputs(ABC):
         accounts.rate.record(self._clock.mono_ns(), usable, None)
 
     def _account_failure(self, event: Event[Any]) -> None:
-        """The event is an input, or its copy in the queue of an actor.
+        """Account for a failed input event, or for its copy in an actor's queue.
 
-        If a later result fails, its input stays delivered.
+        If a later result fails, its input still counts as delivered.
         """
         given = self._routes.get(event.route.address)
         for event_id in event.parents if given is None else [event.id]:
@@ -303,11 +302,11 @@ class TaskInputs(ABC):
         return {}
 
     def committed(self, offset: bytes) -> None:
-        """Learn that a checkpoint with an `encoded_offset` is stored."""
+        """Record that a checkpoint with an `encoded_offset` is stored."""
         return
 
     def moved_back(self) -> None:
-        """Learn that the next run reads events again."""
+        """Record that the next run reads events again."""
         return
 
     async def aclose(self) -> None:

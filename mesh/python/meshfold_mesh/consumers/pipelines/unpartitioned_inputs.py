@@ -1,4 +1,4 @@
-"""`UnpartitionedInputs`: the inputs of a task that gets all their events, from a log reader of its own."""
+"""The inputs of a task that receives all of their events, from a dedicated log reader."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ NO_INPUTS_S: Final = 1.0
 
 
 class UnpartitionedInputs(TaskInputs):
-    """Those of a pipeline without partitions, or of a queue.
+    """The inputs of an unpartitioned pipeline or of a queue.
 
-    :param seeker: the search for its first event, if it has not begun yet
+    :param seeker: the search for the first event, if the task has not started yet
     """
 
     def __init__(

@@ -1,6 +1,4 @@
-"""The answers that a queue remembers, so that a repeated query is not executed again,
-not even by another node.
-"""
+"""Caches the responses of a queue, so that a retried request is not executed again, even by another node."""
 
 from __future__ import annotations
 
@@ -14,27 +12,27 @@ __all__ = ("ResponseCache",)
 
 Answer = TypeVar("Answer")
 
-#: Bytes of the answers, and what the name of each counts.
+#: The size limit of the cached responses, and the overhead that is counted for each name.
 ANSWERS_BYTES_MAX: Final = 1024 * 1024
 NAME_BYTES: Final = 512
 _PREFIX: Final = "answer "
 
 
 class ResponseCache:
-    """The last answer to each asker, as parts of the state. An asker's name begins with `NODE/`."""
+    """The last response to each requester, as parts of the state. A requester's name starts with `NODE/`."""
 
     def __init__(self, saved: Mapping[str, bytes]) -> None:
         self.parts = {name: data for name, data in saved.items() if name.startswith(_PREFIX)}
 
     def recall(self, asker: str, number: int, kind: type[Answer]) -> Answer | None:
-        """Return the answer to a query that was executed before."""
+        """Return the cached response if the request was already executed."""
         if (data := self.parts.get(_PREFIX + asker)) is None:
             return None
         last, answer = msgspec.msgpack.decode(data, type=tuple[int, msgspec.Raw])
         return msgspec.msgpack.decode(answer, type=kind) if number <= last else None
 
     def remember(self, asker: str, number: int, answer: Answer) -> Answer:
-        """Keep an answer in place of the asker's last one, and return it."""
+        """Replace the requester's cached response, and return the new one."""
         self.forget(asker)
         self.parts[_PREFIX + asker] = msgspec.msgpack.encode((number, answer))
         while sum(map(len, self.parts.values())) + NAME_BYTES * len(self.parts) > ANSWERS_BYTES_MAX:
@@ -42,11 +40,11 @@ class ResponseCache:
         return answer
 
     def forget(self, asker: str) -> None:
-        """Drop the answer to an asker, if there is one."""
+        """Remove a requester's cached response, if there is one."""
         self.parts.pop(_PREFIX + asker, None)
 
     def _evict(self) -> None:
-        """Forget the oldest answer of the node that uses the most room."""
+        """Evict the oldest response of the node that uses the most space."""
         used = Counter[str]()
         for name, data in self.parts.items():
             used[name.partition("/")[0]] += NAME_BYTES + len(data)

@@ -31,7 +31,7 @@ class Cancellations:
         return {_PART: self._encoded}
 
     def add(self, ids: Iterable[str]) -> int:
-        """Remember ids. Return how many older ones were forgotten for them."""
+        """Add ids. Return how many older ids were evicted to make room."""
         self._ids |= dict.fromkeys(ids)
         self._encoded = b""
         forgotten = list(self._ids)[:-CANCELLATIONS_MAX]
@@ -40,7 +40,7 @@ class Cancellations:
         return len(forgotten)
 
     def without_cancelled(self, jobs: list[Event[Any]]) -> list[Event[Any]]:
-        """Return the jobs that are not cancelled, and forget the ids of the others."""
+        """Return the jobs that are not cancelled, and remove the ids of the others."""
         if not self._ids:
             return jobs
         wanted: list[Event[Any]] = []

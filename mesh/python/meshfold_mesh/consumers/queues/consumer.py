@@ -33,18 +33,20 @@ __all__ = ("QueueConsumer",)
 
 T = TypeVar("T")
 
-#: Seconds between two signs of life of a consumer that wants no job.
+#: Seconds between the heartbeats of a consumer that is not requesting a job.
 ALIVE_S: Final = 1.0
 #: Seconds that closing waits for the queue.
 CLOSE_S: Final = 5.0
 
 
 class QueueConsumer(Generic[T]):
-    """A member of a consumer group. Made by `WorkQueue.consumer`. Several threads and tasks may share it.
+    """A member of a queue's consumer group. `WorkQueue.consumer` returns one.
 
-    `for` and `async for` wait for jobs until the consumer is closed. Close it with `with` or `async with`.
-    While no node runs the queue, the consumer waits. It also waits, as a problem in `meshfold status`, while
-    that node has schemas that do not fit this one's.
+    Iterate over it with `for` or `async for` to receive jobs until it is closed, and close it with `with` or
+    `async with`. Several threads and tasks can share it.
+
+    The consumer waits while no node runs the queue. It also waits while that node's schemas are incompatible
+    with this node's, and `meshfold status` then reports a problem.
     """
 
     def __init__(
@@ -82,19 +84,21 @@ class QueueConsumer(Generic[T]):
 
     @property
     def counters(self) -> dict[str, int]:
-        """Outcomes that were `committed`, and those that came after their lease had `expired`."""
+        """The number of outcomes that were `committed`, and of those that arrived after their lease had
+        `expired`.
+        """
         return {
             "committed": self._settlements.committed,
             "expired": self._settlements.expired,
         }
 
     def receive(self, timeout: Duration | None = None) -> Job[T] | None:
-        """Lease the next job, and wait for one if necessary. None after `timeout` seconds without a job.
+        """Lease the next job, and block until one is available. Return None if `timeout` elapses first.
 
-        :raises WiringError: if the consumer is closed, the queue does not admit it,
-            or in the node's event loop
-        :raises GrantDenied: if this node may no longer consume the jobs
-        :raises SchemaMismatch: if this node has declared results, and the host has not
+        :raises WiringError: if the consumer is closed, the queue does not admit it, or the method is called
+            in the node's event loop
+        :raises GrantDenied: if this node no longer has permission to consume the jobs
+        :raises SchemaMismatch: if this node has declared a route for results, but the host has not
         """
         timeout = None if timeout is None else to_seconds(timeout, "timeout")
         if (job := self._take()) is not None:
@@ -104,16 +108,19 @@ class QueueConsumer(Generic[T]):
             return self._changed.wait_for(self._take, timeout)
 
     async def areceive(self) -> Job[T]:
-        """Lease the next job, and wait for one without blocking the event loop. Raises as `receive`."""
+        """Lease the next job, and wait for one without blocking the event loop.
+
+        It raises the errors of `receive`.
+        """
         if (job := self._take()) is not None:
             return job
         with self._wanting():
             return await self._arrived.until(self._take)
 
     def close(self) -> Reply[None]:
-        """Send the outcomes so far, return the other jobs, and leave the group.
+        """Send the pending outcomes, return the remaining jobs to the queue, and leave the group.
 
-        Waits at most 5 s for the queue. Idempotent.
+        It waits up to five seconds for the queue. Idempotent.
         """
         return Reply(self._scope.close(), self._loop)
 
@@ -215,7 +222,7 @@ class QueueConsumer(Generic[T]):
         who = self._who
         with self._changed:
             _, running = self._leases.tickets()
-        # Without an answer, the queue notices by itself that the consumer is gone.
+        # If there is no response, the queue detects on its own that the consumer is gone.
         with contextlib.suppress(TimeoutError, MeshfoldError):
             async with asyncio.timeout_at(self._close_by_s):
                 await self._host.ask(QUEUE_LEAVE, LeaveQuery(who.queue, who.group, who.member, running))

@@ -14,7 +14,7 @@ __all__ = ("conversion_error", "converted")
 
 
 def conversion_error(description: bytes, route: Route[Any]) -> str:
-    """Say why a route cannot take the values of a schema. Empty if it can."""
+    """Return why a route cannot read the values of a schema, or an empty string if it can."""
     try:
         route.schema.converter(description)
     except SchemaMismatch as error:
@@ -25,7 +25,7 @@ def conversion_error(description: bytes, route: Route[Any]) -> str:
 def converted(job: Event[Any], description: bytes, route: Route[Any]) -> Event[Any]:
     """Return a job with its payload in the schema of a route.
 
-    :param description: of the schema that the payload has now
+    :param description: the description of the payload's current schema
     :raises SchemaMismatch: if the route cannot read that schema
     :raises DecodeError: if this value cannot be converted
     """

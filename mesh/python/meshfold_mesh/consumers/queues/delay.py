@@ -13,14 +13,14 @@ __all__ = ("checked_seconds", "not_before")
 
 
 def not_before(when: Duration | datetime) -> str:
-    """Return a guard that makes every queue hold a job back:
-    `graph.publish(jobs, mail, guards=[not_before(60)])`.
+    """Return a guard that delays a job in every queue: `graph.publish(jobs, mail, guards=[not_before(60)])`.
 
-    Later jobs pass the job while it waits, also those of its key.
-    Other readers of the route get the event at once.
+    Later jobs overtake the delayed job, even those with the same key. Other readers of the route receive the
+    event immediately.
 
-    :param when: a duration from now, or a time. The node that runs the queue compares it with its own clock
-    :raises WiringError: if the delay is negative, or longer than 366 days. A time in the past is no error
+    :param when: a duration from now, or a point in time. The node that runs the queue compares it with its
+        own clock
+    :raises WiringError: if the delay is negative or longer than 366 days. A time in the past is allowed
     """
     now_ns = time.time_ns()
     if isinstance(when, datetime):

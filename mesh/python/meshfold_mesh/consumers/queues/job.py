@@ -22,7 +22,7 @@ _NO_RESULT: Final = ...
 
 
 class Lease:
-    """What a consumer knows of one delivery.
+    """A consumer's record of one delivery.
 
     It outlives the `Job` that the program holds. Only its first outcome is sent.
     """
@@ -44,7 +44,7 @@ class Lease:
 
     @property
     def is_over(self) -> bool:
-        """Whether the host has nothing more to hear about it."""
+        """Whether nothing remains to be reported to the host."""
         return self.lost if self.settlement is None else self.settlement.answered
 
     def settle(self, outcome: Outcome) -> Settlement:
@@ -64,7 +64,7 @@ class Lease:
         return self.settle(Outcome(self.ticket, how, None, text, delay_s))
 
     def revoke(self, reason: str) -> None:
-        """Take the job from the program as a failed attempt, unless it has an outcome."""
+        """Revoke the job from the program and count a failed attempt, unless it already has an outcome."""
         with self._lock:
             if self.settlement is None:
                 self.fail("retry", reason)
@@ -74,9 +74,9 @@ class Lease:
 class Job(Generic[T]):
     """A job that is leased to one consumer, like a `Delivery` of a mailbox.
 
-    Use it as a context manager: the end of the block acknowledges the job, an exception returns it for
-    another attempt, and `Rejected` makes it a dead letter. Only the first outcome of a job counts. The lease
-    lasts as long as the program holds this object, and its node is alive.
+    Use it as a context manager. Leaving the block normally acknowledges the job, an exception returns it to
+    the queue for another attempt, and `Rejected` makes it a dead letter. Only the first outcome of a job
+    counts. The lease lasts as long as the program holds this object and its node is alive.
     """
 
     def __init__(self, lease: Lease, results: Route[Any] | None) -> None:
@@ -85,15 +85,16 @@ class Job(Generic[T]):
         self.event: Event[T] = lease.event
         #: identifies this delivery
         self.ticket = lease.ticket
-        #: number of this attempt, from 1
+        #: The number of this attempt, starting at 1.
         self.attempt = lease.attempt
 
     @property
     def lost(self) -> bool:
-        """Whether no outcome can count any more: the job was cancelled, has timed out,
-        or this node was taken for dead.
+        """Whether the lease is lost, because the job was cancelled or timed out, or this node was presumed
+        dead.
 
-        Long jobs can look at it, and stop early. It changes within two seconds, if the queue can be reached.
+        No outcome counts after that, so a long job can check this property and stop early. It is updated
+        within two seconds if the queue is reachable.
         """
         return self._lease.lost
 
@@ -111,12 +112,12 @@ class Job(Generic[T]):
         return self.event.value
 
     def ack(self, result: object = _NO_RESULT) -> Settlement:
-        """Acknowledge the job. Its group does not receive it again. Returns at once.
+        """Acknowledge the job, so that its group does not receive it again. The call does not block.
 
-        :param result: a value for the queue's route `results`.
-            It is published if and only if this acknowledgement counts
-        :raises EncodeError: if the result does not fit the schema; the job is still leased
-        :raises TooLarge: if it has more than 256 KiB
+        :param result: a value for the queue's route `results`. It is published if and only if this
+            acknowledgement is committed
+        :raises EncodeError: if the result does not match the schema; the job remains leased
+        :raises TooLarge: if the result exceeds 256 KiB
         :raises WiringError: if the queue has no route for results
         :raises TransportClosed: if the consumer is closed
         """
@@ -125,26 +126,26 @@ class Job(Generic[T]):
         )
 
     def nack(self, *, retryable: bool = True, reason: str = "", delay: Duration | None = None) -> Settlement:
-        """Return the job for another attempt, after the backoff.
+        """Return the job to the queue, to be retried after the backoff.
 
-        Later jobs of its key wait with it. Returns at once.
+        Later jobs with the same key wait for it. The call does not block.
 
-        :param retryable: False makes it a dead letter at once
-        :param reason: the reason that the dead letter shows; the first 500 characters count
-        :param delay: seconds to wait in place of the backoff
-        :raises WiringError: if the delay is negative, or longer than 366 days
+        :param retryable: False makes the job a dead letter immediately
+        :param reason: the reason that the dead letter shows, truncated to 500 characters
+        :param delay: how long to wait instead of the backoff, in seconds
+        :raises WiringError: if the delay is negative or longer than 366 days
         :raises TransportClosed: if the consumer is closed
         """
         delay_s = None if delay is None else checked_seconds(delay)
         return self._lease.fail("retry" if retryable else "dead_letter", reason, delay_s)
 
     def postpone(self, delay: Duration) -> Settlement:
-        """Return the job for later, without using up an attempt.
+        """Return the job to the queue for later delivery, without counting an attempt.
 
-        Later jobs of its key wait with it. Returns at once.
+        Later jobs with the same key wait for it. The call does not block.
 
-        :param delay: seconds
-        :raises WiringError: if the delay is negative, or longer than 366 days
+        :param delay: how long to wait, in seconds
+        :raises WiringError: if the delay is negative or longer than 366 days
         :raises TransportClosed: if the consumer is closed
         """
         return self._lease.settle(Outcome(self.ticket, "release", delay_s=checked_seconds(delay)))

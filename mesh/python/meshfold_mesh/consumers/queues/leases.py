@@ -1,9 +1,9 @@
-"""The leases of one consumer, from the host's answer until their outcomes are committed.
+"""Tracks the leases of one consumer, from the host's response until their outcomes are committed.
 
-A job *waits* until `take` hands it to the user's code. From then on it is *running*. Each query tells the
-host all tickets of both kinds, so the host sends exactly the jobs that are missing here, and answers which
-leases it has ended. The host never ends the lease of a consumer that it hears. So `release_overdue` returns
-the jobs on which nobody works.
+A job is *waiting* until `take` hands it to the user's code, and *running* after that. Each request reports
+all tickets of both kinds, so the host sends exactly the jobs that this consumer is missing, and lists the
+leases that it has ended. The host never ends the lease of a responsive consumer, so `release_overdue` returns
+the jobs that nobody is working on.
 """
 
 from __future__ import annotations
@@ -64,17 +64,17 @@ class Leases(Generic[T]):
         self._settlements = settlements
         self._timeout_s = timeout_s
         self._on_started = on_started
-        #: of the queue that gave the tickets
+        #: The incarnation of the queue that issued the tickets.
         self.incarnation = b""
         #: the schema in which jobs are expected. This node can convert its values
         self.expected_id = settings.jobs.schema.id
         self._expected_description = settings.jobs.schema.description
-        #: why this consumer gets no jobs from the present host; empty if it does
+        #: why this consumer gets no jobs from the current host; empty if it does
         self.mismatch = ""
         self._all: dict[int, Lease] = {}
         self._waiting: deque[_Waiting] = deque()
         self._running: dict[int, _Running] = {}
-        #: from then on the host may have given the jobs to others
+        #: After this time, the host may have given the jobs to other consumers.
         self._sure_until_s = 0.0
         #: when a job was last handed out
         self._taken_s = 0.0
@@ -92,7 +92,7 @@ class Leases(Generic[T]):
         return [ticket for ticket in self._all if ticket not in self._running], list(self._running)
 
     def update(self, leased: LeaseResponse) -> None:
-        """Take in an answer of the host."""
+        """Apply a response from the host."""
         now_s = time.monotonic()
         self._sure_until_s = now_s + SILENT_S
         ended = leased.ended if leased.incarnation == self.incarnation else list(self._all)
@@ -122,7 +122,10 @@ class Leases(Generic[T]):
                 self._waiting.append(_Waiting(lease, now_s, given.doubtful))
 
     def take(self) -> Job[T] | None:
-        """Hand the next job to the user's code. None if there is none, or the host must answer first."""
+        """Hand the next job to the user's code.
+
+        Return None if there is none, or if the host must respond first.
+        """
         now_s = time.monotonic()
         while self._waiting and now_s < self._sure_until_s:
             first = self._waiting[0]
@@ -150,7 +153,7 @@ class Leases(Generic[T]):
         now_s = time.monotonic()
         lease_s = to_seconds(self._settings.config.lease, "lease")
         if self._waiting and now_s - max(self._waiting[0].since_s, self._taken_s) >= lease_s:
-            # All go back, so that none passes another.
+            # Return all of them, so that none overtakes another.
             while self._waiting:
                 lease = self._waiting.popleft().lease
                 lease.settle(Outcome(lease.ticket, "release"))

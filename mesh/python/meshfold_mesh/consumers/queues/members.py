@@ -1,9 +1,10 @@
-"""The consumers of a queue, as its host sees them.
+"""The host's view of a queue's consumers.
 
-A lease lasts as long as its consumer is heard. A job is *started* once its consumer has said that the user's
-code has it. When a consumer goes, only its started jobs use up an attempt. A consumer that fell silent may
-have started others without having said so: they become *doubtful*. The start of a doubtful job is committed
-before the user's code gets it, so a job that ends every process still runs out of attempts.
+A lease lasts as long as its consumer keeps sending requests. A job is *started* once its consumer has
+reported that the user's code has received it. When a consumer leaves, only its started jobs use up an
+attempt. A consumer that went silent may have started other jobs without reporting them, so those become
+*doubtful*. The start of a doubtful job is committed before the user's code receives it, so a job that crashes
+every process still runs out of attempts.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from meshfold_native import JobTable
 
 __all__ = ("QueueMembers",)
 
-#: A consumer that has not asked for so long has left, and its jobs are delivered again.
+#: A consumer that has sent no request for this long has left, and its jobs are redelivered.
 SILENT_NS: Final = int(SILENT_S * 1e9)
 #: A host whose commit takes longer is itself disconnected, and cannot tell who is silent.
 STALLED_NS: Final = 500_000_000
@@ -26,11 +27,11 @@ _PART: Final = "started"
 
 
 class QueueMembers:
-    """Who consumes, and which jobs they have started. A consumer is a tuple of its group and its name."""
+    """Tracks the consumers and their started jobs. A consumer is a tuple of its group and its name."""
 
     def __init__(self, table: JobTable, saved: Mapping[str, bytes], now: int) -> None:
         self._table = table
-        #: when each asked last
+        #: The time of each consumer's last request.
         self._heard = {(row[0], member): now for row in table.groups() for member in row[1]}
         self._started = set(msgspec.msgpack.decode(saved[_PART], type=list[int]) if saved else ())
         self._committing_since: int | None = None
@@ -47,7 +48,7 @@ class QueueMembers:
         return {_PART: msgspec.msgpack.encode(sorted(self._started))}
 
     def committed(self, now: int) -> None:
-        """Record the end of that commit. If it was stalled, all consumers get their time anew."""
+        """Record the end of that commit. If it stalled, the timeouts of all consumers restart."""
         if self._is_stalled(now):
             self._heard = dict.fromkeys(self._heard, now)
         self._committing_since = None
@@ -58,7 +59,7 @@ class QueueMembers:
     def hear(self, consumer: tuple[str, str], now: int) -> None:
         """Record that a consumer is alive.
 
-        :raises WiringError: if it is new, and the queue allows no further one
+        :raises WiringError: if it is new, and the queue allows no more consumers
         """
         if consumer not in self._heard:
             self._table.join(*consumer)
@@ -81,7 +82,7 @@ class QueueMembers:
         self._remove(consumer, running, now, doubtful=False)
 
     def remove_silent(self, now: int) -> None:
-        """Remove the consumers that were not heard for too long."""
+        """Remove the consumers that have been silent for too long."""
         if not self._is_stalled(now):
             for consumer in [consumer for consumer, at in self._heard.items() if now - at >= SILENT_NS]:
                 self._remove(consumer, self._started, now, doubtful=True)

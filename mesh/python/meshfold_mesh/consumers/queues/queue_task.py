@@ -50,7 +50,7 @@ __all__ = ("QueueTask", "queue_spec")
 
 #: Bytes of results after which further ones wait for the next commit.
 RESULT_BYTES: Final = 2 * 1024 * 1024
-#: A purge whose asker is gone ends after so long.
+#: A purge whose requester is gone stops after this time.
 PURGE_NS: Final = 3_000_000_000
 #: When to look again at a job that has outlived its time to live while it is leased.
 RECHECK_NS: Final = 6_000_000_000
@@ -75,7 +75,7 @@ def queue_spec(settings: QueueSettings) -> TaskSpec:
 
 
 class QueueTask(Task):
-    """A queue on the node that runs it. Its caller commits before it passes an answer on."""
+    """A queue on the node that runs it. The caller must commit before it forwards a response."""
 
     calls_functions = False
 
@@ -134,9 +134,9 @@ class QueueTask(Task):
         self._entering = jobs[len(jobs) - int(saved["entering"]) :]
 
     def _convert(self, description: bytes) -> None:
-        """Bring the saved jobs to the schema of this node.
+        """Convert the saved jobs to this node's schema.
 
-        One that cannot be converted becomes a dead letter.
+        A job that cannot be converted becomes a dead letter.
 
         :raises SchemaMismatch: if there are jobs, and this node cannot read their schema
         """
@@ -193,7 +193,7 @@ class QueueTask(Task):
         }
 
     def committed(self, outputs: list[OutputBatch]) -> None:
-        """Record that the broker answers."""
+        """Record that the broker is responding."""
         self._members.committed(self._now)
 
     @property
@@ -232,7 +232,7 @@ class QueueTask(Task):
         return len(events)
 
     def advance(self) -> int | None:
-        """End pauses, remove silent consumers, and fill the mailbox."""
+        """End expired backoffs, remove silent consumers, and fill the mailbox."""
         now = self._now
         table = self._table
         self._members.remove_silent(now)
@@ -256,11 +256,11 @@ class QueueTask(Task):
             self._expired = expired
 
     def add_dead_letter(self, event: Event[Any], description: bytes, reason: str) -> None:
-        """Make a dead letter of a job that cannot be read."""
+        """Create a dead letter of a job that cannot be read."""
         self._dead_letter(event, "", reason, description or self.settings.jobs.schema.description)
 
     def clear(self, clearing: Clearing) -> None:
-        """Refuse: consumers may hold its jobs."""
+        """Reject the command, because consumers may hold jobs of the queue."""
         raise WiringError(
             f"{self.settings.name} is a queue", fix="use `meshfold queue purge`", item=self.settings.name
         )
@@ -268,7 +268,7 @@ class QueueTask(Task):
     def _dead_letter(
         self, job: Event[Any], group: str, reason: str, other_schema: bytes | None = None, attempts: int = 0
     ) -> None:
-        """Make a dead letter.
+        """Create a dead letter.
 
         If the job has another schema than the dead-letter route, the copy there has no payload.
         """
@@ -303,7 +303,7 @@ class QueueTask(Task):
         self._members.leave((query.group, query.member), set(query.running), self._now)
 
     def lease(self, query: LeaseQuery) -> LeaseResponse:
-        """Lease jobs to a consumer. Jobs whose answer it did not get come first."""
+        """Lease jobs to a consumer. Jobs from a response that it did not receive come first."""
         consumer = (query.group, query.member)
         table = self._table
         now = self._now
@@ -332,7 +332,10 @@ class QueueTask(Task):
         return LeaseResponse(incarnation, leases, jobs, sorted(known - tickets), other_schema, mismatch)
 
     def _may_lease(self, consumer: tuple[str, str]) -> bool:
-        """A job that fails would find no room in a full dead-letter store."""
+        """Return whether a consumer may lease jobs.
+
+        It may not while the dead-letter store is full, because a failed job would not fit into it.
+        """
         self._dead_letter_exhausted()
         return consumer in self._members and not self._dead.is_full
 
@@ -375,7 +378,7 @@ class QueueTask(Task):
     def _acknowledge(
         self, outcome: Outcome, attempt: int, job: Event[Any], query: SettleQuery, results: list[Event[Any]]
     ) -> bool:
-        """Acknowledge a job, and append its result. Return False if the result was refused instead."""
+        """Acknowledge a job, and append its result. Return False if the result was rejected instead."""
         try:
             if outcome.result is not None:
                 results.append(self._result(job, outcome.result, query.results))
@@ -492,7 +495,7 @@ class QueueTask(Task):
         return self._table.depth + len(self._entering)
 
     def queue_details(self) -> QueueDetails:
-        """Return the present state."""
+        """Return the current state."""
         table = self._table
         groups = tuple(
             GroupSnapshot(name, tuple(members), waiting, leased, *counts)

@@ -30,7 +30,7 @@ __all__ = ("Queues",)
 class Queues:
     """Creates queues, and closes them with the node.
 
-    :param find: returns the living member with a tag
+    :param find: returns the online member with a tag
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Answers the queries about the queues that this node runs."""
+"""Serves the requests for the queues that this node runs."""
 
 from __future__ import annotations
 
@@ -42,15 +42,15 @@ Query = TypeVar("Query", bound=MemberQuery)
 
 #: Seconds that `queue_lease` waits for a job.
 POLL_S: Final = 0.5
-#: One `queue_purge` looks so often whether the route has further jobs, with so many seconds between.
+#: How many times one `queue_purge` checks the route for more jobs, and the seconds between the checks.
 PURGE_LOOKS: Final = 10
 PURGE_LOOK_S: Final = 0.1
-#: So many looks must find none, because the next jobs may be on their way from the broker.
+#: This many checks must find no jobs, because more may be in flight from the broker.
 EMPTY_LOOKS: Final = 3
 
 
 class QueueServer:
-    """Checks grants, passes queries to their queues, and answers after the commit."""
+    """Checks grants, passes requests to their queues, and responds after the commit."""
 
     def __init__(self, node_name: str, book: GrantStore, responder: Responder) -> None:
         self._node_name = node_name
@@ -72,9 +72,8 @@ class QueueServer:
         return runner, runner.task
 
     def _of_consumer(self, sender: Identity, query: Query) -> Query:
-        """Check a consumer's query.
-
-        Its name gets that of its node in front, so that no node can act for another.
+        """Check a consumer's request, and prefix its name with its node's, so that no node can act for
+        another.
         """
         require_consumer_grant(self._book, sender, query.queue, Action.WRITE_REQUEST, Action.OWN)
         return structs.replace(query, member=f"{sender.name}/{query.member.replace('/', '-')}")
@@ -150,7 +149,10 @@ class QueueServer:
 
 
 def _lease_or_refill(runner: GraphRunner, task: QueueTask, query: LeaseQuery) -> LeaseResponse:
-    """An attempt to lease sets aside the jobs that have to wait. That makes room for the ones behind them."""
+    """Lease jobs, and refill the mailbox if necessary.
+
+    An attempt to lease sets aside the jobs that have to wait, which makes room for later ones.
+    """
     while True:
         leased = task.lease(query)
         if leased.leases or leased.schema or not query.count:

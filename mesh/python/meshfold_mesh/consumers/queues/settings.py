@@ -18,7 +18,7 @@ from meshfold_native import JobTable
 
 __all__ = ("QueueSettings",)
 
-#: The pauses add up to a quarter of an hour, so jobs outlast an outage of what they need.
+#: The backoffs add up to 15 minutes, so that jobs survive an outage of a service that they depend on.
 DEFAULT_RETRY: Final = Retry(20, backoff=1.0, backoff_max=60.0)
 #: Leases in the table never end by time: the host ends those of silent consumers.
 _ENDLESS_S: Final = 1e9
@@ -28,7 +28,7 @@ _MIB: Final = 1024 * 1024
 JOBS_BYTES: Final = 2 * _MIB
 JOBS_BYTES_MAX: Final = 16 * _MIB
 CAPACITY_MAX: Final = 16_384
-#: So many jobs that wait for their time do not count towards the capacity.
+#: Up to this many delayed jobs do not count towards the capacity.
 DELAYED_MAX: Final = 4096
 #: Room in the state for the metadata of a job, and for new jobs and results.
 ENTRY_BYTES: Final = 512
@@ -37,7 +37,7 @@ BATCHES_BYTES: Final = 8 * _MIB
 
 @dataclass(frozen=True, slots=True)
 class QueueSettings:
-    """The arguments of `Node.queue`, which says what they raise."""
+    """The arguments of `Node.queue`, which documents their errors."""
 
     name: str
     jobs: Route[Any]

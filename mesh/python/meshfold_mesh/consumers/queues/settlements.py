@@ -1,4 +1,4 @@
-"""Sends the outcomes of a consumer's jobs to the host: in batches, in order, and until they are answered."""
+"""Sends the outcomes of a consumer's jobs to the host in ordered batches, and retries until it responds."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _ApiResponse = concurrent.futures.Future[SettleResponse]
 
 
 def reject_in_loop(loop: asyncio.AbstractEventLoop, instead: str) -> None:
-    """Return if this thread may wait for the node.
+    """Check that this thread may block while it waits for the node.
 
     :raises WiringError: if it runs the node's event loop
     """
@@ -40,13 +40,15 @@ def reject_in_loop(loop: asyncio.AbstractEventLoop, instead: str) -> None:
 
 
 class Settlement:
-    """An outcome on its way to the queue.
+    """The pending outcome of a job. You can await it, or call `result`, to wait until it is committed.
 
-    Await it, or call `result`, to know that it is committed. You need not.
+    Waiting is optional. Both forms raise these errors:
 
-    Both raise `LeaseExpired` if the lease had ended before: the job was cancelled or is delivered again, and
-    this result is dropped. They raise `EncodeError` if the queue has refused the result, and
-    `TransportClosed` if the consumer was closed before the queue answered, so that the outcome is unknown.
+    - `LeaseExpired` if the lease had already ended, because the job was cancelled or is being redelivered.
+      The result is then dropped.
+    - `EncodeError` if the queue rejected the result.
+    - `TransportClosed` if the consumer was closed before the queue responded, in which case the outcome is
+      unknown.
     """
 
     __slots__ = ("_answer", "_event", "_loop", "_ticket")
@@ -68,30 +70,30 @@ class Settlement:
 
     @property
     def answered(self) -> bool:
-        """Whether `result` would return or raise at once."""
+        """Whether the outcome is known, so that `result` would not block."""
         return self._answer.done()
 
     @property
     def counted(self) -> bool:
-        """Whether `result` would return at once."""
+        """Whether the outcome was committed, so that `result` would return immediately."""
         if not self.answered or self._answer.exception() is not None:
             return False
         settled = self._answer.result()
         return self._ticket not in settled.expired and self._ticket not in settled.refused
 
     def when_answered(self, callback: Callable[[], None]) -> None:
-        """Have a function called in the node's event loop once this is `answered`."""
+        """Register a callback that runs in the node's event loop once the settlement is `answered`."""
         self._answer.add_done_callback(lambda _: self._loop.call_soon_threadsafe(callback))
 
     def __await__(self) -> Generator[Any, None, None]:
         self._check((yield from asyncio.wrap_future(self._answer).__await__()))
 
     def result(self, timeout: Duration | None = None) -> None:
-        """Wait without asyncio.
+        """Block until the outcome is committed.
 
-        :param timeout: how long to wait; None waits without limit
-        :raises TransportTimeout: if the queue has not answered in time; the outcome is still sent
-        :raises WiringError: in the node's event loop
+        :param timeout: how long to wait; None waits indefinitely
+        :raises TransportTimeout: if the queue does not respond in time; the outcome is still sent
+        :raises WiringError: if it is called in the node's event loop
         """
         timeout = None if timeout is None else to_seconds(timeout, "timeout")
         reject_in_loop(self._loop, "await the settlement")
@@ -145,7 +147,7 @@ class Settlements:
         self.committed = self.expired = 0
 
     def add(self, incarnation: bytes, outcome: Outcome, event: Event[Any]) -> Settlement:
-        """Send an outcome soon. May be called from any thread.
+        """Queue an outcome for sending. Thread-safe.
 
         :raises MeshfoldError: the error that ended the consumer
         """
@@ -155,7 +157,7 @@ class Settlements:
             batch = self._batches[-1] if self._batches else None
             if batch is None or not batch.open or batch.incarnation != incarnation:
                 self._batches.append(batch := _Batch(incarnation))
-                # A caller that stops waiting must not cancel the answer of the others.
+                # A caller that stops waiting must not cancel the response for the others.
                 batch.answer.set_running_or_notify_cancel()
                 self._loop.call_soon_threadsafe(self._wake.set)
             batch.outcomes.append(outcome)
@@ -171,7 +173,7 @@ class Settlements:
         return Settlement.too_late(ticket, event, self._loop)
 
     async def run(self) -> None:
-        """Send until cancelled, or until the host refuses."""
+        """Send until cancelled, or until the host rejects."""
         member = self._member
         number = 0
         while True:
@@ -200,19 +202,19 @@ class Settlements:
                 batch.answer.set_result(settled)
 
     async def flush(self) -> None:
-        """Return when all outcomes so far are answered."""
+        """Wait until the host has responded to all outcomes so far."""
         if self._batches:
             await asyncio.wrap_future(self._batches[-1].answer)
 
     async def flush_returns(self) -> None:
-        """Return when the host knows of all jobs that were returned so far."""
+        """Wait until the host knows of all jobs that were returned so far."""
         with self._lock:
             answers = [batch.answer for batch in self._batches if batch.returns_jobs]
         if answers:
             await asyncio.wrap_future(answers[-1])
 
     def end(self, error: BaseException) -> None:
-        """Let all waiting and later outcomes fail."""
+        """Fail all pending and future outcomes."""
         with self._lock:
             self._error = self._error or error
             while self._batches:

@@ -1,4 +1,4 @@
-"""`WorkQueue`: a queue as a node that has declared it sees it."""
+"""`WorkQueue`: the handle for a queue on a node that has declared it."""
 
 from __future__ import annotations
 
@@ -29,14 +29,15 @@ __all__ = ("WorkQueue",)
 
 T = TypeVar("T")
 
-#: Consumers of one queue on one node. Each has two open queries, and a host works on 64 of one node.
+#: Maximum number of consumers per queue and node. Each has two open requests, and a host serves 64 per node
+#: at a time.
 CONSUMERS_MAX: Final = 16
 
 
 class WorkQueue(Consumer, Generic[T]):
-    """A queue of jobs across nodes.
+    """A job queue whose workers can run on any node. `Node.queue` returns one.
 
-    Made by `Node.queue`. With `host=False` it has no tasks and no counters: see `snapshot`.
+    With `host=False`, it has no tasks and no counters. Use `snapshot` instead.
     """
 
     def __init__(
@@ -70,7 +71,7 @@ class WorkQueue(Consumer, Generic[T]):
 
     @property
     def counters(self) -> dict[str, Any]:
-        """Those of `QueueSnapshot`."""
+        """The same counters as in `QueueSnapshot`."""
         return Counter() if self._hosted is None else self._hosted.counters
 
     @property
@@ -100,21 +101,21 @@ class WorkQueue(Consumer, Generic[T]):
         prefetch: int = 0,
         job_timeout: Duration | None = None,
     ) -> QueueConsumer[T]:
-        """Join a consumer group.
+        """Join a consumer group, and return the new consumer.
 
-        :param group: None: a group of its own in the mode `mpmc_replicated`,
-            else the first of the queue's groups
-        :param name: the start of the member's name in listings
-        :param prefetch: how many jobs are leased in advance, up to 1024. This makes short jobs much faster.
-            They use up no attempt while they wait, and go back to the queue if none is taken during the
-            `job_lease` of the queue
-        :param job_timeout: the time after which a running job counts as failed, so that another
-            worker gets it. It is noticed within two seconds, and does not interrupt your code. None:
-            a job may take any time
-        :raises GrantDenied: without PAYLOAD_OPEN on the jobs,
-            or without WRITE_REQUEST or OWN on the routes of the queue
-        :raises WiringError: for a prefetch or a timeout out of range, more than 16 consumers on this node, or
-            if the queue is closed
+        :param group: the group to join. Defaults to a separate group in the mode `mpmc_replicated`, and
+            otherwise to the queue's first group
+        :param name: the prefix of the member's name in listings
+        :param prefetch: how many jobs to lease in advance, up to 1024. This makes short jobs much faster.
+            Prefetched jobs use no attempt while they wait, and return to the queue if none is taken within
+            the queue's `job_lease`
+        :param job_timeout: the time after which a running job counts as failed and is redelivered to another
+            worker. The timeout is detected within two seconds, and does not interrupt your code. By default
+            there is no limit
+        :raises GrantDenied: without PAYLOAD_OPEN on the jobs, or without WRITE_REQUEST or OWN on the routes
+            of the queue
+        :raises WiringError: if `prefetch` or `job_timeout` is out of range, this node would have more than 16
+            consumers, or the queue is closed
         """
         job_timeout = None if job_timeout is None else to_seconds(job_timeout, "job_timeout")
         settings = self._settings
@@ -146,9 +147,9 @@ class WorkQueue(Consumer, Generic[T]):
             return self._consumers[-1]
 
     def snapshot(self, timeout: Duration = 10.0) -> Reply[QueueSnapshot]:
-        """Return the present state of the queue.
+        """Return the current state of the queue.
 
-        The reasons of dead letters need PAYLOAD_OPEN on the jobs, without caveats.
+        Seeing the reasons of dead letters requires PAYLOAD_OPEN on the jobs, without caveats.
 
         :param timeout: how long to wait
         :raises TransportTimeout: if no node runs the queue
@@ -158,23 +159,24 @@ class WorkQueue(Consumer, Generic[T]):
         return Reply(self._host.snapshot(timeout), self._scope.loop)
 
     def redrive(self, jobs: Iterable[str] | None = None, *, timeout: Duration = 10.0) -> Reply[int]:
-        """Deliver dead letters again, with the same ids, to the groups in which they failed.
+        """Redeliver dead letters to the groups in which they failed, and return their number.
 
-        Return their number.
+        The jobs keep their ids, go to the end of the queue, and restart at attempt 1. Jobs that cannot be
+        converted to the current schema remain dead letters.
 
-        They go to the end of the queue, and their attempts begin at 1.
-        Those that cannot be converted to the present schema stay.
-
-        :param jobs: the ids of up to 1,000 jobs; None for all
+        :param jobs: the ids of up to 1,000 jobs, or None for all
         :param timeout: how long to wait
-        :raises TransportTimeout: if no node runs the queue, or it holds more jobs than its capacity,
-            as after a redrive
+        :raises TransportTimeout: if no node runs the queue, or it holds more jobs than its capacity, as it
+            can after a redrive
         :raises GrantDenied: without OWN or KEY_ADMIN on the routes of the queue
         """
         return Reply(self._change_letters("redrive", jobs, to_seconds(timeout, "timeout")), self._scope.loop)
 
     def discard(self, jobs: Iterable[str] | None = None, *, timeout: Duration = 10.0) -> Reply[int]:
-        """Remove dead letters for good. Return their number. Takes and raises what `redrive` does."""
+        """Delete dead letters permanently, and return their number.
+
+        See `redrive` for parameters and errors.
+        """
         return Reply(self._change_letters("discard", jobs, to_seconds(timeout, "timeout")), self._scope.loop)
 
     async def _change_letters(
@@ -183,11 +185,12 @@ class WorkQueue(Consumer, Generic[T]):
         return (await self._host.change_letters(action, jobs, timeout_s)).letters
 
     def cancel(self, jobs: Iterable[str], *, timeout: Duration = 10.0) -> Reply[int]:
-        """Remove jobs for all groups, whether they wait, run or are dead letters. Return how many were found.
+        """Remove jobs for all groups, whether waiting, running or dead letters, and return how many were
+        found.
 
         A running job is not interrupted: its `lost` becomes True, and its outcome is dropped. The queue
-        remembers the newest 10,000 ids that it did not find, and removes those jobs when it reads them
-        from the route.
+        remembers the newest 10,000 ids that it did not find, and removes those jobs when it reads them from
+        the route.
 
         :param jobs: the ids of the jobs, which are those of their events
         :param timeout: how long to wait
@@ -198,23 +201,21 @@ class WorkQueue(Consumer, Generic[T]):
         return Reply(self._host.cancel(jobs, timeout), self._scope.loop)
 
     def purge(self, *, timeout: Duration = 10.0) -> Reply[int]:
-        """Remove all jobs as `cancel` does, with the dead letters and those that wait in the route.
+        """Remove all jobs as `cancel` does, and return their number.
 
-        Return their number.
+        This includes the dead letters and the jobs that are still waiting in the route. Jobs that are
+        published during the call may also be removed. Other readers of the route are not affected.
 
-        Jobs that are published during the call may be removed too.
-        Other readers of the route keep their events.
-
-        :param timeout: the time without progress
-        :raises TransportTimeout: if no node runs the queue, or it cannot read its route.
-            Some jobs may be removed
+        :param timeout: how long the purge may make no progress
+        :raises TransportTimeout: if no node runs the queue, or it cannot read its route. Some jobs may have
+            been removed
         :raises GrantDenied: without OWN or KEY_ADMIN on the routes of the queue
         """
         timeout = to_seconds(timeout, "timeout")
         return Reply(self._host.purge(timeout), self._scope.loop)
 
     def close(self) -> Reply[None]:
-        """Close this node's consumers, and let another node run the queue. Its jobs stay. Idempotent."""
+        """Close this node's consumers, and let another node run the queue. The jobs are kept. Idempotent."""
         return Reply(self._close(), self._scope.loop)
 
     async def _close(self) -> None:
