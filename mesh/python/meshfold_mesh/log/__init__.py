@@ -1,6 +1,6 @@
-"""Durable routes on JetStream. README.md has the terms and the rules.
+"""Durable routes on JetStream. README.md defines the terms and the invariants.
 
-The names are loaded when they are first used, because every node imports `lazy_log`.
+The exported names are imported on first use, because every node imports `lazy_log`.
 """
 
 from importlib import import_module

@@ -86,12 +86,13 @@ __all__ = ("DurableLog",)
 
 #: A larger batch is stored in chunks.
 INLINE_BYTES_MAX: Final = 640 * 1024
-#: The voters are asked for the generation at most once in this time, however many routes there are.
+#: The voters are queried for the generation at most once in this interval, regardless of the number of
+#: routes.
 GENERATION_MS: Final = 2_000
-#: Declarations that are under way at once. The voters answer one after the other,
-#: so more would only time out.
+#: Maximum number of concurrent declarations. The voters process them sequentially, so more would only time
+#: out.
 DECLARING_MAX: Final = 16
-#: What an entry takes in the stream besides its route's address and its data, at most.
+#: The maximum overhead of an entry in the stream, beyond its route's address and its data.
 ENTRY_OVERHEAD_BYTES: Final = 384
 
 _log = get_logger("meshfold.mesh")
@@ -99,7 +100,7 @@ _log = get_logger("meshfold.mesh")
 
 @dataclass
 class _KnownGeneration:
-    """The last answer of the voters, which all routes share."""
+    """The last response of the voters, which all routes share."""
 
     text: str = ""
     asked_ms: int = -GENERATION_MS
@@ -108,7 +109,7 @@ class _KnownGeneration:
 
 @dataclass
 class _LocalParts:
-    """What a log has on its own node."""
+    """The node-local components of a log."""
 
     #: for the tasks of log readers
     scope: Scope
@@ -149,7 +150,7 @@ class DurableLog:
         self.jetstream = JetStream(me, connection)
         self.downlink = Downlink(connection.transport, partial(voters.ask_once, DURABLE_PULL))
         self.proofs = Proofs(me.clock, trust.directory, trust.book, trust.starts, voters)
-        #: of `append`
+        #: The last entries that `append` has stored.
         self.last_entries = LastEntries(self.jetstream, self.proofs, me.identity.tag)
         self.opener = StoredFrameOpener(
             me=me,
@@ -162,11 +163,11 @@ class DurableLog:
             earlier_keys=earlier_keys,
         )
         self._sites = SiteFrames(trust.directory, sealing, Vouchers(voters))
-        #: the last query `durable_declare` of each route, and its answer
+        #: The last `durable_declare` request of each route, and its response.
         self._declared: dict[str, tuple[DeclareRoute, DeclareResponse]] = {}
         self._generation = _KnownGeneration()
         self._local = _LocalParts(scope, LocalOutboxes(me, sealing))
-        #: that of this node, and in a link's node one for each site
+        #: The tracker of this node and, on a link node, one for each site.
         self._quota_trackers: dict[str, QuotaTracker] = {}
 
     def _quota_tracker(self, address: str) -> QuotaTracker:
@@ -183,7 +184,7 @@ class DurableLog:
         return self._local.outboxes
 
     def on_acknowledged(self, take: Callable[[AcknowledgeRequest], bool]) -> None:
-        """Let a function take what `acknowledge` has for this node itself."""
+        """Register the function that receives the acknowledgements addressed to this node itself."""
         self._local.on_acknowledged = take
 
     @property
@@ -198,18 +199,18 @@ class DurableLog:
         retention: Retention,
         token: Token | None = None,
     ) -> DeclareResponse:
-        """Tell the voters that this node stores a route, and how long it should be kept.
+        """Declare to the voters that this node stores a route, and with which retention.
 
-        That never shortens its retention.
+        A declaration never shortens its retention.
 
         :raises GrantDenied: if this node holds no grant with OWN on the route
         :raises ConfigError: if the server has no JetStream
         :raises StoreUnavailable: if it cannot create the stream
-        :raises WiringError: if the route is stored with a delivery guarantee or election that does not fit
+        :raises WiringError: if the route is stored with a delivery guarantee or election that is incompatible
         :raises SchemaMismatch: if its schema is not compatible with an earlier one of the same version
-        :raises Fenced: if a writer has shown a newer token
+        :raises Fenced: if a writer has presented a newer token
         :raises TooLarge: if the records of this member would exceed its quota at the voters
-        :raises TransportTimeout, NoQuorum: if the voters or the broker do not answer
+        :raises TransportTimeout, NoQuorum: if the voters or the broker do not respond
         """
         await self._connection.wait_for_login()
         await self._rule.declare_keys(route)
@@ -259,7 +260,7 @@ class DurableLog:
     async def wait_for_stamp(self, route: Route[Any]) -> int:
         """Return a timestamp for `seal` as soon as there is one.
 
-        :raises GrantDenied: if this node does not own the route any more
+        :raises GrantDenied: if this node no longer owns the route
         """
         while (stamp := self.stamp(route)) is None:
             self.require_ownership(route)
@@ -267,11 +268,11 @@ class DurableLog:
         return stamp
 
     def require_only_copy(self) -> None:
-        """:raises FrameRejected: while this node runs twice, and if an operator has refused this copy"""
+        """Raise `FrameRejected` while this node runs twice, or if an operator has rejected this copy."""
         self._trust.require_only_copy()
 
     def require_ownership(self, route: Route[Any]) -> None:
-        """:raises GrantDenied: if this node does not own the route any more"""
+        """Raise `GrantDenied` if this node no longer owns the route."""
         self._trust.require(Action.OWN, route)
 
     def seal(
@@ -318,9 +319,9 @@ class DurableLog:
         return [frame.whole() for frame in frames]
 
     async def require_room(self, route: Route[Any], sizes: Sequence[int]) -> None:
-        """Return if entries of these sizes fit into this node's quota together.
+        """Check that entries of these sizes fit into this node's quota together.
 
-        Raises as `QuotaTracker.require`.
+        It raises the errors of `QuotaTracker.require`.
         """
         await self._quota_tracker(route.address).require(
             route.address, sum(_stored_bytes(route, size) for size in sizes)
@@ -329,10 +330,10 @@ class DurableLog:
     async def store(
         self, route: Route[Any], data: bytes, events: int, declared: DeclareResponse, subject: str = ""
     ) -> tuple[int, bytes]:
-        """Try once to store an entry with so many events. Return its number and digest.
+        """Try once to store an entry with the given number of events. Return its number and digest.
 
-        :raises GrantDenied: if this node does not own the route any more
-        :raises MeshfoldError: as `JetStream.request` and `QuotaTracker.require`
+        :raises GrantDenied: if this node no longer owns the route
+        :raises MeshfoldError: the same as for `JetStream.request` and `QuotaTracker.require`
         """
         self.require_ownership(route)
         size_bytes = _stored_bytes(route, len(data))
@@ -352,7 +353,10 @@ class DurableLog:
     async def store_with_retries(
         self, route: Route[Any], frames: Sequence[bytes], declared: DeclareResponse, subject: str = ""
     ) -> tuple[int, bytes]:
-        """Try until the broker takes frames as one entry, or refuses them. Returns and raises as `store`."""
+        """Retry until the broker accepts or rejects the frames as one entry.
+
+        See `store` for the result and errors.
+        """
         while True:
             try:
                 return await self.store(route, pack(frames), events_in(frames), declared, subject)
@@ -364,18 +368,18 @@ class DurableLog:
     async def append(
         self, route: Route[Any], batch: Sealable, *, origin: Origin | None = None, token: int = 0
     ) -> int:
-        """Seal and store a batch.
+        """Encrypt, sign and store a batch.
 
         Return the number of its first entry when the broker has acknowledged all of it.
 
-        It tries until it is cancelled. No copy is kept: see `generation` and `last_entries`.
-        The payload section must not be empty.
+        It retries until it is cancelled. No copy is kept: see `generation` and `last_entries`. The payload
+        section must not be empty.
 
         :param origin: the producer of the events, if that is not this node
         :param token: a fencing token for the readers
         :raises StoreDamaged: once, if the broker has lost its stream; the next call writes to the new one
         :raises StoreUnavailable: if the store is full, or this node is at its quota
-        :raises GrantDenied: if this node does not own the route any more
+        :raises GrantDenied: if this node no longer owns the route
         :raises TooLarge: if the batch has more than 64 MiB
         :raises WiringError: if the route was not declared, or the payload section is empty
         """
@@ -399,7 +403,7 @@ class DurableLog:
         return numbers[0]
 
     def entries(self, routes: Sequence[Route[Any]], offset: ReaderOffset | None = None) -> EntryReader:
-        """Return a reader of the entries of routes as they are stored: sealed, and not verified."""
+        """Return a reader of the entries of routes as they are stored: encrypted and unverified."""
         start = offset or ReaderOffset()
 
         async def create(inbox: str, after: StreamOffset) -> FollowResponse:
@@ -475,15 +479,18 @@ class DurableLog:
         return LogReader(broker, merged)
 
     async def state(self, route: Route[Any]) -> RouteState | None:
-        """Return what the voters know of a route; None if it is not durable. Raises as `VoterClient.ask`."""
+        """Return what the voters know of a route; None if it is not durable.
+
+        It raises the errors of `VoterClient.ask`.
+        """
         return (await self._voters.ask(DURABLE_STATE, RouteStateQuery(route.address))).state
 
     async def awaits_newer_program(self, batch: Batch) -> bool:
-        """Return whether a reader should wait before a batch whose schema it cannot read,
-        instead of giving it up.
+        """Return whether a reader should wait before a batch whose schema it cannot read, instead of
+        discarding it.
 
-        It should while the producers have a higher version,
-        and the writer of the batch is still one of them. Raises as `state`.
+        It should while the producers have a higher version, and the writer of the batch is still one of them.
+        It raises the errors of `state`.
         """
         route = batch.route
         if batch.sender == self._me.identity.tag and not self.policy_sync.hears_voters:
@@ -499,15 +506,15 @@ class DurableLog:
     async def routes(self, patterns: Sequence[str] = (">",)) -> list[ListedRoute]:
         """Return the durable routes that match patterns, and that this node may read.
 
-        Raises as `VoterClient.ask`.
+        It raises the errors of `VoterClient.ask`.
         """
         ask = partial(self._voters.ask, DURABLE_ROUTES)
         return [listed for pattern in patterns for listed in await list_routes(ask, pattern)]
 
     async def generation(self, route: Route[Any]) -> str:
-        """Return a text that changes when the voters find that the broker has lost data.
+        """Return a string that changes when the voters find that the broker has lost data.
 
-        Raises as `VoterClient.ask`.
+        It raises the errors of `VoterClient.ask`.
         """
         known = self._generation
         async with known.asking:
@@ -529,7 +536,7 @@ class DurableLog:
 
         :param generation: the one that the number is from; None takes that of the last declaration
         :param mark: see `RouteState.mark`
-        :raises MeshfoldError: as `declare`
+        :raises MeshfoldError: the same as for `declare`
         """
         query, declared = self._declaration(route)
         trim = TrimRequest(route.address, before_seq, generation or declared.generation, mark)
@@ -548,13 +555,13 @@ class DurableLog:
         snapshot: int = 0,
         partitions: AcknowledgingPartitions | None = None,
     ) -> bool:
-        """Tell a producer that its events up to a number have reached a level.
+        """Notify a producer that its events up to a number have reached a level.
 
         Nothing happens if it is not a node.
 
         :param snapshot, partitions: see `AcknowledgeRequest`
         :returns: `AcknowledgeResponse.is_awaited`
-        :raises TransportTimeout: if it does not answer
+        :raises TransportTimeout: if it does not respond
         """
         identity = self._trust.directory.lookup(producer)
         query = AcknowledgeRequest(route.address, incarnation, seq, level, snapshot, partitions)

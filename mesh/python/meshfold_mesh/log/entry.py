@@ -1,7 +1,7 @@
-"""Entries: the messages of a durable route in the stream. docs/reference/wire.md describes their bytes.
+"""Entries: the messages of a durable route in the stream. docs/reference/wire.md describes their format.
 
-An entry has one or more frames of one writer. Its label is a NATS header, from which the voters count and
-countersign it without receiving the frames.
+An entry contains one or more frames from one writer. Its label is a NATS header, which lets the voters count
+and countersign the entry without receiving the frames.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ class EntryHeader(NamedTuple):
 
     token: int = 0
     origin: Origin | None = None
-    #: of the batch's schema, if the voters did not have it when the frame was sealed
+    #: The description of the batch's schema, if the voters did not have it when the frame was created.
     description: bytes = b""
 
     def wrap(self, meta: bytes) -> bytes:
@@ -135,7 +135,7 @@ class EntryHeader(NamedTuple):
 
 
 def pack(frames: Iterable[bytes]) -> bytes:
-    """Join frames, each behind its length."""
+    """Join frames, each prefixed with its length."""
     return b"".join(part for frame in frames for part in (len(frame).to_bytes(4), frame))
 
 
@@ -195,8 +195,9 @@ def is_for_reader(header: Header, *, payloads: bool) -> bool:
 
 @lru_cache(TICKETS_CACHED)
 def _keyed(ticket: bytes) -> hmac.HMAC:
-    """`hmac.digest` would release the interpreter lock,
-    and an entry would wait for the thread of the disk.
+    """Return a keyed HMAC.
+
+    `hmac.digest` would release the interpreter lock, so an entry would have to wait for the disk thread.
     """
     return hmac.new(ticket, digestmod="sha256")
 
@@ -208,9 +209,9 @@ def ticket_for(secret: bytes, writer: bytes) -> bytes:
 
 
 class EntryLabel(NamedTuple):
-    """Says who stored a message.
+    """Identifies who stored a message.
 
-    Its MAC keeps others from using up the space of a route; readers do not rely on it.
+    Its MAC prevents other nodes from using up the space of a route. Readers do not rely on it.
     """
 
     writer: bytes
@@ -219,7 +220,7 @@ class EntryLabel(NamedTuple):
     number: int
     events: int
     digest: bytes
-    #: that of the writer's process, so that a refused copy of the node gets no attestation
+    #: The incarnation of the writer's process, so that a rejected copy of the node gets no attestation.
     incarnation: bytes = bytes(8)
 
     def encode(self, ticket: bytes, subject: str, size_bytes: int) -> str:

@@ -1,7 +1,4 @@
-"""`LazyLog`: assembles the durable routes of a node when they are first used.
-
-A node that uses none starts faster.
-"""
+"""Creates the components for durable routes on first use, so that a node without any starts faster."""
 
 from __future__ import annotations
 

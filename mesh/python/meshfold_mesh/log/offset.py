@@ -1,6 +1,6 @@
-"""`ReaderOffset`: how far a reader has come.
+"""`ReaderOffset`: the progress of a reader.
 
-The event numbers decide what is new; the place in the stream only saves time.
+The events' sequence numbers determine what is new. The position in the stream is only an optimization.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ __all__ = (
     "UnfinishedRange",
 )
 
-#: Incarnations that an offset remembers. Beyond that it forgets the one that has been silent longest.
+#: Maximum number of incarnations in an offset. Beyond that, the one that has been silent longest is evicted.
 SOURCES_MAX: Final = 4096
-#: Gaps of one incarnation that can still be filled. Beyond that the oldest is given up.
+#: Maximum number of gaps per incarnation that can still be filled. Beyond that, the oldest is abandoned.
 GAPS_MAX: Final = 256
-#: The source route tag + this + sender has no event numbers,
-#: but the times of that sender's frames with an origin.
+#: A source named route tag + this + sender holds no sequence numbers, but the times of that sender's frames
+#: that have an origin.
 TIMES: Final = b"times of"
-#: The source route tag + this + producer has the times of that producer's earlier runs,
-#: whose numbers are forgotten.
+#: A source named route tag + this + producer holds the times of that producer's earlier runs, whose sequence
+#: numbers were evicted.
 EARLIER_RUNS: Final = b"runs of "
 #: The newest runs of one producer whose numbers an offset keeps.
 RUNS_MAX: Final = 4
@@ -53,9 +53,9 @@ class SequenceRanges(msgspec.Struct, array_like=True):
     #: the hybrid clock of its writer at the earliest and at the latest batch
     first_hlc: int = 0
     last_hlc: int = 0
-    #: the lowest number that was read and has to come again; 0 if there is none
+    #: The lowest number that was read and has to be read again, or 0 if there is none.
     unfinished: int = 0
-    #: whether a skip has left out the events after these, so that the next gap is no loss
+    #: Whether a seek has skipped the following events, so that the next gap is not a loss.
     is_skipped: bool = False
 
     @property
@@ -111,9 +111,9 @@ class SequenceRanges(msgspec.Struct, array_like=True):
 
 
 class PassedCount(msgspec.Struct, array_like=True, frozen=True):
-    """How many events of a route are behind a reader, counted as the voters count them.
+    """The number of a route's events that a reader has passed, counted in the same way as by the voters.
 
-    So it learns how many it has never seen.
+    The reader uses it to determine how many events it has never seen.
     """
 
     #: of the stream; empty for a reader that began before the route was stored
@@ -147,14 +147,14 @@ class UnfinishedRange(NamedTuple):
 
 
 class ReaderOffset(msgspec.Struct, array_like=True):
-    """Where a reader continues. It stays valid when the broker loses data and is refilled."""
+    """The point from which a reader continues. It remains valid if the broker loses data and is refilled."""
 
     #: the last entry that was read completely
     stream_offset: StreamOffset = StreamOffset()
     #: where the reader began, by the broker's clock: 0 at the first entry;
     #: None at the newest, until the voters have named it
     since_ns: int | None = 0
-    #: by route tag + producer + incarnation, the one that was heard last at the end
+    #: Keyed by route tag + producer + incarnation, with the most recently seen source last.
     sources: dict[bytes, SequenceRanges] = {}
     #: by address. A route is missing until the reader has come to an entry whose count it knows
     passed: dict[str, PassedCount] = {}
@@ -183,8 +183,8 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         return seen
 
     def is_of_earlier_run(self, source: bytes, hlc: int) -> bool:
-        """Return whether a batch of a source, sealed at this time,
-        belongs to a run that was read and then forgotten.
+        """Return whether a batch with this timestamp belongs to a run of the source that was read and then
+        evicted.
         """
         return source not in self.sources and self.has(source[:8] + EARLIER_RUNS + source[8:16], hlc, hlc)
 
@@ -249,7 +249,7 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         return passed and msgspec.structs.replace(passed, events=max(0, passed.events + ahead - again))
 
     def lag(self, route: Route[Any], state: RouteState) -> int | None:
-        """Return how many events of a route were stored behind this offset, also expired ones.
+        """Return how many events of a route were stored after this offset, including expired ones.
 
         None if that is not known.
         """
@@ -262,7 +262,7 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         return ReaderOffset(since_ns=min(since_ns, next_ns), missed=self.missed)
 
     def skipped_to(self, since_ns: int) -> ReaderOffset:
-        """Return the offset after a skip to a later time.
+        """Return the offset after a forward seek to a time.
 
         It keeps the numbers that came from the outboxes of its node, because the broker may store their
         events after that time.

@@ -1,4 +1,4 @@
-"""How a durable route is stored and read."""
+"""The options for storing and reading a durable route."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class ShareOptions:
 
 
 def require_durable(route: Route[Any], consequence: str) -> None:
-    """Return if a route is declared as durable.
+    """Check that a route is declared as durable.
 
     :param consequence: ends the sentence "ROUTE is live, so ..."
     :raises WiringError: if it is live
@@ -89,9 +89,9 @@ class ReadOptions:
             raise WiringError(f"since={since!r} is not a place in a route", fix=fix, item="since")
 
     def check_fit(self, route: Route[Any]) -> None:
-        """Return if a route can be read with these options.
+        """Check that a route can be read with these options.
 
-        :raises WiringError: if it has placeholders, and they ask for latest values
+        :raises WiringError: if the route has placeholders, and the options request latest values
         """
         if route.placeholders and self.delivery == "latest":
             raise WiringError(

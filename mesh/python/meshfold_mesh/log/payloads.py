@@ -1,7 +1,8 @@
-"""`StoredPayloads`: lazy payloads at the broker, so that they can be opened while their owner is offline.
+"""Stores lazy payloads at the broker, so that they can be opened while their owner is offline.
 
-Each chunk is one sealed frame on a subject of its own, which readers of the route's events do not get.
-To fetch it, a reader asks a voter, who checks the grant and lets the broker send it to the reader.
+Each chunk is one encrypted frame on a separate subject, which readers of the route's events do not receive.
+To fetch a chunk, a reader sends a request to a voter, which checks the grant and has the broker deliver the
+chunk to the reader.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class _Message(msgspec.Struct):
 
 
 class _Delivery(msgspec.Struct):
-    """The broker's answer to a request for a message."""
+    """The broker's response to a request for a message."""
 
     message: _Message
 
@@ -125,9 +126,10 @@ class StoredPayloads:
     async def fetch(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart | None:
         """Return a chunk as its producer stored it, or None if the store does not have it.
 
-        :raises GrantDenied: if this node may not open it, or got its right after the payload was stored
+        :raises GrantDenied: if this node may not open it, or received its permission after the payload was
+            stored
         :raises PayloadGone: if its key was shredded
-        :raises MeshfoldError: as `VoterClient.ask` and `JetStream.request`
+        :raises MeshfoldError: the same as for `VoterClient.ask` and `JetStream.request`
         """
         name = chunk_id(event.producer, query)
         after = 0

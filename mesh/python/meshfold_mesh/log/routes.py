@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 __all__ = ("DurableRoutes",)
 
-#: Live readers never hold a durable route up.
+#: Live readers never apply backpressure to a durable route.
 LIVE_FLOW: Final = FlowPolicy("isolate", None, "none", "queued", "drop_oldest")
 
 
@@ -242,26 +242,26 @@ class DurableRoutes:
     async def read_past(
         self, route: Route[Any], span: TimeSpan, take: TakeEvents, timeout_s: float
     ) -> list[Gap]:
-        """Give a function the stored events of a span of time, and return the gaps. See `Node.history`."""
+        """Pass the stored events of a time span to a function, and return the gaps. See `Node.history`."""
         from meshfold_mesh.log.subscriptions.history_reader import HistoryReader
 
         if not self._trust.allows(Action.OWN, route):
             self._trust.require(Action.PAYLOAD_OPEN, route)
         for share in list(self._shares.values()):
             if share.state != "closed" and route.addr.covers(share.route.addr):
-                # So a node finds what it has just published.
+                # This lets a node find what it has just published.
                 await share.reached("broker", timeout_s)
         return await HistoryReader(self.log, self._diagnostics.refusals.reject, route, span).run(
             take, timeout_s
         )
 
     def attributions(self) -> list[RouteAttribution]:
-        """Return those of the shared routes. Any thread may call it."""
+        """Return the attributions of the shared routes. Thread-safe."""
         return [share.attribution for share in list(self._shares.values())]
 
     async def wait_for_outputs(self, addresses: Collection[str], *, at_broker: bool) -> None:
-        """Return when what this node has published on some routes before the call is on its disk,
-        and perhaps at the broker.
+        """Wait until the events published on these routes before the call are on disk and, optionally, at the
+        broker.
         """
         shares = [self._shares[address] for address in addresses if address in self._shares]
         for share in shares:
@@ -326,7 +326,7 @@ class DurableRoutes:
         return bridge
 
     def require_folder(self, route: Route[Any]) -> None:
-        """:raises WiringError: if this process does not own the node's folder, which the route needs"""
+        """Raise `WiringError` if this process does not own the node's folder, which the route needs."""
         if self._me.start_record is None:
             raise WiringError(
                 f"{route.text} needs the folder of {self._me.name}, which this process does not own",
@@ -355,7 +355,7 @@ class DurableRoutes:
 
 
 async def _close_together(bridges: Mapping[str, Bridge]) -> None:
-    """Each may wait some seconds for the broker."""
+    """Close the bridges concurrently, because each may wait several seconds for the broker."""
     await all_of([bridge.close() for bridge in list(bridges.values())])
 
 

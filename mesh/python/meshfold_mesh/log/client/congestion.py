@@ -1,9 +1,8 @@
-"""`CongestionWindow`: limits the bulk data that a node has in flight in one direction of its
-broker connection.
+"""Limits the bulk data that a node has in flight in one direction of its broker connection.
 
-Heartbeats and the answers of voters share that connection, and wait behind whatever is queued in it. The
-window is the measured throughput times a round trip and a short queueing delay. So the connection stays full,
-and little is queued.
+Heartbeats and the voters' responses share that connection, and wait behind whatever is queued on it. The
+window is the measured throughput multiplied by the round-trip time plus a short queueing delay, so the
+connection stays saturated while little is queued.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from typing import Final
 
 __all__ = ("CongestionWindow", "Transfer")
 
-#: The window of a connection that was idle for so many seconds, and its largest size.
+#: The initial window, the idle seconds after which it applies again, and the maximum window.
 INITIAL_BYTES: Final = 64 * 1024
 IDLE_S: Final = 1.0
 WINDOW_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -26,15 +25,15 @@ GROWTH_MAX: Final = 4.0
 #: so longer ones are accepted.
 FAST_BYTES_PER_S: Final = 16_000_000
 FAST_QUEUE_S: Final = 0.4
-#: Transfers that take less than so many round trips, and seconds,
-#: overlap although the window has no room for two.
+#: Transfers that take less than this many round trips and seconds may overlap, even if the window has no room
+#: for two.
 OVERLAP_ROUND_TRIPS: Final = 4
 OVERLAP_S_MAX: Final = 1.0
-#: The round trip is measured on an empty connection again after so many seconds,
-#: or round trips if that is longer.
+#: The round trip is measured on an empty connection again after this many seconds, or round trips if that is
+#: longer.
 MEASURE_S: Final = 5.0
 MEASURE_ROUND_TRIPS: Final = 30
-#: The shortest of so many measurements counts, because other traffic delays some.
+#: The shortest of this many samples is used, because other traffic delays some of them.
 SAMPLES: Final = 8
 
 
@@ -56,10 +55,10 @@ class Transfer:
 class CongestionWindow:
     """Admits transfers in the order of their requests.
 
-    One is always admitted if nothing is in flight, whatever its size.
+    If nothing is in flight, a transfer of any size is admitted.
 
-    :param queue_s: the queueing delay that it aims at
-    :param queue_round_trips: the same in round trips; the longer one counts
+    :param queue_s: the target queueing delay
+    :param queue_round_trips: the same target in round trips; the longer of the two applies
     """
 
     def __init__(self, queue_s: float, queue_round_trips: float) -> None:
@@ -100,9 +99,9 @@ class CongestionWindow:
         return _now() >= self._measure_at
 
     def request(self, admitted: Callable[[], object]) -> None:
-        """Call a function when there is room, which may be at once.
+        """Call a function when there is room, possibly immediately.
 
-        It may call `begin` once, and must not raise.
+        The function may call `begin` once, and must not raise.
         """
         self._waiting.append(admitted)
         self._admit()
@@ -137,9 +136,9 @@ class CongestionWindow:
         return transfer
 
     def record_round_trip(self, transfer: Transfer) -> None:
-        """Record the answer to a small message that was sent just before a transfer.
+        """Record the response to a small message that was sent just before a transfer.
 
-        Only transfers that were alone can show that the round trip has become longer.
+        Only transfers that ran alone can show that the round-trip time has increased.
         """
         sample_s = _now() - transfer.began_at
         if transfer.is_alone or not self._round_trips_s or sample_s < self.round_trip_s:

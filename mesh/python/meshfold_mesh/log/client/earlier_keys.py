@@ -1,6 +1,6 @@
-"""`EarlierKeys`: fetches the key of an epoch that has ended, when a node meets a frame of it.
+"""Fetches the key of a past epoch when a node encounters a frame from that epoch.
 
-The keys stay in memory.
+The keys are kept only in memory.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ __all__ = ("EarlierKeys", "KeyResult")
 
 #: As in `EarlierKey`.
 KeyResult = Literal["given", "before_permission", "gone", "not_ended"]
-#: Refusals that are remembered, so that the frames of one epoch cause one query.
+#: Number of denials that are cached, so that the frames of one epoch cause only one query.
 REFUSALS_MAX: Final = 1024
 
 
 class EarlierKeys:
-    """Asks the voters on behalf of one node."""
+    """Requests earlier keys from the voters on behalf of one node."""
 
     def __init__(self, me: ThisNode, trust: MeshTrust, keyring: Keyring, voters: VoterClient) -> None:
         self._me = me
@@ -35,7 +35,7 @@ class EarlierKeys:
         self._keyring = keyring
         self._voters = voters
         self._refusals: dict[FetchEarlierKey, KeyResult] = {}
-        #: hashes of the grants that this node had when it was refused
+        #: The hashes of the grants that this node held when it was denied.
         self._grants: list[bytes] = []
 
     async def fetch(self, route: Route[Any], key_epochs: bytes, *, payloads: bool) -> KeyResult:
@@ -43,8 +43,8 @@ class EarlierKeys:
 
         After `given`, the keyring has it.
 
-        :raises GrantDenied: if this node has no right to the route now
-        :raises MeshfoldError: as `VoterClient.ask`
+        :raises GrantDenied: if this node currently has no permission for the route
+        :raises MeshfoldError: the same as for `VoterClient.ask`
         """
         keyring = self._keyring
         vector = unpack_vector(key_epochs)
@@ -69,10 +69,11 @@ class EarlierKeys:
         return answer.result
 
     def refusal(self, route: Route[Any], header: Header) -> GrantDenied:
-        """Return the error for a frame from before this node's right."""
+        """Return the error for a frame that predates this node's permission."""
         identity = self._me.identity
         day = time.strftime("%Y-%m-%d", time.gmtime(min(header.hlc >> 16, self._me.clock.now_ms()) // 1000))
-        # A grant to read since a time gives no key that began before, whatever may be replayed.
+        # A grant to read from a given time provides no key that started earlier, regardless of what may be
+        # replayed.
         actions = (Action.META_READ, Action.PAYLOAD_OPEN)
         is_limited = any(self._trust.book.opens_since(identity.tag, action, route.addr) for action in actions)
         reading = " --action META_READ --action PAYLOAD_OPEN" if is_limited else ""

@@ -1,15 +1,15 @@
-"""`EntryReader`: the messages of the stream, in order.
+"""`EntryReader`: reads the messages of the stream in order.
 
-A consumer numbers its deliveries, and sends heartbeats. If a number is missing or it falls silent, the
-reader gets a new one that begins after the last message taken. Flow control is answered when the messages
-before it were taken.
+A JetStream consumer numbers its deliveries and sends heartbeats. If a number is missing or the heartbeats
+stop, the reader creates a new consumer that starts after the last message that it took. The reader responds
+to a flow control message once it has taken the messages before it.
 
-A push consumer sends megabytes before its flow control stops it, which takes minutes on a slow connection. So
-a node reads a backlog from a pull consumer (`Puller`), and only new messages from a push consumer. Each
-consumer has a successor before its last messages are taken, and nothing that has arrived is fetched again.
+A push consumer sends megabytes before flow control stops it, which takes minutes on a slow connection. A node
+therefore reads a backlog from a pull consumer (`Puller`), and only new messages from a push consumer. Each
+consumer gets its successor before its last messages are taken, and nothing that has arrived is fetched again.
 
-The server's flow control does not count the bytes of subjects. So a consumer of subjects that members choose
-has a window of messages as well, which is moved by acknowledgements.
+The server's flow control does not count the bytes of subjects. A consumer of subjects that members can choose
+therefore also has a message window, which acknowledgements advance.
 """
 
 from __future__ import annotations
@@ -39,27 +39,27 @@ __all__ = ("HEARTBEAT_S", "RETRY_S", "UNHEARD_S", "WINDOW_MESSAGES", "EntryReade
 
 #: Seconds between the heartbeats of an idle consumer.
 HEARTBEAT_S: Final = 1.0
-#: A consumer that was silent for so many heartbeats is replaced.
-#: The time in which the connection is busy does not count.
+#: A consumer is replaced after this many missed heartbeats. Time during which the connection is busy does not
+#: count.
 SILENT_BEATS: Final = 3
-#: A push consumer whose messages arrive so many seconds later than they can is replaced when its flow control
-#: has stopped it.
+#: A push consumer whose messages arrive this many seconds later than the minimum is replaced once flow
+#: control has stopped it.
 LATE_S: Final = 1.0
-#: Seconds before a failed request is repeated. The longer pause begins after the time in which a cluster
-#: elects a leader.
+#: Seconds before a failed request is retried. The longer backoff applies after the time that a cluster needs
+#: to elect a leader.
 RETRY_S: Final = 0.1
 RETRY_S_MAX: Final = 0.8
 ELECTION_S: Final = 12.0
 #: Bytes that may wait here, each message counted with 256 more.
 #: The server's flow control normally stops it earlier.
 QUEUE_BYTES_MAX: Final = 96 * 1024 * 1024
-#: Messages on their way from a consumer with a window, and after how many it is moved.
-#: With 64 KiB of subject and of headers each, they are half of what a server buffers for a client.
+#: The window size in messages, and after how many messages the window advances. With 64 KiB of subject and of
+#: headers each, a full window is half of what a server buffers for a client.
 WINDOW_MESSAGES: Final = 256
 WINDOW_STEP: Final = WINDOW_MESSAGES // 4
 #: Milliseconds after a message was stored in which its writer may still be sending a backlog.
 RECENT_MS: Final = 2000
-#: Seconds without a message or a heartbeat after which a reader does not know how far it is behind.
+#: Seconds without a message or a heartbeat after which the reader's lag is unknown.
 UNHEARD_S: Final = 2.5
 #: Both forms of the reply subject of a delivery: number in the stream, number of the delivery, time,
 #: messages left.
@@ -76,19 +76,19 @@ class StreamMessage(NamedTuple):
     subject: str
     data: bytes
     headers: Mapping[str, str]
-    #: messages that were stored behind it when it was sent
+    #: Number of messages that were stored after this one when it was delivered.
     left: int
     headers_bytes: int = 0
 
     @property
     def stream_offset(self) -> StreamOffset:
-        """Its place in the stream."""
+        """The position of the message in the stream."""
         return StreamOffset(self.seq, self.time_ns)
 
     def written_ms(self, frame: int) -> int:
-        """When its writer sealed the frame at an index, in ms since 1970.
+        """Return when the writer created the frame at an index, in milliseconds since the Unix epoch.
 
-        After an outage that is long before it was stored.
+        After an outage, that can be long before the frame was stored.
         """
         stored_ms = self.time_ns // 1_000_000
         try:
@@ -98,11 +98,11 @@ class StreamMessage(NamedTuple):
 
 
 class Lag(NamedTuple):
-    """How far a reader of the store is behind."""
+    """The lag of a store reader."""
 
     #: how long ago its next event was written; 0 if none is known to wait
     lag_s: float = 0.0
-    #: whether the server is silent, so that events may wait of which the reader does not know
+    #: Whether the server is silent, so that there may be events that the reader does not know about.
     lag_unknown: bool = False
 
 
@@ -155,7 +155,8 @@ class _Consumer:
     def receive(self, message: Message, now_s: float) -> None:
         self._arrived.set()
         self.broken |= self.size_bytes + 256 * len(self.queue) > QUEUE_BYTES_MAX
-        # Only the reply subject tells a delivery from a status, because a stored message can have any header.
+        # Only the reply subject distinguishes a delivery from a status, because a stored message can have any
+        # header.
         if match := _REPLY.fullmatch(message.reply):
             seq, number, time_ns, left = map(int, match.groups())
             self.broken |= number != self.delivered + 1
@@ -198,7 +199,8 @@ class _Consumer:
         if self.broken:
             return
         if item is not None and self.is_late:
-            # An answer would release megabytes more. A heartbeat comes when all that was sent has arrived.
+            # Responding would release more megabytes. A heartbeat arrives once everything that was sent has
+            # arrived.
             self.needs_successor |= not message.reply
         elif not (self.queue and self.queue[-1] == item):
             self.queue.append(item)
@@ -244,14 +246,14 @@ class EntryReader:
         self._consumer: _Consumer | None = None
         self._arrived = asyncio.Event()
         self._silent = 0
-        #: the answer to a ping that was sent during the present silence
+        #: The response to a ping that was sent during the current silence.
         self._pong: asyncio.Future[bool] | None = None
         self._heard_at = self._loop.time()
         #: the last message taken, until the consumer is idle
         self._last: StreamMessage | None = None
-        #: whether nothing was stored behind the last message taken
+        #: Whether no message was stored after the last one taken.
         self.caught_up = False
-        #: the answer that created the present consumer
+        #: The response that created the current consumer.
         self.following = FollowResponse(0)
 
     @property
@@ -262,7 +264,7 @@ class EntryReader:
 
     @property
     def puller(self) -> Puller | None:
-        """That of the present consumer, if it is a pull consumer."""
+        """The puller of the current consumer, if it is a pull consumer."""
         return None if self._consumer is None else self._consumer.puller
 
     def waiting(self) -> list[StreamMessage]:
@@ -273,7 +275,7 @@ class EntryReader:
     def upcoming(self) -> Iterator[StreamMessage]:
         """Yield the messages that `poll` would return next without doing anything else.
 
-        Take none meanwhile.
+        Do not take any messages while iterating.
         """
         consumer = self._consumer
         for item in () if consumer is None or consumer.needs_successor else consumer.queue:
@@ -302,7 +304,7 @@ class EntryReader:
 
     @property
     def is_open(self) -> bool:
-        """Whether there is a consumer, of which `following` tells."""
+        """Whether a consumer exists. `following` then describes it."""
         return self._consumer is not None
 
     @property
@@ -311,12 +313,15 @@ class EntryReader:
         return self.caught_up and self._last is None and not self.has_more
 
     def lag(self, frames_left: int = 0) -> Lag:
-        """Return the age of the next frame. This compares the clocks of the writer and the server with ours.
+        """Return the age of the next frame.
 
-        If it has not arrived, the last one is used, provided that the server had more or stored it just now.
+        This compares the clocks of the writer and the server with the local clock.
 
-        :param frames_left: frames of the last message that the caller has not worked on yet.
-            One message can cover minutes
+        If the next frame has not arrived, the last one is used, provided that the server had more or stored
+        it just now.
+
+        :param frames_left: frames of the last message that the caller has not worked on yet. One message can
+            cover minutes
         """
         now_ms = self._me.clock.now_ms()
         last = self._last
@@ -332,9 +337,9 @@ class EntryReader:
         return Lag(round(max(0, now_ms - written_ms) / 1e3, 1))
 
     async def open(self) -> None:
-        """Get a consumer if there is none. It tries until the broker and a voter answer.
+        """Create a consumer if there is none, and retry until the broker and a voter respond.
 
-        :raises MeshfoldError: what `create` raises, unless a retry can help
+        :raises MeshfoldError: the errors of `create` that are not retryable
         """
         problems = self._problems
         subject = f"consumer {id(self)}"
@@ -367,8 +372,8 @@ class EntryReader:
     async def _new_consumer(self, after: StreamOffset) -> _Consumer:
         token = os.urandom(16).hex()
         outages = self._jetstream.outages
-        # A push consumer sends nothing before the subscription,
-        # so its messages never delay the voter's answer.
+        # A push consumer sends nothing before the subscription, so its messages never delay the voter's
+        # response.
         following = await self._create(token, after)
         consumer = _Consumer(following, after, outages, self._arrived, windowed=self._windowed)
         subject = f"{self._connection.subjects.inbox(self._me.identity.tag)}.{token}"
@@ -385,9 +390,9 @@ class EntryReader:
         return consumer
 
     async def _open_successor(self, consumer: _Consumer) -> None:
-        """Try once.
+        """Make one attempt to open the successor of a consumer.
 
-        Without a voter, a push consumer goes on, and a pull consumer is replaced when its queue is empty.
+        Without a voter, a push consumer continues, and a pull consumer is replaced when its queue is empty.
         """
         last = consumer.last
         try:
@@ -416,7 +421,7 @@ class EntryReader:
         return consumer is not None and bool(consumer.queue) and not consumer.needs_successor
 
     async def wait(self) -> None:
-        """Do the waiting of `poll`, and take nothing. Raises as `open`."""
+        """Wait as `poll` does, without taking a message. It raises the errors of `open`."""
         consumer = self._consumer
         if consumer is None:
             await self.open()
@@ -427,10 +432,13 @@ class EntryReader:
             await self._open_successor(consumer)
 
     async def poll(self) -> StreamMessage | None:
-        """Return the next message, or None after a heartbeat at the latest. Raises as `open`."""
+        """Return the next message, or None after a heartbeat at the latest.
+
+        It raises the errors of `open`.
+        """
         consumer = self._consumer
         await self.wait()
-        # What has come for a consumer that was given up meanwhile is delivered again.
+        # Messages from a consumer that was abandoned in the meantime are delivered again.
         if consumer is None or not consumer.queue or consumer is not self._consumer:
             return None
         item = consumer.queue[0]

@@ -1,8 +1,8 @@
-"""`JetStream`: sends requests to the broker's store, and turns its refusals into errors.
+"""Sends requests to JetStream, and converts its error responses into exceptions.
 
-The JetStream client and manager of nats-py are not used. Their requests wait for the whole timeout after a
-reconnect, their reply subjects can be guessed, and they drop the nanoseconds that identify a stored message.
-`mesh/tests/transport/test_nats_py.py` shows each of these.
+The JetStream client and manager of nats-py are not used, for three reasons: their requests wait for the whole
+timeout after a reconnect, their reply subjects can be guessed, and they drop the nanoseconds that identify a
+stored message. `mesh/tests/transport/test_nats_py.py` demonstrates each of these.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class _ApiError(msgspec.Struct):
 
 
 class _Outcome(msgspec.Struct):
-    """What every answer has in common."""
+    """The fields that all responses have in common."""
 
     error: _ApiError | None = None
 
@@ -93,15 +93,15 @@ def _error(code: int | None, description: str) -> MeshfoldError:
 
 
 def _random_tokens() -> Iterator[str]:
-    """Draw many at once, because `os.urandom` releases the interpreter lock."""
+    """Yield random tokens. They are generated in bulk, because `os.urandom` releases the interpreter lock."""
     while True:
         yield from os.urandom(8 * 64).hex(" ", 8).split()
 
 
 class JetStream:
-    """The requests of one node.
+    """The JetStream client of one node.
 
-    Each has a random reply subject, so that no other member can answer in the broker's place.
+    Each request has a random reply subject, so that no other member can impersonate the broker.
     """
 
     def __init__(self, me: ThisNode, connection: BrokerConnection) -> None:
@@ -153,12 +153,12 @@ class JetStream:
         *,
         patient: bool = False,
     ) -> T:
-        """Send a request once, and return the answer, which has the type `kind`.
+        """Send a request once, and return the response as the type `kind`.
 
         :param patient: see `PatientTimer`
-        :raises TransportTimeout: if there is none; the request may have been executed
-        :raises StoreUnavailable: if the server refuses, or its answer is malformed;
-            `because` is `full` if it has no space
+        :raises TransportTimeout: if there is no response; the request may have been executed
+        :raises StoreUnavailable: if the server rejects the request or its response is malformed; `because` is
+            `full` if it has no space
         :raises StoreDamaged: if the stream is not the expected one
         :raises ConfigError: if JetStream is not enabled
         """
@@ -180,7 +180,9 @@ class JetStream:
         *,
         patient: bool = False,
     ) -> T:
-        """Call `send` with a reply subject, and return the answer that arrives there. Raises as `request`.
+        """Call `send` with a reply subject, and return the response that arrives there.
+
+        It raises the errors of `request`.
 
         :param patient: see `PatientTimer`
         """
@@ -218,17 +220,20 @@ class JetStream:
     async def store(
         self, subject: str, data: bytes, events: int, declared: DeclareResponse, timeout_s: float
     ) -> tuple[int, bytes]:
-        """Store a message with a label. Return its number in the stream and its SHA-256. Raises as `request`.
+        """Store a message with a label.
 
-        It has no `Nats-Msg-Id`: those count for the whole stream, so another writer could suppress it.
+        Return its number in the stream and its SHA-256. It raises the errors of `request`.
+
+        The message has no `Nats-Msg-Id`. Those ids apply to the whole stream, so another writer could use one
+        to suppress the message.
         """
         me = self._me
         digest = hashlib.sha256(data).digest()
         # The times of start records rise even if the clock is set back.
         self._run = self._run or (me.start_record.hlc if me.start_record is not None else me.started_ms << 16)
         if declared.last_run > self._run:
-            # Another copy of this node has started later, and was refused or has ended.
-            # Lower labels count as repeats.
+            # Another copy of this node started later, and was rejected or has stopped. Lower labels would
+            # count as duplicates.
             self._run = min(declared.last_run + 1, RUN_MAX)
         label = EntryLabel(
             me.identity.tag, self._run, next(self._labels), events, digest, me.graph.incarnation

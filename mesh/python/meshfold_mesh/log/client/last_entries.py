@@ -1,8 +1,7 @@
-"""`LastEntries`: finds out whether the broker has lost what a writer without an outbox stored
-before an outage.
+"""Detects whether the broker has lost entries that a writer without an outbox stored before an outage.
 
-The voters notice only the loss of entries that the control log has counted.
-If they fail together with the server, they forget the rest.
+The voters detect only the loss of entries that the control log has counted. If they fail together with the
+server, they lose track of the rest.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from meshfold_mesh.log.client.proofs import Proofs
 
 __all__ = ("LastEntries",)
 
-#: Outages after which a route waits for its check. Beyond that, the oldest is forgotten.
+#: Maximum number of unchecked outages per route. Beyond that, the oldest is evicted.
 OUTAGES_MAX: Final = 16
 
 
@@ -44,9 +43,9 @@ class LastEntries:
         entries.append(_Entry(self._jetstream.outages, seq, digest))
 
     async def were_lost(self, route: Route[Any]) -> bool:
-        """Return True, once, if an outage has taken entries of a route.
+        """Return True, once, if entries of a route were lost in an outage.
 
-        Without an outage it asks nobody. Raises as `VoterClient.ask`.
+        If there was no outage, no request is sent. It raises the errors of `VoterClient.ask`.
         """
         entries = self._entries.get(route.address)
         while entries and (entry := entries[0]).outages != self._jetstream.outages:

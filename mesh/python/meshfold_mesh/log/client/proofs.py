@@ -1,7 +1,8 @@
-"""`Proofs`: decides whether the writer of a stored entry was entitled to store it.
+"""Verifies that the writer of a stored entry was authorized to store it.
 
-It was if it owns the route now and is no refused copy, or if a voter's attestation names the entry.
-A voter finds the attestation and checks its signature, because the voters know who was a voter when.
+The writer was authorized if it currently owns the route and is not a rejected copy, or if a voter's
+attestation lists the entry. A voter looks up the attestation and verifies its signature, because only the
+voters know who was a voter at that time.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ class Proofs:
         self._attestations: OrderedDict[tuple[str, bytes], Attestation] = OrderedDict()
 
     def learn(self, writer: Writer) -> None:
-        """Remember a writer that a voter named."""
+        """Cache a writer that a voter has reported."""
         identity = record_writer(self._clock, self._directory, self._book, writer)
         self._writers[identity.tag] = identity
         if len(self._writers) > WRITERS_MAX:
@@ -87,7 +88,7 @@ class Proofs:
     async def is_stored(self, address: Address, writer: bytes, seq: int, digest: bytes) -> bool:
         """Return whether the broker still has an entry that it has acknowledged, or the entry has expired.
 
-        Raises as `search`.
+        It raises the errors of `search`.
         """
         proof = await self.search(address, writer, seq, digest=digest)
         return digest in attested_by(proof) or proof.result in ("pending", "expired")
@@ -95,9 +96,9 @@ class Proofs:
     async def search(
         self, address: Address, writer: bytes, seq: int, *, digest: bytes = b"", is_urgent: bool = False
     ) -> Proof:
-        """Ask the voters for the attestation of an entry.
+        """Query the voters for the attestation of an entry.
 
-        See `ProofQuery` for the options. Raises as `VoterClient.ask`.
+        See `ProofQuery` for the options. It raises the errors of `VoterClient.ask`.
         """
         proof = Proof("more", after=seq)
         while proof.result == "more":
@@ -108,9 +109,9 @@ class Proofs:
         return proof
 
     async def state(self, address: str, timeout_s: float, gap_after: int | None = None) -> RouteState | None:
-        """Ask the voters once what they know of a route. Return None if they do not answer.
+        """Query the voters once for the state of a route. Return None if they do not respond.
 
-        :param gap_after: tells them that events are missing behind this entry, so that they check the route
+        :param gap_after: reports that events are missing after this entry, so that the voters check the route
         """
         with contextlib.suppress(MeshfoldError):
             return (
@@ -179,7 +180,7 @@ class Proofs:
         try:
             return await self.search(address, tag, seq)
         except MeshfoldError as error:
-            # A forged answer says nothing about the entry.
+            # A forged response says nothing about the entry.
             if error.retryable or isinstance(error, FrameRejected):
                 return Proof("pending")
             raise

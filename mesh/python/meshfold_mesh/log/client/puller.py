@@ -1,9 +1,9 @@
-"""`Puller`: fetches the backlog of one reader from a pull consumer,
-in batches that fit the node's congestion window.
+"""Fetches a reader's backlog from a pull consumer, in batches that fit the node's congestion window.
 
-A voter sends each pull request in the reader's place. The server answers a pull request on any subject that
-it names, also on those of its own API, so a member that could send one could delete the stream. Just before
-it, the voter sends an empty message, which measures the round trip. The server ends each batch with a status.
+A voter sends each pull request on behalf of the reader. The server responds to a pull request on any subject
+that the request names, including those of its own API, so a member that could send one could delete the
+stream. Immediately before the request, the voter sends an empty message, which measures the round-trip time.
+The server ends each batch with a status message.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ QUEUE_ROUND_TRIPS: Final = 0.5
 #: A batch is this part of the window, and at least so large.
 BATCHES: Final = 4
 BATCH_BYTES_MIN: Final = 16 * 1024
-#: A reader fetches no more while so many bytes wait for it.
+#: A reader fetches no more while this many bytes wait for it.
 PREFETCH_BYTES: Final = 8 * 1024 * 1024
 #: The largest backlog that is left to a push consumer.
 PUSHED_BYTES_MAX: Final = 512 * 1024
-#: Seconds in which a batch has to end after the voter's answer,
-#: not counting the time that the connection is busy.
+#: Seconds within which a batch must finish after the voter's response, excluding time during which the
+#: connection is busy.
 BATCH_S: Final = 2.0
 #: The status of a batch after which the consumer has nothing left.
 NO_MESSAGES: Final = "404"
@@ -44,7 +44,7 @@ NO_MESSAGES: Final = "404"
 class Downlink:
     """What the pullers of a node share.
 
-    :param pull: asks one voter, once
+    :param pull: sends one request to one voter
     """
 
     def __init__(self, transport: NatsTransport, pull: Callable[[PullEntries], Awaitable[object]]) -> None:
@@ -173,8 +173,8 @@ class Puller:
         return entries, size_bytes, PULL_BYTES_MAX if entries == 1 else 2 * size_bytes
 
     async def _pull(self, query: PullEntries, batch: _Batch) -> None:
-        # The answer may be late because it is queued behind the batch.
-        # If the voter has done nothing, the timer tells.
+        # The response may be late because it is queued behind the batch. If the voter did nothing, the timer
+        # detects that.
         with contextlib.suppress(MeshfoldError):
             await self._downlink.pull(query)
         if str(query.batch) in self._batches:
@@ -183,7 +183,7 @@ class Puller:
             )
 
     def on_entry(self, message: Message, left: int) -> None:
-        """Count a delivery, behind which the consumer has so many more."""
+        """Count a delivery, after which the consumer has `left` more messages."""
         self._left = left
         self._arrived += 1
         self._arrived_bytes += (

@@ -1,8 +1,9 @@
-"""`QuotaTracker`: keeps the writers of a node within its quota of the store.
+"""Keeps the writers of a node within its storage quota.
 
-The voters tell the quota, how much of it is used up to some message, and a credit. What this node has stored
-behind that message is *uncounted*. Invariant: the uncounted bytes fit into the rest of the quota, and exceed
-the credit by one entry at most.
+The voters report the quota, the usage up to some message, and a credit. Whatever this node has stored after
+that message is *uncounted*.
+
+Invariant: the uncounted bytes fit into the remaining quota, and exceed the credit by at most one entry.
 """
 
 from __future__ import annotations
@@ -17,35 +18,35 @@ from meshfold_mesh.protocol.store import CREDIT_BYTES, Quota
 
 __all__ = ("QuotaTracker",)
 
-#: Entries that are remembered one by one. Further ones are added to the last.
+#: Number of entries that are tracked individually. Further entries are merged into the last one.
 UNCOUNTED_MAX: Final = 4096
-#: Seconds between two questions: at the quota, and while the voters are behind with counting.
+#: Seconds between queries: at the quota, and while the voters' accounting lags.
 FULL_S: Final = 1.0
 BEHIND_S: Final = 0.05
-#: Seconds after which voters that are behind are an error.
+#: Seconds after which lagging accounting is an error.
 BEHIND_S_MAX: Final = 10.0
 
 
 class QuotaTracker:
-    """The quota of this node, as it knows it.
+    """This node's view of its quota.
 
-    :param ask: asks the voters for it, naming a route that this node owns
+    :param ask: queries the voters for the quota, given a route that this node owns
     """
 
     def __init__(self, node: str, ask: Callable[[str], Awaitable[Quota]]) -> None:
         self._node = node
         self._query = ask
-        # A node that restarts while the voters are away stores this much without them.
+        # A node that restarts while the voters are unavailable may store this much without them.
         self._quota = Quota("", 0, 0, CREDIT_BYTES, CREDIT_BYTES)
         #: number and size of the entries that the broker has acknowledged
         self._uncounted: deque[tuple[int, int]] = deque()
-        #: their sizes, and those of the entries that are under way
+        #: their sizes, and those of the entries that are in flight
         self._uncounted_bytes = 0
         self._asking = asyncio.Lock()
         self._asked_at = -FULL_S
 
     def learn(self, quota: Quota) -> None:
-        """Take what the voters have said, unless it is older than what is known."""
+        """Apply a quota that the voters have reported, unless it is older than the known one."""
         is_new_stream = quota.generation != self._quota.generation
         if not is_new_stream and quota.counted_seq < self._quota.counted_seq:
             return
@@ -60,10 +61,10 @@ class QuotaTracker:
         return self._uncounted_bytes < self._quota.credit_bytes and self._fits(size_bytes)
 
     async def require(self, address: str, size_bytes: int) -> None:
-        """Return when so many bytes of a route may be stored. It asks the voters only if that is not so yet.
+        """Wait until `size_bytes` of a route may be stored. The voters are queried only if necessary.
 
-        :raises StoreUnavailable: with `because` `full` if they do not fit into the quota
-        :raises MeshfoldError: as `VoterClient.ask`
+        :raises StoreUnavailable: with `because` set to `full` if the bytes exceed the quota
+        :raises MeshfoldError: the errors of `VoterClient.ask`
         """
         now = asyncio.get_running_loop().time
         while not self._allows(size_bytes):

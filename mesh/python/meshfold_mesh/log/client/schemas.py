@@ -1,6 +1,6 @@
-"""`SchemaCache`: the descriptions of the schemas that stored events have.
+"""Caches the schema descriptions of stored events.
 
-The voters record them when a route is declared.
+The voters record a description when a route is declared.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
 
 __all__ = ("SchemaCache",)
 
-#: Answers that one node remembers.
+#: Maximum number of cached descriptions per node.
 DESCRIPTIONS_MAX: Final = 4096
 
 
 class SchemaCache:
-    """Asks for all readers of one node."""
+    """Fetches descriptions for all readers of one node."""
 
     def __init__(self, voters: VoterClient) -> None:
         self._voters = voters
@@ -54,5 +54,5 @@ class SchemaCache:
             try:
                 return (await self._voters.ask(DURABLE_SCHEMA, query)).description
             except (*TRANSIENT, FrameRejected):
-                # A forged answer says nothing about the schema.
+                # A forged response says nothing about the schema.
                 await asyncio.sleep(PENDING_S)

@@ -18,8 +18,8 @@ __all__ = ("Uplink",)
 
 T = TypeVar("T")
 
-#: The time that sending and storing should take: in seconds, or in round trips if that is longer.
-#: An outbox has one entry in flight, so it uses the connection for four of five round trips at least.
+#: The target time for sending and storing an entry: in seconds, or in round trips if that is longer. An
+#: outbox has one entry in flight, so it uses the connection for at least four out of five round trips.
 QUEUE_S: Final = 0.4
 QUEUE_ROUND_TRIPS: Final = 4.0
 #: An entry up to the first size is sent at once. An outbox may always fill an entry up to the second.
@@ -69,7 +69,7 @@ class Uplink:
     async def send(self, size_bytes: int, store: Callable[[float], Awaitable[T]]) -> T:
         """Wait for room, and call a function that stores an entry within a timeout in seconds.
 
-        Return or raise what it does.
+        Its result or exception is passed on.
         """
         if size_bytes <= SMALL_BYTES:
             return await self._store(size_bytes, store)

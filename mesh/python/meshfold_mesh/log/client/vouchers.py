@@ -1,4 +1,4 @@
-"""`Vouchers`: asks this mesh's voters to write and to open vouchers, and remembers the answers."""
+"""Requests and opens vouchers through this mesh's voters, and caches the responses."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from meshfold_security.voucher import Voucher
 
 __all__ = ("Vouchers",)
 
-#: Answers that are remembered.
+#: Maximum number of cached responses.
 VOUCHERS_MAX: Final = 4096
-#: The voters are asked again about a voucher for entries that were stored this many ns after their answer.
+#: A voucher is checked again for entries that were stored this many nanoseconds after the last response.
 ANSWER_NS: Final = 10 * 10**9
-#: Seconds that they have for that. If they are away, their last answer holds.
+#: The timeout of that check, in seconds. If the voters are unavailable, their last response remains valid.
 RECANCEL_S: Final = 1.0
 
 Q = TypeVar("Q", bound=VouchRequest | OpenVoucher)
@@ -36,7 +36,7 @@ T = TypeVar("T", VouchResponse, VoucherKeys)
 
 
 class Vouchers:
-    """The vouchers that a node has met. Its calls wait for the voters."""
+    """The vouchers that a node has seen. Its methods wait for the voters."""
 
     def __init__(self, voters: VoterClient) -> None:
         self._voters = voters
@@ -76,7 +76,7 @@ class Vouchers:
             try:
                 answer = await self._voters.ask(call, query)
             except (*TRANSIENT, FrameRejected):
-                # A forged answer says nothing about the voucher.
+                # A forged response says nothing about the voucher.
                 await asyncio.sleep(PENDING_S)
         if answer.refused:
             raise FrameRejected(answer.refused, "the voters refuse the voucher")

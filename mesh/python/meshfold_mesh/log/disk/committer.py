@@ -1,12 +1,11 @@
-"""`Committer`: the group commit of a node.
+"""The group commit of a node.
 
-One transaction has all that waits for the disk, so it shares one fsync.
+One transaction contains everything that is waiting for the disk, so all of it shares one fsync. That includes
+the staged rows of the outboxes, and whatever consumers and sources have passed to `write`.
 
-That is the staged rows of the outboxes, and what consumers and sources have passed to `write`.
-
-Invariants
-- What is staged or passed to `write` without an `await` in between is in the same transaction.
-- A transaction that fails is repeated, with all that has come since. Nothing is withdrawn.
+Invariants:
+- Data that is staged or passed to `write` without an `await` in between is in the same transaction.
+- A failed transaction is retried together with everything that has been added since. Nothing is withdrawn.
 """
 
 from __future__ import annotations
@@ -34,25 +33,23 @@ class SharedOutput(Protocol):
 
     route: Route[Any]
     outbox: Outbox
-    #: rows that are not on the disk yet
+    #: rows that are not on disk yet
     staged: list[Row]
 
     @property
     def pending(self) -> int:
-        """The number of events that wait to be sealed."""
+        """The number of events that wait to be encrypted."""
         ...
 
     def stage(self, events: int, writing: int = 0) -> bool:
-        """Seal so many waiting events into `staged`. Return False if that is not possible now.
+        """Encrypt `events` pending events into `staged`. Return False if that is currently not possible.
 
-        :param writing: the staged rows that are being written
+        :param writing: the number of staged rows that are being written
         """
         ...
 
     async def wait_until_written(self) -> None:
-        """Return when all events that were published before the call are on the disk,
-        or the route is closed.
-        """
+        """Wait until all events that were published before the call are on disk, or the route is closed."""
         ...
 
 
@@ -69,7 +66,7 @@ class Committer:
     def __init__(self, scope: Scope, store: LocalStore) -> None:
         self.store = store
         self.outputs: list[SharedOutput] = []
-        #: in order. Each caller has at most one that it waits for
+        #: The pending writes, in order. Each caller waits for at most one.
         self._writes: list[_Write] = []
         self._wake = asyncio.Event()
         self._committing = asyncio.Lock()
@@ -89,7 +86,7 @@ class Committer:
     def write(
         self, rows: Sequence[Row], values: Mapping[str, bytes], on_written: Callable[[], object] = int
     ) -> asyncio.Event:
-        """Add rows and values to the next transaction. Return an event that is set when they are on the disk.
+        """Add rows and values to the next transaction. Return an event that is set when they are on disk.
 
         :param on_written: called then, also if nobody waits any more
         """
@@ -98,13 +95,14 @@ class Committer:
         return self._writes[-1].done
 
     async def wait_for_writes(self) -> None:
-        """Return when all that was passed to `write` before the call is on the disk."""
+        """Wait until all that was passed to `write` before the call is on disk."""
         if self._writes:
             await self._writes[-1].done.wait()
 
     async def wait_for_outputs(self, is_wanted: Callable[[Route[Any]], bool]) -> None:
-        """Return when all events that this node has published on some routes before the call are on its disk.
-        It ends their `linger`.
+        """Wait until all events published on the selected routes before the call are on disk.
+
+        This flushes the routes without waiting for their `linger`.
         """
         for output in [output for output in self.outputs if output.pending or output.staged]:
             if is_wanted(output.route):
@@ -149,7 +147,7 @@ class Committer:
             rows = [row for own in (*taken.values(), *(write.rows for write in writes)) for row in own]
             values = {key: value for write in writes for key, value in write.values.items()}
             written = self.store.write(rows, values)
-            # A backlog is sealed while the disk works.
+            # Encrypt the backlog while the disk is busy.
             for output, own in taken.items():
                 if output.pending:
                     output.stage(output.pending, len(own))

@@ -1,9 +1,8 @@
-"""`LocalRows`: the rows of an outbox as the consumers of the same node see them.
+"""Gives the consumers of a node access to the rows of that node's own outboxes.
 
-`LocalOutboxes` has those of all outboxes.
-
-Beside the rows, the disk has what is needed to read them without a voter: their keys and the descriptions of
-their schemas. Both are written no later than the first row that needs them, and removed after the last.
+`LocalRows` covers one outbox, and `LocalOutboxes` covers all of them. Besides the rows, the disk holds what
+is needed to read them without a voter: their keys and their schema descriptions. Both are written no later
+than the first row that needs them, and removed after the last such row.
 """
 
 from __future__ import annotations
@@ -25,8 +24,8 @@ from meshfold_security.outbox_keys import OutboxKeys
 
 __all__ = ("LocalOutboxes", "LocalRows", "RowListener")
 
-#: A row that is sent more than so many ms after it was written is delayed.
-#: The broker counts its age from then.
+#: A row that is sent more than this many milliseconds after it was written is delayed. The broker measures
+#: its age from when it was sent.
 DELAYED_MS: Final = 60_000
 
 
@@ -34,15 +33,15 @@ class RowListener(Protocol):
     """A reader of one outbox."""
 
     def added(self, row: Row) -> None:
-        """Take a row that is not on the disk yet."""
+        """Receive a row that is not on disk yet."""
         ...
 
     def written(self) -> None:
-        """Record that more rows are on the disk."""
+        """Record that more rows are on disk."""
         ...
 
     def reopened(self) -> None:
-        """Forget the rows that were added, because the numbers of unwritten ones are used again."""
+        """Discard the added rows, because the numbers of unwritten rows will be reused."""
         ...
 
 
@@ -63,7 +62,7 @@ class _RowsMetadata(msgspec.Struct):
 class LocalRows:
     """One outbox.
 
-    It outlives the writers that use it one after the other. Calls raise as those of `LocalStore`.
+    It outlives the writers that use it one after the other. Its methods raise the errors of `LocalStore`.
     """
 
     def __init__(
@@ -75,11 +74,11 @@ class LocalRows:
         self.address = address
         self.keys = keys
         self._now_ms = now_ms
-        #: the last row that is on the disk, and the last ones that are known to be acknowledged and confirmed
+        #: the last row that is on disk, and the last ones that are known to be acknowledged and confirmed
         self.written = 0
         self.sent = 0
         self.confirmed = 0
-        #: how long the broker keeps the route; None is for ever
+        #: how long the broker keeps the route; None is indefinitely
         self.age_s: float | None = None
         self.listeners: set[RowListener] = set()
         self._metadata = _RowsMetadata()
@@ -124,7 +123,7 @@ class LocalRows:
         self.set_written(written)
 
     def add(self, row: Row, route: Route[Any]) -> None:
-        """Record a new row. The next write takes along what is needed to read it."""
+        """Record a new row. The next write includes what is needed to read it."""
         in_use = (b"" if route.secrecy == "none" else row.frames[ROW_EPOCHS], route.schema.id)
         if in_use != self._in_use:
             metadata = self._metadata
@@ -140,7 +139,7 @@ class LocalRows:
             listener.added(row)
 
     async def replace(self, rows: list[Row]) -> None:
-        """Write resealed rows, after their keys."""
+        """Write re-encrypted rows, after their keys."""
         needed_until = self._metadata.needed_until
         for row in rows:
             epochs = row.frames[ROW_EPOCHS]
@@ -152,7 +151,7 @@ class LocalRows:
         await self.store.replace(rows)
 
     def set_written(self, number: int) -> None:
-        """Record that the rows up to a number are on the disk."""
+        """Record that the rows up to a number are on disk."""
         self.written = number
         for listener in self.listeners:
             listener.written()
@@ -211,8 +210,10 @@ class LocalRows:
         self.store.put_lazily(self._metadata_key, self._encode())
 
     async def _save_if_changed(self) -> None:
-        """A late value is lost if the write that takes it along fails,
-        so one with new keys is written once more.
+        """Save the metadata if it has changed.
+
+        A lazily written value is lost if the write that carries it fails, so a value with new keys is written
+        again.
         """
         if self._is_unsaved or self.keys.needs_export:
             self._is_unsaved = False
@@ -234,11 +235,11 @@ class LocalOutboxes:
         self.readable: list[LocalRows] = []
         #: whether outboxes of earlier runs may still be missing there
         self.is_loading = False
-        #: each is called when one of the two has changed
+        #: Callbacks that run when either of those two attributes changes.
         self.watchers: set[Callable[[], None]] = set()
 
     def get(self, store: LocalStore, name: str, address: Address) -> LocalRows:
-        """Return the outbox with a name. Any thread may call it."""
+        """Return the outbox with a name. Thread-safe."""
         sealing = self._sealing
         keys = OutboxKeys(address, self._me.keys, sealing.keyring, sealing.draft_keyring)
         return self._by_name.setdefault(name, LocalRows(store, name, address, keys, self._me.clock.now_ms))

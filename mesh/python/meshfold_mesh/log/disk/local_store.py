@@ -1,8 +1,7 @@
-"""`LocalStore`: the SQLite file in a node's folder with its outboxes, the offsets of its sources, and the
-checkpoints of its consumers.
+"""A node's SQLite file, which holds its outboxes, source offsets and consumer checkpoints.
 
-They share one file, so that one transaction can change them all.
-Small writes go to a `WriteAheadLog` first, and the next transaction takes them along.
+They share one file, so that one transaction can change all of them. Small writes go to a `WriteAheadLog`
+first, and move to the database with the next transaction.
 """
 
 from __future__ import annotations
@@ -48,9 +47,10 @@ _PUT: Final = "INSERT OR REPLACE INTO key_values VALUES (?, ?)"
 #: Writing this as a value removes the key.
 REMOVED: Final = b""
 _SALT: Final = "salt of the row log"
-#: Seconds after which late values are written by themselves, if nothing else has been.
+#: Seconds after which lazily written values are flushed if there has been no other write.
 LATE_S: Final = 60.0
-#: Expired rows stay until they have this size, unless they are all, or the oldest is overdue for so many ms.
+#: Expired rows are kept until they reach this size, unless all rows have expired or the oldest is overdue by
+#: this many milliseconds.
 EVICTED_BYTES_MIN: Final = 64 * 1024
 OVERDUE_MS: Final = 3_600_000
 _IF_DAMAGED: Final = "restore it, or remove it and lose the events and offsets in it"
@@ -62,27 +62,27 @@ class OutboxTotals(NamedTuple):
     last: int = 0
     events: int = 0
     size_bytes: int = 0
-    #: when the newest of them was written; only `evict` tells
+    #: When the newest of the rows was written. Only `evict` sets it.
     at_ms: int = 0
 
 
 class LocalStore:
-    """Runs its calls in order, in a thread of its own. The file is created at the first one.
+    """Runs its operations in order, in a dedicated thread. The first operation creates the file.
 
-    Every call raises `StoreUnavailable` if the disk is full or fails, `StoreDamaged` if the file is damaged,
-    and `NewerFormat` if a newer version has written it.
+    Every method raises `StoreUnavailable` if the disk is full or fails, `StoreDamaged` if the file is
+    corrupt, and `NewerFormat` if a newer version has written it.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        # Not an executor: its locks and second future take as long as a fast disk.
+        # An executor is avoided because its locks and its second future take as long as a fast disk.
         self._calls: SimpleQueue[_Call] = SimpleQueue()
         self._thread: threading.Thread | None = None
         self._closed = False
         self._db: sqlite3.Connection | None = None
         self._log = WriteAheadLog(path.with_name(f"{path.name}-rows"))
-        #: what the next write takes along, and since when the oldest of that waits.
-        #: Only the event loop uses them
+        #: The values that the next write includes, and when the oldest was added. Only the event loop uses
+        #: them.
         self._late_values: dict[str, bytes] = {}
         self._late_since = 0.0
 
@@ -123,7 +123,7 @@ class LocalStore:
                     self._log.recover(_get(self._db, _SALT))
                 return operation(self._db)
             except Exception as error:
-                # Opening it again reads what is really on the disk.
+                # Opening it again reads what is really on disk.
                 self._disconnect()
                 if isinstance(error, OSError):
                     raise unavailable(self._path, error) from None
@@ -161,9 +161,9 @@ class LocalStore:
         return [row for row in self._log.rows if row.route == route and row.number > after]
 
     def write(self, rows: Sequence[Row], values: Mapping[str, bytes]) -> asyncio.Future[None]:
-        """Begin to write all or nothing.
+        """Start an atomic write.
 
-        It is on the disk when the result is there. A failed call may be repeated.
+        The data is on disk when the future completes. A failed call can be retried.
         """
         values = {**self._late_values, **values}
         self._late_values = {}
@@ -177,7 +177,7 @@ class LocalStore:
         return self._call(operation)
 
     def put_lazily(self, key: str, value: bytes) -> None:
-        """Have the next write take a value along. It is lost if that fails, or if the process ends before."""
+        """Add a value to the next write. It is lost if that write fails, or if the process exits first."""
         if not self._late_values:
             self._late_since = time.monotonic()
         self._late_values[key] = value
@@ -188,7 +188,7 @@ class LocalStore:
             await self.write((), {})
 
     async def replace(self, rows: Sequence[Row]) -> None:
-        """Give rows that were written other frames. Those that were deleted meanwhile stay deleted."""
+        """Replace the frames of written rows. Rows that were deleted in the meantime stay deleted."""
 
         def operation(db: sqlite3.Connection) -> None:
             with self._transaction(db):
@@ -206,7 +206,7 @@ class LocalStore:
         )
 
     async def scan(self, prefix: str) -> list[bytes]:
-        """Return the values whose keys begin with a text, in the order in which they were written."""
+        """Return the values whose keys start with a prefix, in the order in which they were written."""
         query = "SELECT key, value FROM key_values WHERE key >= ? AND key < ? ORDER BY rowid"
 
         def operation(db: sqlite3.Connection) -> list[bytes]:
@@ -266,12 +266,12 @@ class LocalStore:
     async def evict(
         self, route: str, excess: OutboxTotals, before_ms: int, *, may_wait: bool = False
     ) -> OutboxTotals:
-        """Delete the oldest rows up to `excess.last` that are before a time, or within the excess.
+        """Delete the oldest rows up to `excess.last` that are older than `before_ms` or within the excess.
 
-        Return what was deleted.
+        Return the totals of the deleted rows.
 
-        :param may_wait: delete nothing if that would be few rows, and more will follow.
-            A transaction writes about 100 kB
+        :param may_wait: delete nothing if only a few rows qualify and more will follow, because a transaction
+            writes about 100 kB
         """
 
         def operation(db: sqlite3.Connection) -> OutboxTotals:

@@ -1,7 +1,7 @@
-"""`Outbox`: the sealed batches of one route at their producer.
+"""`Outbox`: the encrypted batches of one route at their producer.
 
-A row is written to the disk, sent, and confirmed by an attestation that the control log has counted. Only
-then may it be evicted. It stays as long as the route's retention and the outbox's size allow, so that a
+A row is written to disk, sent, and then confirmed by an attestation that the control log has counted. Only
+then may it be evicted. It is kept for as long as the route's retention and the outbox size allow, so that a
 broker which loses data can be refilled.
 """
 
@@ -35,7 +35,7 @@ RECEIPTS_SAVED_MAX: Final = 4096
 UNSAVED_ROWS_MAX: Final = 40
 #: Unsent rows are a backlog if the oldest has waited so long.
 BACKLOG_MS: Final = 2000
-#: Seconds that resealed rows wait for the disk.
+#: Seconds that re-encrypted rows wait for the disk.
 REPLACE_S: Final = 1.0
 
 
@@ -56,12 +56,15 @@ class _Progress(msgspec.Struct):
 
 
 def longest_age_s(retention: Retention, declared: DeclareResponse | None) -> float | None:
-    """Return how long the broker keeps a route. The voters may keep it longer than its writer has asked."""
+    """Return how long the broker keeps a route.
+
+    The voters may keep it longer than its writer has requested.
+    """
     return retention.longest((declared and declared.retention) or retention).age_s
 
 
 async def load_rows(rows: LocalRows, retention: Retention) -> None:
-    """Make an outbox readable before a writer has opened it. Raises as `LocalStore`."""
+    """Make an outbox readable before a writer has opened it. It raises the errors of `LocalStore`."""
     await rows.load()
     if (value := await rows.store.get(f"outbox/{rows.name}")) and not rows.confirmed:
         progress = msgspec.msgpack.decode(value, type=_Progress)
@@ -71,7 +74,9 @@ async def load_rows(rows: LocalRows, retention: Retention) -> None:
 
 
 class Outbox:
-    """The rows of a route, numbered from 1 over all runs of the node. Calls raise as those of `LocalStore`.
+    """The rows of a route, numbered from 1 over all runs of the node.
+
+    Its methods raise the errors of `LocalStore`.
 
     :param send_early: send rows while they are being written, and not after that
     """
@@ -94,7 +99,7 @@ class Outbox:
         self.stamp = 0
         #: for the next frame
         self.link = b""
-        #: the progress that is known to be on the disk, and the one that was last given to the store
+        #: the progress that is known to be on disk, and the one that was last given to the store
         self._saved = self._pending_save = _Progress()
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
         #: called by `notify`
@@ -102,7 +107,7 @@ class Outbox:
 
     @property
     def written(self) -> int:
-        """The last row that is on the disk. Setting it wakes the consumers of this node."""
+        """The last row that is on disk. Setting it wakes the consumers of this node."""
         return self.rows.written if self.is_open else 0
 
     @written.setter
@@ -128,10 +133,10 @@ class Outbox:
         self.notify()
 
     async def save(self, *, may_wait: bool = False) -> None:
-        """Save how far the rows were sent. Without it they are only sent once more.
+        """Save the send progress. If it is lost, rows are merely sent again.
 
-        :param may_wait: until something else is written.
-            It does not if the stream is new, or only this has the last timestamp
+        :param may_wait: allow deferring the write until something else is written. It is not deferred if the
+            stream is new, or if the last timestamp is saved nowhere else
         """
         key = f"outbox/{self.rows.name}"
         receipts = list(islice(self.receipts, RECEIPTS_SAVED_MAX))
@@ -160,7 +165,7 @@ class Outbox:
         return bool(self._recent) and self._recent[0].number <= number
 
     def backlog(self, now_ms: int) -> int:
-        """Return the number of unsent rows if the oldest of them has waited long, or is only on the disk.
+        """Return the number of unsent rows if the oldest of them has waited long, or is only on disk.
 
         Otherwise return 0.
         """
@@ -198,7 +203,7 @@ class Outbox:
                 del self._waiting[woken]
 
     def add(self, frames: list[bytes], events: int, at_ms: int) -> Row:
-        """Number a batch. The caller writes the row, and then sets `written`."""
+        """Assign the next row number to a batch. The caller writes the row, and then sets `written`."""
         self.last += 1
         self.link = link_to(frames[-1])
         row = Row(self.rows.name, self.last, at_ms, events, pack(frames))
@@ -238,10 +243,10 @@ class Outbox:
         return rows
 
     async def replace(self, rows: list[Row]) -> None:
-        """Keep resealed rows in place of the earlier ones, so that a repeat has the same bytes.
+        """Replace rows with their re-encrypted versions, so that a resend has the same bytes.
 
-        A disk that fails or hangs keeps the earlier ones.
-        It must not hold up the sending, which is what makes room on it.
+        If the disk fails or hangs, it keeps the earlier versions. That must not block sending, because
+        sending is what frees disk space.
         """
         by_number = {row.number: row for row in rows}
         self._recent = deque(by_number.get(row.number, row) for row in self._recent)

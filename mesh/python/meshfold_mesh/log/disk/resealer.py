@@ -1,8 +1,8 @@
-"""`Resealer`: rows leave an outbox under the key that their route has at that time.
+"""Re-encrypts outbox rows, so that they are sent under their route's current key.
 
-A row may have waited through an outage. A reader that was revoked meanwhile has the key with which it was
-sealed, and one that was admitted meanwhile does not. A row may also be a draft, which no reader can open. The
-usual row needs nothing, and is sealed once.
+A row may have waited through an outage. A reader that was revoked in the meantime has the key with which the
+row was encrypted, and a reader that was admitted in the meantime does not. A row may also be a draft, which
+no reader can decrypt. In the normal case, a row is encrypted only once.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from meshfold_security.reseal import DRAFT, reseal
 __all__ = ("ROW_EPOCHS", "Resealer", "key_is_late")
 
 _DRAFT: Final = pack_vector(DRAFT)
-#: Where a row has the key epochs of its first frame, which stands behind its length.
-#: Its other frames have the same.
+#: The position of the key epochs in a row's first frame, which follows its length. The other frames have the
+#: same epochs.
 ROW_EPOCHS: Final = slice(4 + KEY_EPOCHS.start, 4 + KEY_EPOCHS.stop)
-#: Rows that are resealed before other tasks get a turn.
+#: Rows that are re-encrypted before other tasks get a turn.
 TURN_ROWS: Final = 32
 
 
@@ -43,7 +43,7 @@ def key_is_late(route: Route[Any]) -> TransportTimeout:
 
 
 class Resealer:
-    """Reseals the rows of one node."""
+    """Re-encrypts the rows of one node."""
 
     def __init__(self, me: ThisNode, sealing: Sealing, earlier_keys: EarlierKeys) -> None:
         self._me = me
@@ -57,8 +57,8 @@ class Resealer:
     def outdated(self, route: Route[Any], rows: list[Row], stored: int) -> list[Row]:
         """Return the rows that need the current key.
 
-        :param stored: the last row that the broker has had. Up to there, an earlier key stays:
-            a new one would hide nothing
+        :param stored: the last row that the broker has ever had. Rows up to it keep their earlier key,
+            because a new key would hide nothing
         """
         if route.secrecy == "none":
             return []
@@ -70,12 +70,12 @@ class Resealer:
         ]
 
     async def reseal(self, route: Route[Any], rows: list[Row]) -> list[Row]:
-        """Return rows under the current key.
+        """Return the rows encrypted with the current key.
 
-        One that is damaged, or whose key is gone, stays as it is: readers count its events.
+        A row that is corrupt, or whose key is gone, is unchanged, and readers count its events.
 
-        :raises TransportTimeout: if the route gets a new key meanwhile, which is not here yet
-        :raises MeshfoldError: as `EarlierKeys.fetch`
+        :raises TransportTimeout: if the route gets a new key in the meantime that has not arrived yet
+        :raises MeshfoldError: the errors of `EarlierKeys.fetch`
         """
         resealed = list[Row]()
         for row in rows:
@@ -87,7 +87,10 @@ class Resealer:
         return resealed
 
     async def _fetch_key(self, route: Route[Any], row: Row) -> None:
-        """A restart, or two minutes, remove a replaced key from the keyring."""
+        """Fetch a row's key if necessary.
+
+        A replaced key leaves the keyring after two minutes, or on a restart.
+        """
         try:
             self._sealing.keyring.recorded_key("d", route.addr, unpack_vector(row.frames[ROW_EPOCHS]))
         except KeyMissing:

@@ -1,4 +1,4 @@
-"""Opens the SQLite files of a node, and turns their errors into those of Meshfold."""
+"""Opens the SQLite files of a node, and translates their errors into Meshfold errors."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""`WriteAheadLog`: a write-ahead log for small rows and values, in front of the database of a `LocalStore`.
+"""A write-ahead log for small rows and values, in front of the database of a `LocalStore`.
 
-It writes one block where a transaction of SQLite writes eight or more. A record is
-`salt 8 | length u32 | CRC-32 u32 | rows, values`. It begins at a block, so a torn write damages no earlier
-one. Only records with the salt that is in the database count. So one transaction can take the rows and
-empty the log.
+It writes one block where a SQLite transaction writes eight or more. A record is
+`salt 8 | length u32 | CRC-32 u32 | rows, values`. Each record starts at a block boundary, so a torn write
+cannot corrupt an earlier one. Only records with the salt that is in the database are valid, so one
+transaction can atomically absorb the rows and empty the log.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _HEAD: Final = struct.Struct(f">{SALT_BYTES}sII")
 
 
 class Row(NamedTuple):
-    """A sealed batch in the outbox of a route."""
+    """An encrypted batch in the outbox of a route."""
 
     route: str
     number: int
@@ -56,9 +56,10 @@ class WriteAheadLog:
         self.values: dict[str, bytes] = {}
 
     def recover(self, salt: bytes | None) -> None:
-        """Create the file, or read its rows. Blocks, and raises `OSError`.
+        """Create the file, or read its rows. It blocks, and raises `OSError`.
 
-        It takes no more rows until `restart`, because those or the salt may be only in the system's cache.
+        The log accepts no more rows until `restart`, because the rows or the salt may be only in the page
+        cache.
         """
         self.path.touch(mode=0o600)
         sync_path(self.path.parent)
@@ -106,7 +107,7 @@ class WriteAheadLog:
         return True
 
     def close(self) -> None:
-        """Forget the rows, and take no more. Idempotent."""
+        """Discard the rows, and accept no more. Idempotent."""
         self._salt = None
         self.rows = []
         self.values = {}

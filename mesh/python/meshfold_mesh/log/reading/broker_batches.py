@@ -1,6 +1,6 @@
-"""`BrokerBatches`: the batches of durable routes in the order of the stream: verified, opened, and each once.
+"""Reads the batches of durable routes from the broker in stream order: verified, decrypted and deduplicated.
 
-History and new entries come from the same consumer, so there is no switch between them.
+Old and new entries come from the same JetStream consumer, so there is no switchover between them.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from meshfold_security import Header, Opened
 
 __all__ = ("BrokerBatches",)
 
-#: Seconds that the voters have to say why events are missing.
+#: The timeout, in seconds, of the query to the voters about why events are missing.
 ASK_S: Final = 1.0
-#: A new run of a producer makes a reader ask them again, but only once in this many seconds.
+#: A new run of a producer triggers another query, but at most once in this many seconds.
 NEW_RUN_S: Final = 1.0
-#: A reader that has read something and caught up asks this often, and gives them less time.
+#: A reader that has read something and caught up queries at this interval, with a shorter timeout.
 CAUGHT_UP_S: Final = 30.0
 CAUGHT_UP_ASK_S: Final = 0.25
 #: Own frames whose copies are recognised by their headers.
@@ -43,7 +43,7 @@ COPIES_MAX: Final = 16_384
 
 
 def _name_of(header: Header) -> tuple[bytes, bytes, int, int]:
-    """What tells a frame of one node from its others, also after it was resealed."""
+    """Return what identifies a frame among those of one node, even after it was re-encrypted."""
     return header.address_tag, header.incarnation, header.hlc, header.first_seq
 
 
@@ -77,12 +77,13 @@ class BrokerBatches:
         self._frames = StoredFrames(
             entries, routes, self.deduplicator, refusals.reject, self.missing.count if lasting else None
         )
-        #: what this node needs for each route; it stays the same, so that a lost grant stops the reader
+        #: The permission that this node needs for each route. It is fixed, so that losing a grant stops the
+        #: reader.
         self._actions = {route.address: opener.action_for(route) for route in routes}
         self._runs = FrameCoalescer(opener, self._frames)
         self._following: FollowResponse | None = None
         self._now = asyncio.get_running_loop().time
-        #: when the voters were asked last, and the last entry that was read by then
+        #: When the voters were last queried, and the last entry that had been read by then.
         self._asked_at = self._now()
         self._asked_seq = 0
         #: the last entry that `_look_ahead` has seen
@@ -113,7 +114,7 @@ class BrokerBatches:
         return self._frames.is_ready
 
     def action_for(self, route: Route[Any]) -> Action:
-        """Return the right with which a route, or a match of one, is read."""
+        """Return the permission with which a route, or a match of one, is read."""
         return self._actions[self._routes.given(route).address]
 
     def has_new_consumer(self) -> bool:
@@ -123,13 +124,16 @@ class BrokerBatches:
         return following is not self._following
 
     def expect_copies(self, frames: Sequence[StoredFrame]) -> None:
-        """Note frames that were read from an outbox, so that their copies need not be opened."""
+        """Record frames that were read from an outbox, so that their copies need not be decrypted."""
         if len(self._copies) >= COPIES_MAX:
             self._copies.clear()
         self._copies.update(_name_of(Header.parse(frame.data)) for frame in frames)
 
     def _is_copy(self, frame: StoredFrame) -> bool:
-        """Chunks are always opened, because the first ones may have come before their row was read."""
+        """Return whether a frame is a copy of one that was read from an outbox.
+
+        Chunks are always decrypted, because the first ones may have arrived before their row was read.
+        """
         header = Header.parse(frame.data)
         name = _name_of(header)
         is_known = name in self._copies and frame.route.address in self.deduplicator.offset.first_keys
@@ -184,7 +188,7 @@ class BrokerBatches:
         return batch
 
     async def _check_end(self) -> None:
-        """Count what has expired behind the last entry, while the reader was slow."""
+        """Count the events that expired after the last entry while the reader was lagging."""
         if self.deduplicator.entry_seq != self._asked_seq and self._now() - self._asked_at >= CAUGHT_UP_S:
             for route in self._singles:
                 await self._query(route, CAUGHT_UP_ASK_S)
@@ -192,9 +196,9 @@ class BrokerBatches:
                     self.missing.reach(route)
 
     def _check_consumer(self) -> None:
-        """Learn from the answer that has created a new consumer.
+        """Apply the response that created a new JetStream consumer.
 
-        If that has nothing to deliver, all before has expired.
+        If that consumer has nothing to deliver, all earlier events have expired.
         """
         following = self.entries.following
         if self._lasting and following is not self._following and self.entries.is_open:
@@ -211,12 +215,15 @@ class BrokerBatches:
             self.missing.learn(route, state)
 
     def _may_skip(self, route: Route[Any]) -> bool:
-        """The values of a `latest` route, and the changelog of a task, are wrong without their beginning."""
+        """Return whether a reader may skip a route's first events.
+
+        The values of a `latest` route, and the changelog of a task, would be wrong without them.
+        """
         state = self.entries.following.routes.get(route.address)
         return route.addr.layer != "internal" and state is not None and state.delivery != "latest"
 
     def _look_ahead(self) -> None:
-        """Ask for the keys of all new routes that wait, so that they come in one answer."""
+        """Request the keys of all new routes that are queued, so that they arrive in one response."""
         for entry in self.entries.waiting():
             if entry.seq > self._looked_seq:
                 self._looked_seq = entry.seq
@@ -259,7 +266,7 @@ class BrokerBatches:
         return is_newest and self._lasting and batch.schema_id != SNAPSHOT_SCHEMA
 
     async def _take_original(self, frame: StoredFrame, crossing: Crossing) -> Batch | None:
-        """One frame that is refused says nothing about the others in its entry."""
+        """Process an original frame. Rejecting it does not affect the other frames of its entry."""
         route = frame.route
         try:
             opened = await self._sites.open(frame, crossing)
@@ -283,7 +290,7 @@ class BrokerBatches:
         return self.missing.explain(batch)
 
     async def _query_if_missing(self, route: Route[Any], opened: Opened) -> None:
-        """Ask the voters if events may be missing before a frame. At a gap they also check the route."""
+        """Query the voters if events may be missing before a frame. At a gap, they also check the route."""
         if opened.header.schema_id == SNAPSHOT_SCHEMA:
             return
         seen = self.deduplicator.previous(route, opened)

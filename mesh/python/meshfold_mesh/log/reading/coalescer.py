@@ -1,8 +1,7 @@
-"""`FrameCoalescer`: joins the small frames that follow each other in a backlog into one batch,
-with one signature to verify.
+"""Merges consecutive small frames of a backlog into one batch, so that only one signature has to be verified.
 
-Invariant: a run has what its frames would have given one by one.
-Whatever is unusual ends it, and then takes the usual way.
+Invariant: a merged run contains exactly what its frames would have delivered individually. Anything unusual
+ends the run, and then takes the normal path.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from meshfold_security.linked_frames import LINKED_BYTES_MAX
 
 __all__ = ("CoalescedFrames", "FrameCoalescer")
 
-#: A run has at least and at most so many frames, and about so many bytes.
+#: The minimum and maximum number of frames in a run, and its approximate size limit.
 FRAMES_MIN: Final = 3
 FRAMES_MAX: Final = 256
 RUN_BYTES: Final = 128 * 1024

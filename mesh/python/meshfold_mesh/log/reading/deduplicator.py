@@ -1,4 +1,4 @@
-"""`Deduplicator`: turns opened frames into batches, each once, and moves an offset behind them."""
+"""Turns decrypted frames into batches, drops duplicates, and advances an offset past them."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ def chunk_of(route: Route[Any], opened: Opened) -> tuple[tuple[bytes, bytes, byt
 
 
 class Deduplicator:
-    """What one reader has had of the stream.
+    """Tracks what one reader has received from the stream.
 
-    :param reject: counts a refusal, by its reason and its route
-    :param lasting: whether the offset is saved, so that it must not grow with the runs of a producer
+    :param reject: counts a rejection by reason and route
+    :param lasting: whether the offset is saved, in which case it must not grow with the runs of a producer
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Deduplicator:
         self.on_unreadable: Callable[[Route[Any], Header], object] | None = None
 
     def finish(self, entry: StreamMessage) -> None:
-        """Move the offset behind an entry, unless a reader that resumes there would miss chunks."""
+        """Advance the offset past an entry, unless a reader that resumes there would miss chunks."""
         self.entry_seq = entry.seq
         self._entries_since_chunk += 1
         if self._entries_since_chunk == CHUNK_ENTRIES_MAX:
@@ -81,10 +81,11 @@ class Deduplicator:
         return self.offset.is_of_earlier_run(source, header.hlc)
 
     def has(self, route: Route[Any], header: Header) -> bool:
-        """Return whether the reader has the events of a frame, as far as its header tells."""
+        """Return whether the reader has the events of a frame, according to its header."""
         if self.has_numbers(route, header):
             return True
-        # An output of a consumer that was stored again. Its origin is sealed, so its time has to tell.
+        # This may be a consumer's output that was stored again. Its origin is encrypted, so its timestamp has
+        # to identify it.
         return self.offset.has(route.addr.tag + TIMES + header.sender_tag, header.hlc, header.hlc)
 
     def add_unreadable(self, route: Route[Any], header: Header, *, is_forged: bool) -> None:

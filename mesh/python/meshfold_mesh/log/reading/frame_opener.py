@@ -1,6 +1,6 @@
-"""`StoredFrameOpener`: verifies and opens the stored frames of this mesh.
+"""Verifies and decrypts the stored frames of this mesh.
 
-It waits for proofs and keys that can still come.
+It waits for proofs and keys that may still arrive.
 """
 
 from __future__ import annotations
@@ -82,14 +82,14 @@ class StoredFrameOpener:
         self._settled_ns = 0
 
     def action_for(self, route: Route[Any]) -> Action:
-        """Return the right with which this node can read the most of a route."""
+        """Return the permission with which this node can read the most of a route."""
         allowed = (
             action for action in (Action.PAYLOAD_OPEN, Action.OWN) if self._trust.allows(action, route)
         )
         return next(allowed, Action.META_READ)
 
     def require(self, action: Action, route: Route[Any]) -> None:
-        """:raises GrantDenied: if this node does not have a right"""
+        """Raise `GrantDenied` if this node does not have a permission."""
         self._trust.require(action, route)
 
     def may_own(self, route: Route[Any]) -> bool:
@@ -99,7 +99,7 @@ class StoredFrameOpener:
     def open_row(self, route: Route[Any], row: Row, action: Action, keys: OutboxKeys) -> Opened | None:
         """Open the batch in a row of this node's outbox.
 
-        Return None if it has nothing for a reader with this right.
+        Return None if it has nothing for a reader with this permission.
 
         :raises KeyMissing: if its key is not here
         :raises FrameRejected: if it is damaged
@@ -119,13 +119,13 @@ class StoredFrameOpener:
         return None
 
     def want_key(self, route: Route[Any]) -> None:
-        """Have the key of a route fetched before it is needed, if it has to be asked for by name."""
+        """Prefetch the key of a route, if it has to be requested by name."""
         self._trust.wildcard_routes.want("m", route.addr)
 
     async def take(self, frame: StoredFrame, action: Action, deduplicator: Deduplicator) -> Batch | None:
-        """Return the batch of a frame, if it is whole and new to a reader with this right.
+        """Return the batch of a frame, if it is whole and new to a reader with this permission.
 
-        Raises as `open`.
+        It raises the errors of `open`.
         """
         opened = await self.open(frame, action, deduplicator)
         if opened is None:
@@ -137,15 +137,16 @@ class StoredFrameOpener:
     async def open(
         self, frame: StoredFrame, action: Action, deduplicator: Deduplicator, *, may_skip: bool = False
     ) -> Opened | None:
-        """Open a frame, and wait for its key if that can still come.
+        """Verify and decrypt a frame, and wait for its key if that may still arrive.
 
-        Return None if it is not needed or never will.
+        Return None if the frame is not needed, or if its key will never arrive.
 
-        :param may_skip: whether a reader begins behind the events from before its right, and counts them.
-            Once it has begun, it stops at such events, so that a right that had a break loses nothing
-        :raises GrantDenied: if this node does not have the right,
-            or got it after the frame's key was replaced
-        :raises FrameRejected: if the frame is not valid, or its writer was not entitled
+        :param may_skip: whether a reader starts after the events that predate its permission, and counts
+            them. Once it has started, it stops at such events, so that nothing is lost if its access is
+            revoked and restored
+        :raises GrantDenied: if this node does not have the permission, or received it after the frame's key
+            was replaced
+        :raises FrameRejected: if the frame is invalid, or its writer was not authorized
         """
         route = frame.route
         self._trust.require(action, route)
@@ -176,9 +177,9 @@ class StoredFrameOpener:
     ) -> list[LinkedFrame]:
         """Open the frames that continue one whose payload was just opened.
 
-        There are none if a right has ended since.
+        There are none if a permission has ended since then.
 
-        :raises FrameRejected, KeyMissing: as `Opener.open_linked`
+        :raises FrameRejected, KeyMissing: the same as for `Opener.open_linked`
         """
         route = previous.route
         incarnation = Header.parse(previous.data).incarnation
@@ -193,7 +194,7 @@ class StoredFrameOpener:
     def _pass(
         self, route: Route[Any], header: Header, deduplicator: Deduplicator, why: _NoKey, may_skip: bool
     ) -> None:
-        """Count the events of a frame without a key. Raises as `open`."""
+        """Count the events of a frame without a key. It raises the errors of `open`."""
         if why == "before_permission":
             refusal = self.earlier_keys.refusal(route, header)
             first_key = deduplicator.offset.first_keys.get(route.address)
@@ -211,7 +212,7 @@ class StoredFrameOpener:
 
         Wait for its key, and return None if that is gone.
 
-        :raises GrantDenied: as `open`
+        :raises GrantDenied: the same as for `open`
         :raises FrameRejected: if it is not valid
         """
         with contextlib.suppress(KeyMissing):
@@ -232,7 +233,7 @@ class StoredFrameOpener:
     ) -> Opened | _NoKey:
         """Fetch the key of an earlier epoch, or wait for that of a later one.
 
-        A writer that invents many makes a reader wait once.
+        A writer that invents many epochs makes a reader wait only once.
         """
         clock = self._me.clock
         header = Header.parse(frame)
@@ -245,7 +246,7 @@ class StoredFrameOpener:
         attempts = 0
         try:
             while True:
-                # A forged answer says nothing about the frame.
+                # A forged response says nothing about the frame.
                 with contextlib.suppress(FrameRejected, *TRANSIENT):
                     result = await self.earlier_keys.fetch(route, header.key_epochs, payloads=payloads)
                     if result == "gone" or result == "before_permission":

@@ -40,7 +40,7 @@ class Crossing(NamedTuple):
 
 
 class StoredFrame(NamedTuple):
-    """A sealed frame, with its entry and its route."""
+    """An encrypted frame, with its entry and its route."""
 
     entry: StreamMessage
     route: Route[Any]
@@ -50,11 +50,11 @@ class StoredFrame(NamedTuple):
 
 
 class StoredFrames:
-    """Hands out one frame after the other. One task at a time may use it.
+    """Yields the frames in order. One task at a time may use it.
 
-    :param reject: counts a refusal, by its reason and its route
-    :param on_read: called with the route, an entry and the number of its events,
-        when that is taken or refused
+    :param reject: counts a rejection by reason and route
+    :param on_read: called with the route, an entry and the number of its events, when that is taken or
+        rejected
     """
 
     def __init__(
@@ -72,16 +72,16 @@ class StoredFrames:
         self._frames: deque[StoredFrame] = deque()
         self._work = 0
         self._on_read = on_read
-        #: of the present entry
+        #: of the current entry
         self._events = 0
 
     @property
     def caught_up(self) -> bool:
-        """Whether nothing was stored behind the last frame when that was sent."""
+        """Whether nothing had been stored after the last frame when it was delivered."""
         return self.entries.caught_up and not self._frames
 
     def lag(self) -> Lag:
-        """Return how far the next frame is behind."""
+        """Return the lag of the next frame."""
         return self.entries.lag(sum(frame.crossing is None for frame in self._frames))
 
     def insert(self, frames: Sequence[StoredFrame]) -> None:
@@ -99,8 +99,8 @@ class StoredFrames:
 
         Return None if no frame has come for a while.
 
-        If the function raises `FrameRejected`, the rest of the entry is refused.
-        After any other error, or if it is cancelled, the next call has the same frame.
+        If the function raises `FrameRejected`, the rest of the entry is rejected. After any other error, or
+        if it is cancelled, the next call has the same frame.
 
         :param wait: False takes only what has arrived
         """
@@ -147,7 +147,7 @@ class StoredFrames:
                     yield StoredFrame(entry, last.route, data)
 
     def pass_over(self, frames: int) -> None:
-        """Record that so many of the frames of `look_ahead` were read."""
+        """Record that this many of the frames from `look_ahead` were read."""
         self._work = TURN_BYTES
         for _ in range(frames):
             if not self._frames:
@@ -177,7 +177,7 @@ class StoredFrames:
 
 
 def _count_events(frames: list[bytes]) -> int:
-    """An invalid frame is refused when its turn comes."""
+    """Count the events of frames. An invalid frame is ignored here, and rejected when it is read."""
     try:
         return events_in(frames)
     except FrameRejected:

@@ -1,14 +1,12 @@
-"""`LatestTable`: the newest event of every key of a route, from its stored batches and snapshots.
+"""Builds the newest event of every key of a route from its stored batches and snapshots.
 
-The later entry wins. Once an entry has a fencing token, later entries with a lower one do not count. A
-snapshot has the offset up to which it was made, so it never replaces a value that it did not know of,
-whenever it arrives.
+In a `LatestTable`, the later entry wins. Once an entry has a fencing token, later entries with a lower token
+are ignored. A snapshot records the offset up to which it was taken, so it never replaces a value that it did
+not include, regardless of when it arrives.
 
-`TaskTokens` decides what the fencing tokens on the outputs of consumers mean for the latest values.
-
-Each task has an election of its own, and its changelog has fenced its outputs already. So their tokens
-exclude no writer of the route. They only order the outputs of one task, which its former nodes may store
-again at any time.
+`TaskTokens` interprets the fencing tokens on the outputs of consumers. Each task has its own election, and
+its changelog has already fenced its outputs, so these tokens do not exclude any writer of the route. They
+only order the outputs of one task, which its former nodes may store again at any time.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""`LocalBatches`: the batches that a log reader takes from the outboxes of its own node.
+"""Reads batches from the outboxes of the reader's own node, without the broker or a voter.
 
-It needs neither broker nor voter.
-
-They pass the same `Deduplicator` as those of the broker, so whichever copy comes second is dropped.
+The batches pass through the same `Deduplicator` as those from the broker, so whichever copy arrives second is
+dropped.
 """
 
 from __future__ import annotations
@@ -34,13 +33,13 @@ from meshfold_security.reseal import DRAFT
 
 __all__ = ("LocalBatches",)
 
-#: Seconds before a row that could not be used is tried again. Meanwhile the broker may deliver it.
+#: Seconds before a row that could not be used is retried. Meanwhile the broker may deliver it.
 RETRY_S: Final = 1.0
 _DRAFT: Final = pack_vector(DRAFT)
 
 
 class _Resumed(NamedTuple):
-    """A run with unfinished events: when it began, and the first of them."""
+    """A run with unfinished events: when it started, and the first of those events."""
 
     source: bytes
     first_hlc: int
@@ -101,12 +100,12 @@ class LocalBatches:
 
     @property
     def is_done(self) -> bool:
-        """Whether all rows on the disk were passed."""
+        """Whether all rows on disk were passed."""
         return self._has_all_outboxes and all(reader.is_done for reader in self._active)
 
     @property
     def is_idle(self) -> bool:
-        """Whether all rows on the disk were passed, or are left to the broker."""
+        """Whether all rows on disk were passed, or are left to the broker."""
         return self._has_all_outboxes and all(
             reader.is_done or reader.waits_since is not None or reader in self._blocked
             for reader in self._active
@@ -129,7 +128,7 @@ class LocalBatches:
     def is_only_writer(self, *, or_may_be: bool = False) -> bool:
         """Return whether this node has an outbox of each route, and the offset knows no other writer.
 
-        :param or_may_be: the right to publish on a route counts as an outbox
+        :param or_may_be: the permission to publish on a route counts as an outbox
         """
         written = {reader.route.address for reader in self._readers}
         if not all(
@@ -147,7 +146,10 @@ class LocalBatches:
         return True
 
     async def next_reader(self, *, is_cut_off: bool) -> RowReader | None:
-        """Return the reader with the oldest row that may be read now. Raises as `LocalStore`."""
+        """Return the reader with the oldest row that may be read now.
+
+        It raises the errors of `LocalStore`.
+        """
         if self._outboxes.is_loading:
             return None
         self._add_readers()
@@ -179,9 +181,9 @@ class LocalBatches:
         self._known = len(readable)
 
     async def _begin_at_newest(self, *, is_cut_off: bool) -> bool:
-        """The broker knows the newest event of all writers.
+        """Start at the newest row if the broker is unreachable, and return whether that happened.
 
-        Without it, the newest row counts. Return whether it does.
+        Otherwise the broker decides, because it knows the newest event of all writers.
         """
         if not is_cut_off or not self.is_only_writer():
             for reader in self._readers:

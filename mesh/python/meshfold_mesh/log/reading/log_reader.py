@@ -1,8 +1,8 @@
-"""`LogReader`: the batches of durable routes: verified, opened, and each once.
+"""`LogReader`: returns the verified, decrypted and deduplicated batches of durable routes.
 
-They come from the broker (`BrokerBatches`), and those of this node also from its outboxes (`LocalBatches`).
-Both move one offset, and only within `poll`. A task of the log reader does the waiting for the broker, so
-that an outage does not hold up the outboxes.
+The batches come from the broker (`BrokerBatches`) and, for this node's own events, also from its outboxes
+(`LocalBatches`). Both advance the same offset, and only within `poll`. A background task waits for the
+broker, so that an outage does not block reading from the outboxes.
 """
 
 from __future__ import annotations
@@ -171,7 +171,7 @@ class MergedBatches:
             self._error = None
             raise error
         if broker.has_new_consumer():
-            # The caller sees the voters' answer before the first batch.
+            # The caller sees the voters' response before the first batch.
             return None
         stuck_s = STUCK_S if self._hears_voters() else STUCK_ALONE_S
         try:
@@ -198,13 +198,13 @@ class MergedBatches:
 
 @final
 class LogReader:
-    """Reads durable routes. Made by `DurableLog.follow`. One task at a time may use it."""
+    """Reads durable routes. `DurableLog.follow` returns one. One task at a time may use it."""
 
     def __init__(self, broker: BrokerBatches, merged: MergedBatches | None = None) -> None:
         self._batches = merged or broker
         #: whether it also reads the outboxes of its node
         self.reads_outboxes = merged is not None
-        #: With own rows, only look at it: the log reader opens it by itself.
+        #: When outboxes are also read, use this only for inspection, because the log reader opens it itself.
         self.entries = broker.entries
         self.deduplicator = broker.deduplicator
         self.missing = broker.missing
@@ -213,10 +213,10 @@ class LogReader:
 
     @property
     def caught_up(self) -> bool:
-        """Whether nothing was stored behind the last batch when that was sent.
+        """Whether nothing was stored after the last batch when it was delivered.
 
-        Without a broker it is also true at the end of this node's outboxes,
-        if no other writer of the routes is known.
+        Without a broker it is also true at the end of this node's outboxes, if no other writer of the routes
+        is known.
         """
         return self._batches.caught_up
 
@@ -251,16 +251,16 @@ class LogReader:
         return isinstance(self._batches, MergedBatches) and self._batches.has_own_rows
 
     def lag(self) -> Lag:
-        """Return how far the next batch is behind."""
+        """Return the lag of the next batch."""
         return self._batches.lag()
 
     async def next(self) -> Batch:
         """Return the next batch.
 
-        It waits for the broker and the voters. Cancelling it loses nothing, and neither does an error.
+        It waits for the broker and the voters. Neither a cancellation nor an error loses data.
 
-        :raises GrantDenied: if this node may not read a route,
-            or got its right after the next frame was stored
+        :raises GrantDenied: if this node may not read a route, or received its permission after the next
+            frame was stored
         :raises ConfigError: if the server has no JetStream
         """
         while (batch := await self.poll()) is None:
@@ -268,19 +268,19 @@ class LogReader:
         return batch
 
     async def backlog(self) -> AsyncIterator[Batch]:
-        """Yield batches until `caught_up`. Raises as `next`."""
+        """Yield batches until `caught_up`. It raises the errors of `next`."""
         while not self.caught_up:
             if (batch := await self.poll()) is not None:
                 yield batch
 
     async def poll(self, *, join: bool = False) -> Batch | None:
-        """Work on the next frame, and return its batch if that is new. Raises as `next`.
+        """Work on the next frame, and return its batch if that is new. It raises the errors of `next`.
 
-        With own rows it returns after about a second at the latest, also without a broker.
-        Their batches have the `seq` 0.
+        With own rows it returns after about a second at the latest, also without a broker. Their batches have
+        the `seq` 0.
 
-        :param join: a batch may have the events of several frames.
-            Where it ends then differs from one reader to the next
+        :param join: a batch may have the events of several frames. Where it ends then differs from one reader
+            to the next
         """
         return await self._batches.poll(join=join)
 

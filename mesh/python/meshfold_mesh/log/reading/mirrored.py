@@ -22,14 +22,14 @@ class MirroredBatch(NamedTuple):
 
     voucher: bytes
     frames: list[bytes]
-    #: whether the sender gave up earlier events, and none is still to come
+    #: Whether the sender dropped earlier events, none of which will still arrive.
     after_gap: bool
 
 
 def unwrap(meta: bytes, payload: bytes | None) -> MirroredBatch:
     """Return the frames of a batch.
 
-    A reader of payloads gets whole frames, and so none of those that came without.
+    A reader of payloads gets whole frames, and therefore skips those that arrived without a payload.
 
     :raises FrameRejected: with reason `decode` if it is malformed
     """

@@ -1,12 +1,12 @@
-"""`MissingEvents`: counts the events that a reader will never get, and finds out why.
+"""Counts the events that a reader will never receive, and determines why.
 
-A gap in the numbers shows only what is missing inside a run of a producer. The end of a run, or a whole one,
-can expire without leaving a gap. So the voters count all events of a route, and the reader counts those that
-it has passed. The difference is what it has missed.
+A gap in the sequence numbers reveals only what is missing inside a run of a producer. The end of a run, or a
+whole run, can expire without leaving a gap. The voters therefore count all events of a route, and the reader
+counts those that it has passed. The difference is what the reader has missed.
 
-Invariant: `ReaderOffset.missed` has each missing event once, whichever of the two ways has shown it. If the
-broker loses data, the voters count anew, and only gaps count until the reader has caught up. An event that
-was stored twice can be missed twice.
+Invariant: `ReaderOffset.missed` counts each missing event once, regardless of which method detected it. If
+the broker loses data, the voters restart their count, and only gaps count until the reader has caught up. An
+event that was stored twice can be missed twice.
 """
 
 from __future__ import annotations
@@ -69,13 +69,13 @@ class MissingEvents:
     def routes_in(self, following: FollowResponse) -> list[Route[Any]]:
         """Return the routes of the reader.
 
-        In the place of one with placeholders are its matches that an answer has.
+        A route with placeholders is replaced by the matches that the response lists.
         """
         matches = (self._routes.get(address) for address in following.routes if address not in self._singles)
         return [*self._singles.values(), *(route for route in matches if route and not route.placeholders)]
 
     def begin(self, following: FollowResponse) -> None:
-        """Record the answer that has created a consumer."""
+        """Record the response that created a JetStream consumer."""
         offset = self._offset
         is_new = not offset.stream_offset.seq and (not offset.sources or bool(offset.ahead))
         self._listed = {*self._singles, *following.routes}
@@ -97,7 +97,9 @@ class MissingEvents:
                 self.learn(route, state)
 
     def _discard_purged(self) -> None:
-        """Or the offset would grow with every route that has ever matched."""
+        """Remove purged routes, because the offset would otherwise grow with every route that has ever
+        matched.
+        """
         offset = self._offset
         for address in [address for address in offset.passed if address not in self._listed]:
             if self._routes.get(address) is not None:
@@ -106,7 +108,7 @@ class MissingEvents:
                 offset.ahead.pop(address, None)
 
     def learn(self, route: Route[Any], state: RouteState) -> None:
-        """Note what the voters know of a route now."""
+        """Record the voters' current state of a route."""
         offset = self._offset
         self._states[route.address] = state
         passed = offset.passed.get(route.address)
@@ -182,7 +184,7 @@ class MissingEvents:
         return batch
 
     def count_copies(self, route: Route[Any], entry: StreamMessage, events: int) -> int:
-        """Record that an entry has so many events of this node that the reader has.
+        """Record that an entry has this many events of this node that the reader has.
 
         Return how many came from an outbox.
         """
@@ -204,7 +206,7 @@ class MissingEvents:
         self._offset.ahead = dict.fromkeys(self._offset.ahead, 0)
 
     def count(self, route: Route[Any], entry: StreamMessage, events: int) -> None:
-        """Record that an entry with so many events was read."""
+        """Record that an entry with this many events was read."""
         self.reach(route, entry.seq)
         address = route.address
         offset = self._offset

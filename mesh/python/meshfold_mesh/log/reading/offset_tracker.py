@@ -1,6 +1,6 @@
-"""`OffsetTracker`: the events that a reader has read, and that the user's code has not finished.
+"""Tracks the events that a reader has read but the user's code has not finished.
 
-No saved offset has them.
+No saved offset covers these events.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from meshfold_mesh.protocol.store import StreamOffset
 
 __all__ = ("OffsetTracker", "OpenBatch")
 
-#: A reader that has so many batches with unfinished events, or so many bytes in them, waits.
+#: A reader pauses at this many batches with unfinished events, or at this total size.
 OPEN_BATCHES_MAX: Final = 65_536
 OPEN_BYTES_MAX: Final = 64 * 1024 * 1024
 
@@ -39,7 +39,7 @@ class OpenBatch:
         return len(self.batch.meta) + len(self.batch.payload or b"")
 
     def part(self, first: int, last: int) -> Batch:
-        """Return the events with these numbers. Raises as `Batch.part`."""
+        """Return the events with these numbers. It raises the errors of `Batch.part`."""
         return self.batch.part(first - self.batch.first_seq, last - self.batch.first_seq + 1)
 
     def unfinished(self) -> Iterator[UnfinishedRange]:
@@ -89,7 +89,7 @@ class OffsetTracker:
             self._size_bytes -= opened.size_bytes
 
     def offset(self, read: ReaderOffset) -> ReaderOffset:
-        """Return the offset behind all that was read, without the unfinished events."""
+        """Return the offset that covers everything that was read, except the unfinished events."""
         stored = [opened for opened in self._open if opened.pending]
         if not stored:
             return read

@@ -1,13 +1,14 @@
-"""`RowReader`: the place of one log reader in one outbox of its own node.
+"""`RowReader`: the position of one log reader in one outbox of its own node.
 
-Invariants
-- It offers only rows that are on the disk, in their order.
-- It offers no row behind one that it lacks, until the broker has delivered what it has,
-  or that row has expired.
-- `ReaderOffset.rows` only saves time. The event numbers decide what is new,
-  and the broker delivers whatever is left out here.
-- `ReaderOffset.since_ns` is a time of the broker, and a row has only that of its node. So the broker delivers
-  the rows that it has from that time on. The times of the rows decide only while the node is disconnected.
+Invariants:
+- It offers only rows that are on disk, in order.
+- It offers no row after a missing one until the broker has delivered everything it has, or the missing row
+  has expired.
+- `ReaderOffset.rows` is only an optimization. The sequence numbers determine what is new, and the broker
+  delivers whatever is skipped here.
+- `ReaderOffset.since_ns` refers to the broker's clock, whereas a row has only its node's time. The broker
+  therefore delivers the rows that it has from that time on. The rows' own times are used only while the node
+  is disconnected.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ UNSENT_S: Final = 5.0
 
 
 class RowReader:
-    """Implements `RowListener`. Calls raise as those of `LocalStore`.
+    """Implements `RowListener`. Its methods raise the errors of `LocalStore`.
 
     :param on_written: called when it has something new
     """
@@ -55,12 +56,12 @@ class RowReader:
         #: the last row that was passed; None until `seek`
         self.after: int | None = None
         self._after_ms = 0
-        #: the next rows. The last ones may not be on the disk yet
+        #: the next rows. The last ones may not be on disk yet
         self.queue: deque[Row] = deque()
         self._queued_bytes = 0
         #: since when it waits for the broker, by the clock of the event loop
         self.waits_since: float | None = None
-        #: when the newest of the rows was written that the broker has to deliver
+        #: When the newest row that the broker has to deliver was written.
         self._lacks_ms = 0
         #: whether the events that are missing before the next row will not come any more
         self.follows_gap = False
@@ -88,7 +89,7 @@ class RowReader:
 
     @property
     def is_done(self) -> bool:
-        """Whether it has passed all rows that are on the disk, and lacks none."""
+        """Whether it has passed all rows that are on disk, and lacks none."""
         return self.after is not None and self.after >= self.rows.written and self.waits_since is None
 
     @property
@@ -224,7 +225,7 @@ class RowReader:
         return row
 
     def advance(self) -> None:
-        """Move the offset behind `head`."""
+        """Advance the offset past `head`."""
         row = self._pop()
         self.follows_gap = False
         self._offset.rows[self.rows.name] = row.number, row.at_ms

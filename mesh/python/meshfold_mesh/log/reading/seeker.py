@@ -1,4 +1,4 @@
-"""`Seeker`: finds the first event of a reader that begins at the `last` event, or at a number."""
+"""Finds the first event for a reader that starts at the `last` event or at a sequence number."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Seeker:
         return cls("last") if since == "last" else None
 
     async def poll(self, log_reader: LogReader) -> bool:
-        """Read on. Return whether the search is over. Raises as `LogReader.poll`."""
+        """Continue reading. Return whether the search is over. It raises the errors of `LogReader.poll`."""
         since = self._since
         if since == "last" and log_reader.caught_up:
             return True

@@ -1,9 +1,7 @@
-"""`SiteFrames`: opens the original frames in the mirror of another site's route.
+"""Decrypts the original frames in the mirror of another site's route.
 
-The reader itself checks each signature.
-
-An event that has crossed belongs to the route with the site's name, so its id has that route's tag.
-All else is unchanged.
+The reader verifies each signature itself. A mirrored event belongs to the route with the site's name, so its
+id has that route's tag. Everything else is unchanged.
 """
 
 from __future__ import annotations
@@ -57,7 +55,7 @@ class SiteFrames:
         """Open an original frame. Return None if this reader does not need it. It waits for the voters.
 
         :raises FrameRejected: if it is not valid, or not from the site of its route
-        :raises GrantDenied: as `Vouchers.open`
+        :raises GrantDenied: the same as for `Vouchers.open`
         """
         voucher, payloads, _ = crossing
         route = frame.route
@@ -80,9 +78,7 @@ class SiteFrames:
 
     @staticmethod
     def check_token(whole: Opened, crossing: Crossing) -> None:
-        """:raises FrameRejected: if a batch names a fencing token that the voters of its site
-        have not seen
-        """
+        """Raise `FrameRejected` if a batch has a fencing token that the voters of its site have not seen."""
         highest = crossing.voucher.token
         if highest is not None and EntryHeader.unwrap(whole.meta)[0].token > highest:
             raise FrameRejected("fence", "nobody has won that token")
@@ -103,7 +99,7 @@ class SiteFrames:
 
 
 def _moved_events(meta: bytes, source: tuple[bytes, bytes, bytes], route: Route[Any]) -> bytes:
-    # The reader refuses and counts a malformed batch, as it does one of this site.
+    # The reader rejects and counts a malformed batch, as it does one of this site.
     with contextlib.suppress(DecodeError):
         return move_batch(meta, source, route.tag)
     return meta

@@ -1,4 +1,4 @@
-"""`Accounts`: what a reader of the store has got of one route, for `meshfold audit flow`."""
+"""Flow accounting for a store reader of one route, as shown by `meshfold audit flow`."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Account:
     stopped_cleanly: bool = False
 
     def drop(self, reason: str, count: int) -> int:
-        """Count events as dropped. A negative count takes that back. Return the change."""
+        """Count events as dropped. A negative count reverses that. Return the change."""
         count = max(count, -self.dropped[reason])
         self.offered += count
         self.dropped[reason] += count

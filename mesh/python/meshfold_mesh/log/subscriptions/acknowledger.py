@@ -1,4 +1,4 @@
-"""`Acknowledger`: tells the producers of a route up to which event a reader's saved offset has no gap."""
+"""Reports to the producers of a route up to which event a reader's saved offset has no gap."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ __all__ = ("Acknowledger",)
 
 #: Seconds between two acknowledgements.
 PAUSE_S: Final = 0.1
-#: An acknowledgement is tried so often, with this pause in seconds.
+#: The number of attempts for an acknowledgement, and the seconds between them.
 ACKNOWLEDGE_ATTEMPTS: Final = 150
 ACKNOWLEDGE_S: Final = 2.0
 #: Producers of one route that are acknowledged: those that were heard last.
 ACKNOWLEDGED_MAX: Final = 256
-#: Acknowledgements that are sent at once, and in a second.
-#: So a reader of a large fleet spends little time on them.
+#: The burst size and the rate limit of acknowledgements, so that a reader of a large fleet spends little time
+#: on them.
 AT_ONCE_MAX: Final = 256
 PER_S: Final = 50
 
@@ -42,9 +42,10 @@ class _Mark(NamedTuple):
 
 
 class Acknowledger:
-    """Acknowledges for one reader.
+    """Sends the acknowledgements of one reader.
 
-    :param on_awaited: with this, the offsets are not saved yet. It is called if a producer waits for that
+    :param on_awaited: if given, the offsets are not saved yet, and this is called when a producer is waiting
+        for them to be saved
     """
 
     def __init__(

@@ -1,8 +1,7 @@
-"""`GraphReader`: reads every event of a durable route into a graph, for `Node.read`, `Node.stream` and the
-streams of pipelines.
+"""Reads every event of a durable route into a graph, for `Node.read`, `Node.stream` and pipeline streams.
 
-It saves nothing. It delivers a batch in steps, so that slow observers do not block the event loop for long,
-and waits while a queue is full.
+`GraphReader` saves no offset. It delivers each batch in steps, so that slow observers do not block the event
+loop for long, and it waits while a queue is full.
 """
 
 from __future__ import annotations
@@ -29,10 +28,10 @@ __all__ = ("GraphReader", "StreamReader")
 #: Seconds that a step should take in the event loop, and that the node's other tasks get after so much work.
 STEP_S: Final = 0.05
 TURN_S: Final = 0.002
-#: A step is at most so many times as large as the one before, and has at most so many events.
+#: The maximum growth factor from one step to the next, and the maximum number of events in a step.
 GROWTH: Final = 8
 STEP_EVENTS_MAX: Final = 65_536
-#: Seconds that a full queue may give up no event before that is a problem.
+#: Seconds after which a full queue from which no event is consumed is reported as a problem.
 STALLED_S: Final = 5.0
 #: Seconds between two checks whether a `StreamReader` still has a stream.
 UNREAD_S: Final = 10.0
@@ -129,7 +128,10 @@ class GraphReader(DurableReader):
 
 
 async def _is_stalled(queue: QueueNote) -> bool:
-    """Wait until a queue gives up an event or is closed. Return True after `STALLED_S` instead."""
+    """Wait until an event is consumed from a queue, or it is closed.
+
+    Return True after `STALLED_S` instead.
+    """
     taken = queue.levels().taken
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(STALLED_S):

@@ -1,9 +1,7 @@
-"""`HistoryGaps`: finds out which stored events are missing in a span of event time.
+"""Determines which stored events are missing in a span of event time.
 
-It has no network and no clock.
-
-A missing event does not tell its time. It is taken to lie between those of its neighbours in the run
-of its producer.
+The time of a missing event is unknown, so it is assumed to lie between the times of its neighbours in the
+producer's run. This module uses no network and no clock.
 """
 
 from __future__ import annotations
@@ -49,8 +47,8 @@ class _Stretch:
 
     first_seq: int
     last_seq: int
-    #: the times of the first and the last event. Without a key,
-    #: there is only the time at which the last one was sealed
+    #: The times of the first and the last event. Without a key, only the time at which the last one was
+    #: encrypted is known.
     first_ns: int | None
     last_ns: int
 
@@ -104,7 +102,7 @@ class HistoryGaps:
     def within(self, span: TimeSpan, following: FollowResponse) -> list[Gap]:
         """Return the gaps that may have events of a span.
 
-        :param following: the answer that has created the first consumer
+        :param following: the response that created the first consumer
         """
         gaps = [*self._before_the_first(following), *self._unfit.values()]
         for (route, _, _), stretches in self._runs.items():

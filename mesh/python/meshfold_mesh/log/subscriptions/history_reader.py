@@ -1,7 +1,7 @@
-"""`HistoryReader`: reads what is stored of a route once, from its first entry to the one that is last now.
+"""Reads the stored events of a route once, from the first entry to the current last one.
 
-The store is in the order in which entries have arrived, and a producer that was away stores old events late.
-So the time of the events can only be selected after all entries were opened.
+The store is ordered by arrival, and a producer that was offline stores old events late. Events can therefore
+be filtered by their time only after all entries have been decrypted.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ TakeEvents = Callable[[list[Event[Any]], float], Awaitable[None]]
 class HistoryReader:
     """One reading. Its events do not enter the graph.
 
-    :param reject: counts a refusal, by its reason and its route
+    :param reject: counts a rejection by reason and route
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class HistoryReader:
         self._refusal: MeshfoldError | None = None
 
     async def run(self, take: TakeEvents, timeout_s: float) -> list[Gap]:
-        """Read to the end, and return the gaps. Raises as `Node.history`."""
+        """Read to the end, and return the gaps. It raises the errors of `Node.history`."""
         await self._require_stored()
         async with self._log.follow([self._route]) as log_reader:
             log_reader.deduplicator.on_unreadable = self._record_unreadable

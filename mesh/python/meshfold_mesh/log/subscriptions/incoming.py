@@ -29,14 +29,14 @@ from meshfold_native import forget_producer
 
 __all__ = ("DurableReader",)
 
-#: Seconds before a reader that was refused tries again.
+#: Seconds before a reader that was rejected retries.
 REFUSED_S: Final = 2.0
 
 
 class DurableReader(Bridge):
-    """Delivers batches to the graph as fast as its readers give credit.
+    """Delivers batches to the graph as fast as the graph's readers grant credit.
 
-    After a refusal it goes on once the cause has ended.
+    After a rejection, it resumes once the cause has been resolved.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class DurableReader(Bridge):
         self._intake = Intake(route, refusals.reject)
         self._accounts = Accounts(route, clock.mono_ns(), partial(forget_producer, graph, route))
         self._delivered = self._frames = 0
-        #: when the batch in the inlet was sealed; 0 if that is not known
+        #: When the batch in the inlet was encrypted, or 0 if that is unknown.
         self._sealed_ms = 0
         self._dropped: Counter[str] = Counter()
         self.rate = self._accounts.rate
@@ -102,7 +102,7 @@ class DurableReader(Bridge):
     async def _open(self, log_reader: LogReader) -> None:
         """Get a consumer.
 
-        :raises WiringError: if the route's delivery guarantee does not give what this reader asks for
+        :raises WiringError: if the route's delivery guarantee is insufficient for this reader
         """
         await log_reader.entries.open()
         self._check_delivery(log_reader)
@@ -124,7 +124,7 @@ class DurableReader(Bridge):
         self._dropped[reason] += self._accounts.of(batch).drop(reason, count)
 
     async def _deliver(self, batch: Batch, skip: int = 0, *, keep: bool = True) -> None:
-        """Push a batch without its first `skip` events. Return when the graph has processed all.
+        """Push a batch without its first `skip` events. Wait until the graph has processed all.
 
         :param keep: see `ReaderQueues.delivering`
         :raises SchemaMismatch: if it has a schema that the route neither has nor converts
@@ -188,8 +188,9 @@ class DurableReader(Bridge):
         return [row for row in rows if row.producer or row.offered or self._state != "closed"]
 
     def _lag(self) -> Lag:
-        """The log reader does not know of the events that wait in the inlet,
-        which may be those of many entries.
+        """Return the lag, including the events that wait in the inlet.
+
+        The log reader does not know about those events, which may span many entries.
         """
         if self._log_reader is None or self._state == "closed":
             return Lag()
@@ -205,8 +206,10 @@ class DurableReader(Bridge):
 
     @property
     def counters(self) -> dict[str, Any]:
-        """`frames`; the events that were `delivered`, `dropped` by reason, skipped as `duplicates`, or are
-        `held` for credit; and whether the reader has `caught_up`.
+        """The counters of this reader.
+
+        The keys are `frames`; the events that were `delivered`, `dropped` (by reason), skipped as
+        `duplicates`, or are `held` for credit; and `caught_up`.
         """
         log_reader = self._log_reader
         held = self._inlet.held

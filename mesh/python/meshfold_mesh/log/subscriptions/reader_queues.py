@@ -1,8 +1,7 @@
-"""`ReaderQueues`: the queues of the observers and streams that a reader of the store feeds,
-also on derived routes.
+"""Applies backpressure from the queues of observers and streams to a store reader, also on derived routes.
 
-The store can wait, so queues with the default overflow rule keep what the reader delivers, and the reader
-waits before its next step. No other publisher is held up, and the node's event loop never blocks.
+The store can wait, so queues with the default overflow policy keep everything that the reader delivers, and
+the reader waits before its next step. No other publisher is blocked, and neither is the node's event loop.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ __all__ = ("ReaderQueues",)
 
 
 class ReaderQueues:
-    """Those behind one route."""
+    """The queues downstream of one route."""
 
     def __init__(self, graph: Graph, route: Route[Any]) -> None:
         self._graph = graph

@@ -1,6 +1,4 @@
-"""`Acknowledgements`: how far readers, links and the partitions of consumers have acknowledged the events
-of one producer.
-"""
+"""Tracks how far readers, links and consumer partitions have acknowledged the events of one producer."""
 
 from __future__ import annotations
 
@@ -10,12 +8,12 @@ from meshfold_mesh.protocol.store import AcknowledgingPartitions
 
 __all__ = ("Acknowledgements",)
 
-#: Beyond so many consumers, the one that has been silent longest is forgotten.
+#: Beyond this many consumers, the one that has been silent longest is evicted.
 CONSUMERS_MAX: Final = 32
 
 
 class Acknowledgements:
-    """Those of one route."""
+    """The acknowledgements of one route."""
 
     def __init__(self) -> None:
         #: the highest event number that has reached each level
@@ -24,7 +22,7 @@ class Acknowledgements:
         self._marks: dict[tuple[str, int], dict[int, int]] = {}
 
     def add(self, level: str, seq: int, partitions: AcknowledgingPartitions | None) -> None:
-        """Learn that the events up to a number have reached a level, perhaps only in some partitions."""
+        """Record that the events up to a number have reached a level, perhaps only in some partitions."""
         if partitions is not None:
             seq = self._add_partitions(partitions, seq)
         for reached in (level, "processed"):

@@ -1,8 +1,9 @@
-"""Finds the durable routes on which a handler may have published, so that its checkpoint waits for no others.
+"""Determines the durable routes on which a handler may have published, so that its checkpoint waits only for
+those.
 
-`Node.publish` learns from a context variable which handler calls it. An event is **anonymous** if any handler
-could have published it: it comes from `graph.publish`, or from a thread without that variable. Each handler
-that had a call at the time waits for it.
+`Node.publish` identifies the calling handler through a context variable. An event is **anonymous** if any
+handler could have published it, because it comes from `graph.publish` or from a thread without that variable.
+Every handler that had a call in progress at that time waits for an anonymous event.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _ADDRESSES: Final[ContextVar[set[str] | None]] = ContextVar("addresses of a hand
 
 
 class RouteAttribution:
-    """Counts the events of a shared route whose publisher is known. Any thread may use it."""
+    """Counts the events of a shared route whose publisher is known. Thread-safe."""
 
     def __init__(self, graph: Graph, route: Route[Any], loop: asyncio.AbstractEventLoop) -> None:
         self.route = route
@@ -39,8 +40,8 @@ class RouteAttribution:
         self._begun = self._finished = graph.flow.published(route)
 
     def publisher(self) -> RouteAttribution | Graph:
-        """Return what the caller has to publish with:
-        this object if it is known who that is, else the graph.
+        """Return the object through which the caller must publish: this one if the caller is known, or else
+        the graph.
         """
         if (addresses := _ADDRESSES.get()) is not None:
             addresses.add(self.route.address)
@@ -108,7 +109,7 @@ class HandlerOutputs:
         self._before: dict[RouteAttribution, int] | None = None
 
     def begin_call(self) -> None:
-        """Attribute to the handler what the present task or thread publishes from now on."""
+        """Attribute to the handler what the current task or thread publishes from now on."""
         _ADDRESSES.set(self._addresses)
         if self._before is None:
             self._before = self._anonymous()

@@ -1,13 +1,12 @@
-"""`LingerTimer`: lets the events of a durable route wait in memory, so that they share a frame,
-a write and an entry.
+"""Batches the events of a durable route in memory, so that they share a frame, a disk write and an entry.
 
-They wait for the route's `linger`. Without one, single events go at once,
-and only those of a busy route wait for a moment.
+Events wait for the route's `linger`. Without one, single events are sent immediately, and only the events of
+a busy route wait briefly.
 
-Invariants
-- Nothing waits while somebody waits for it, or while enough for a frame has gathered.
-- A route whose next event depends on the last one is seldom held up:
-  after a wait that has gathered nothing, it does not linger for a while.
+Invariants:
+- Events never linger while a caller is waiting for them, or once there are enough for a frame.
+- A route whose next event depends on the previous one is rarely delayed: after a wait that batched nothing,
+  the route does not linger for a while.
 """
 
 from __future__ import annotations
@@ -22,13 +21,13 @@ from meshfold_core.durations import to_seconds
 
 __all__ = ("LingerTimer",)
 
-#: Seconds that the events of a busy route wait. It is busy after so many writes that each followed the last
-#: within that time.
+#: Seconds that the events of a busy route linger. A route is busy after this many consecutive writes that
+#: each followed the previous one within that time.
 LINGER_S: Final = 0.05
 BUSY_WRITES: Final = 4
 #: Seconds without lingering after a wait that was of no use.
 REST_S: Final = 1.0
-#: How often in a wait, and at least after how many seconds, it looks whether enough has gathered.
+#: Number of checks per wait for whether enough events have accumulated, and the maximum seconds between them.
 LOOKS: Final = 4
 LOOK_S_MAX: Final = 1.0
 ENOUGH_EVENTS: Final = 2048
@@ -37,10 +36,10 @@ ENOUGH_EVENTS: Final = 2048
 class LingerTimer:
     """The timer of one route. Use it in the node's event loop.
 
-    :param linger: that of the route
-    :param pending: returns the number of events that wait
-    :param is_awaited: returns whether somebody waits for one of them
-    :param release: has them written
+    :param linger: the route's `linger`
+    :param pending: returns the number of pending events
+    :param is_awaited: returns whether a caller is waiting for one of them
+    :param release: flushes them
     """
 
     def __init__(
@@ -79,7 +78,7 @@ class LingerTimer:
             self._end()
 
     def expedite(self) -> None:
-        """End the wait, because somebody waits for the events."""
+        """Flush now, because a caller is waiting for the events."""
         if self._timer is not None:
             self._timer.cancel()
             self._rest()

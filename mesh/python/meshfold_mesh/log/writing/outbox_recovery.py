@@ -1,13 +1,12 @@
-"""`OutboxRecovery`: sends what earlier runs of a node have left in their outboxes,
-and refills a store that has lost it.
+"""Sends what earlier runs of a node left in their outboxes, and refills a store that has lost those events.
 
-`Node.publish` shares a route when it is first used, which the next run may never do.
-So routes that are declared as durable are noted on the disk, and all that a replica stores.
+`Node.publish` shares a route on first use, which may never happen in the next run. Routes that are declared
+as durable are therefore recorded on disk, as is every route that a replica stores.
 
-Invariants
-- A route is noted before its first event is written.
-- An outbox has one writer at a time: this one, until the program shares the route or declares the consumer,
-  and after that consumer is closed.
+Invariants:
+- A route is recorded before its first event is written.
+- An outbox has one writer at a time. `OutboxRecovery` is that writer until the program shares the route or
+  declares the consumer, and again after that consumer is closed.
 """
 
 from __future__ import annotations
@@ -59,7 +58,7 @@ class _SavedRoute(msgspec.Struct):
 
 
 class OutboxRecovery:
-    """The noted routes of one node."""
+    """The recorded routes of one node."""
 
     def __init__(self, me: ThisNode, scope: Scope, log: DurableLog, committer: Committer) -> None:
         self._me = me
@@ -75,7 +74,7 @@ class OutboxRecovery:
         self._marking = asyncio.Lock()
 
     def start(self) -> None:
-        """Keep the events of all noted routes in the store, until they expire."""
+        """Keep the events of all recorded routes in the store until they expire."""
         self._log.outboxes.is_loading = True
         self._scope.retrying("earlier outboxes", self._load, problem="the outboxes of earlier runs wait")
 
@@ -99,9 +98,10 @@ class OutboxRecovery:
         scope.retrying("outbox", partial(self._maintain, scope, saved_route, after_s))
 
     async def _maintain(self, scope: Scope, saved_route: _SavedRoute, after_s: float) -> None:
-        """A writer declares its route, which the program may have given up.
+        """Maintain the outbox of an earlier run.
 
-        So one runs only while the store lacks rows.
+        A writer declares its route, which the program may no longer use, so one runs only while the store is
+        missing rows.
         """
         if after_s:
             await asyncio.sleep(after_s)
@@ -164,7 +164,7 @@ class OutboxRecovery:
     async def hand_over(self, route: Route[Any], options: ShareOptions, output: str = "") -> None:
         """Leave an outbox to a writer that opens it next.
 
-        Note it, because the next run may not use it. Raises as `LocalStore`.
+        Record it, because the next run may not use it. It raises the errors of `LocalStore`.
 
         :param output: the name of the outbox, if it has the output of a consumer
         """
@@ -204,7 +204,5 @@ class OutboxRecovery:
             await store.write((), {key: value})
 
     async def wait_until_sent(self) -> None:
-        """Return when the broker has all events that `start` has found,
-        and the voters have confirmed that.
-        """
+        """Wait until the broker has all events that `start` has found, and the voters have confirmed that."""
         await poll_until(lambda: not self._log.outboxes.is_loading and not self._unconfirmed)

@@ -38,11 +38,11 @@ from meshfold_security import Keyring
 
 __all__ = ("DurablePublisher",)
 
-#: Batches that are sealed for one transaction.
+#: Maximum number of batches that are encrypted for one transaction.
 STAGED_MAX: Final = 8
 #: Seconds that closing waits for the broker. The rest is sent when the route is shared again.
 CLOSE_S: Final = 3.0
-#: The same in a temporary folder, where the rest is lost.
+#: The timeout with a temporary folder, where the rest would be lost.
 TEMPORARY_CLOSE_S: Final = 10.0
 
 _log = get_logger("meshfold.mesh")
@@ -159,7 +159,10 @@ class DurablePublisher(Publisher):
             self._recover()
 
     def _is_ready(self) -> bool:
-        """Without voters it records, and cannot learn whether they accept the route."""
+        """Return whether the publisher is ready.
+
+        Without the voters it records events, although it cannot know whether they will accept the route.
+        """
         return self._sender.started or not self._log.policy_sync.hears_voters
 
     async def _each_round(self) -> None:
@@ -185,18 +188,18 @@ class DurablePublisher(Publisher):
 
     @property
     def pending(self) -> int:
-        """The number of events that wait to be sealed."""
+        """The number of events that wait to be encrypted."""
         return self._queue.tap.pending
 
     def _next_stamp(self) -> int:
         """Return a timestamp for the next batch.
 
-        Readers tell the runs of a producer apart by it, so it rises even if the clock is set back.
+        Readers use it to distinguish the runs of a producer, so it increases even if the clock is set back.
         """
         return max(self._me.clock.stamp(), self.outbox.stamp + 1)
 
     def stage(self, events: int, writing: int = 0) -> bool:
-        """Seal so many waiting events into `staged`. Return False if that is not possible now."""
+        """Encrypt `events` pending events into `staged`. Return False if that is currently not possible."""
         left = events
         if not left or self._linger.holds or self._holding.locked():
             return True
@@ -216,7 +219,7 @@ class DurablePublisher(Publisher):
         return True
 
     def _seal(self, events_max: int, rows: list[Row]) -> int | None:
-        """Seal one batch, and return the number of its events. None if that has to wait for keys."""
+        """Encrypt one batch, and return its number of events, or None if it has to wait for keys."""
         stamp = self._next_stamp()
         as_draft = not self._log.may_seal(self.route, stamp)
         if as_draft and self.route.shreddable and self._log.policy_sync.hears_voters:
@@ -226,10 +229,10 @@ class DurablePublisher(Publisher):
 
     @contextlib.asynccontextmanager
     async def holding(self) -> AsyncGenerator[None]:
-        """Keep new events from the disk during a block, which one caller at a time may be in.
+        """Hold new events back from the disk during a block, which only one caller at a time can enter.
 
-        What `seal_held` has sealed is staged at its end, and so is in one transaction.
-        From now on, rows are sent only after they are written.
+        Whatever `seal_held` has encrypted is staged at the end of the block, and is therefore in one
+        transaction. From then on, rows are sent only after they have been written.
         """
         async with self._holding:
             self.outbox.send_early = False
@@ -241,7 +244,7 @@ class DurablePublisher(Publisher):
                 self._committer.wake()
 
     def seal_held(self) -> bool:
-        """Seal all waiting events, even if the outbox is full.
+        """Encrypt all waiting events, even if the outbox is full.
 
         Return False if that is not possible now. Only within `holding`.
         """
@@ -260,13 +263,11 @@ class DurablePublisher(Publisher):
         return self._queue.awaited_seq
 
     def has_staged(self, seq: int) -> bool:
-        """Return whether no event up to a number waits to be sealed."""
+        """Return whether no event up to a number waits to be encrypted."""
         return self._state == "closed" or self._queue.sealed_seq >= seq or not self.pending
 
     async def wait_until_written(self) -> None:
-        """Return when all events that were published before the call are on the disk,
-        or the bridge is closed.
-        """
+        """Wait until all events that were published before the call are on disk, or the bridge is closed."""
         await poll_until(partial(self.has_staged, self.expedite()))
         await self.writer.wait_until_written()
 
@@ -279,8 +280,8 @@ class DurablePublisher(Publisher):
     def acknowledged(
         self, level: str, seq: int, snapshot: int = 0, partitions: AcknowledgingPartitions | None = None
     ) -> None:
-        """Record that a reader, a link or some partitions have the events up to a number,
-        or so many parts of a snapshot.
+        """Record that a reader, a link or some partitions have the events up to a number, or this many parts
+        of a snapshot.
         """
         if snapshot:
             seq = self._snapshots.replaced(snapshot, seq) if self._snapshots else 0
@@ -310,13 +311,13 @@ class DurablePublisher(Publisher):
         outbox = self.outbox
         self.expedite()
         if self._queue.tap.pending == 1 and outbox.written == outbox.sent == outbox.last:
-            # Nothing is under way, so the disk and the broker both get the event in the next
-            # step of the loop.
+            # Nothing is in flight, so the disk and the broker both get the event in the next step of the
+            # loop.
             self.stage(1)
         return self._waiters.add(level, seq, timeout_s)
 
     def _has_reached(self, waiter: Waiter) -> bool:
-        """Raises as `reached`."""
+        """It raises the errors of `reached`."""
         outbox = self.outbox
         sending = waiter.level != "local"
         if waiter.row is None:
@@ -364,8 +365,10 @@ class DurablePublisher(Publisher):
 
     @property
     def counters(self) -> dict[str, Any]:
-        """Events: `offered`, `delivered` (to the outbox), `dropped` by reason, `pending`, `too_large`,
-        `refilled`. Batches: `unsent` and `unconfirmed`. Also `entries`, `outbox_bytes` and
+        """The counters of this publisher.
+
+        For events: `offered`, `delivered` (to the outbox), `dropped` (by reason), `pending`, `too_large` and
+        `refilled`. For batches: `unsent` and `unconfirmed`. There are also `entries`, `outbox_bytes` and
         `outbox_limit_bytes`.
         """
         counters = self._queue.counters()

@@ -1,6 +1,7 @@
-"""`SealingQueue`: the events of a durable route that wait in memory, until they are sealed for its outbox.
+"""The events of a durable route that wait in memory until they are encrypted for its outbox.
 
-Invariant: every event that was offered is sealed, pending, or counted as lost. Each loss is raised once.
+Invariant: every offered event is encrypted, pending, or counted as lost. Each loss is raised as an error
+once.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ TAP_EVENTS_MAX: Final = 262_144
 class SealingQueue:
     """The tap of one durable route.
 
-    :param writer: has the outbox of the sealed batches
+    :param writer: has the outbox of the encrypted batches
     :param on_ready: called in the publisher's thread when the queue is no longer empty
     """
 
@@ -50,7 +51,7 @@ class SealingQueue:
         self.tap = graph.links.tap(
             self._route, capacity=TAP_EVENTS_MAX, flow=flow, own=True, on_ready=on_ready
         )
-        #: the last event that was sealed, and the last one that somebody has waited for
+        #: the last event that was encrypted, and the last one that somebody has waited for
         self.sealed_seq = 0
         self.awaited_seq = 0
         self.too_large = 0
@@ -64,7 +65,7 @@ class SealingQueue:
         return seq if seq > self._before_seq else 0
 
     def seal(self, events_max: int, stamp: int, rows: list[Row], *, as_draft: bool) -> int:
-        """Seal the next batch as `DurableLog.seal` does, and add it to `rows`.
+        """Encrypt the next batch as `DurableLog.seal` does, and add it to `rows`.
 
         Return the number of events that were taken.
         """
@@ -84,7 +85,7 @@ class SealingQueue:
         return batch.count
 
     def raise_for_lost(self) -> None:
-        """Return if no events were lost since the last call.
+        """Check that no events were lost since the last call.
 
         :raises QueueFull: if some were
         """
@@ -100,7 +101,7 @@ class SealingQueue:
         return self._final or self.tap.counters()
 
     def close(self) -> int:
-        """Close the tap. Return the number of events that are not on the disk, and count them as dropped."""
+        """Close the tap. Return the number of events that are not on disk, and count them as dropped."""
         last = self.tap.counters()
         self.tap.close()
         lost = last.pending + sum(row.events for row in self._writer.staged)

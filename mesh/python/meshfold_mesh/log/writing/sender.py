@@ -1,8 +1,8 @@
-"""`OutboxSender`: brings the rows of an outbox to the broker, and keeps them there.
+"""Sends the rows of an outbox to the broker, and resends them if the broker loses them.
 
-One entry is under way at a time, so a lost one is never overtaken. Rows that wait meanwhile share the next
-entry. Nothing is sent outside the grace period, under a key that this node knows to be replaced, or while it
-knows that it has a clone.
+Only one entry is in flight at a time, so a lost entry is never overtaken. Rows that accumulate in the
+meantime share the next entry. Nothing is sent outside the grace period, under a key that this node knows has
+been replaced, or while the node knows that it has a clone.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from meshfold_mesh.rpc.voter_client import TRANSIENT
 
 __all__ = ("OutboxSender",)
 
-#: Seconds for which the voters are asked whether the stream is intact.
-#: After that, sending goes on without them.
+#: Seconds for which the sender tries to verify with the voters that the stream is intact. After that, it
+#: continues without them.
 VERIFY_S: Final = 3.0
 VERIFY_S_MIN: Final = 0.3
-#: Seconds before the next attempt after a refusal.
+#: Seconds before the next attempt after a rejection.
 REFUSED_S: Final = 1.0
-#: Seconds before the voters are asked again whether they have saved an attestation.
+#: Seconds before the voters are queried again about whether they have saved an attestation.
 UNSAVED_S: Final = 2.0
 #: A refill compares the entries from this long before the oldest row.
 #: With a clock that is further off, some are stored twice.
@@ -57,7 +57,7 @@ def _entries(rows: list[Row]) -> list[tuple[bytes, int]]:
 class OutboxSender:
     """Sends one outbox.
 
-    :param declare: asks the voters, who check the stream before they answer
+    :param declare: declares the route to the voters, which check the stream before they respond
     :param evict: removes the rows that have expired
     """
 
@@ -78,7 +78,7 @@ class OutboxSender:
         self._evict = evict
         #: `JetStream.outages` when the stream was verified; None if that is due
         self._verified: int | None = None
-        #: whether the voters have answered since then
+        #: Whether the voters have responded since then.
         self._answered = False
         #: whether the unconfirmed rows have to be sent again,
         #: and whether the stream is known to have lost data
@@ -126,7 +126,7 @@ class OutboxSender:
             except MeshfoldError as error:
                 new_stream = isinstance(error, StoreDamaged) and error.fields.get("path") == "jetstream"
                 self._damaged |= new_stream
-                # Readers may have refused the last entries before a revocation.
+                # Readers may have rejected the last entries before a revocation.
                 self._unconfirmed |= isinstance(error, GrantDenied)
                 self.error = None if new_stream else error
                 if not error.retryable:
@@ -137,9 +137,9 @@ class OutboxSender:
             outbox.notify()
 
     def _verify_s(self) -> float:
-        """After an outage the time counts from its end.
+        """Return how long to wait for the verification. After an outage, the time counts from the reconnect.
 
-        A sender that was idle must not begin to wait when the election is over.
+        A sender that was idle must not start a full wait when the election is already over.
         """
         since = self._log.jetstream.reconnected_at
         if since is None or self._verified is None:
@@ -149,8 +149,8 @@ class OutboxSender:
     async def _verify(self) -> None:
         outbox = self._outbox
         outages = self._log.jetstream.outages
-        # A restarted server may have lost entries that the voters have not counted,
-        # or have forgotten in the same power failure.
+        # A restarted server may have lost entries that the voters have not counted, or whose count they lost
+        # in the same power failure.
         may_lack_entries = not self.started or (self._verified is not None and self._answered)
         is_admitted = outbox.declared is not None and outbox.declared.schema_id == self._route.schema.id
         needs_voters = not is_admitted or self._damaged
@@ -170,7 +170,7 @@ class OutboxSender:
         if declared and outbox.declared and declared.generation != outbox.declared.generation:
             self._damaged = self._unconfirmed = True
             await self._refill(declared)
-        # Also without an answer, so that no new row overtakes one that was lost or refused.
+        # Do this even without a response, so that no new row overtakes one that was lost or rejected.
         if self._unconfirmed:
             outbox.receipts.clear()
         outbox.declared = declared or outbox.declared
@@ -179,7 +179,7 @@ class OutboxSender:
         self._unconfirmed = self._damaged = False
 
     async def _has_last_entry(self) -> bool:
-        """Return whether the stream has the last unconfirmed entry. A power failure takes the newest ones."""
+        """Return whether the stream has the last unconfirmed entry. A power failure loses the newest ones."""
         last = next((receipt for receipt in reversed(self._outbox.receipts) if receipt.seq), None)
         proofs = self._log.proofs
         return last is None or await proofs.is_stored(self._route.addr, self._writer, last.seq, last.digest)
@@ -193,7 +193,7 @@ class OutboxSender:
         last = outbox.sendable
         rows = await outbox.read(sent, last, self._log.jetstream.uplink.entry_bytes)
         if not rows:
-            # An earlier run sent them, and ended before they were on the disk.
+            # An earlier run sent them, and ended before they were on disk.
             outbox.acknowledged([BrokerReceipt(last, 0, b"")])
             return
         *parts, end = await self._store(rows, outbox.declared)
@@ -214,7 +214,7 @@ class OutboxSender:
         return stored
 
     def _require_current_key(self) -> None:
-        """:raises TransportTimeout: if the key of the route is not here, or the voters know a newer one"""
+        """Raise `TransportTimeout` if the route's key is not available, or the voters know a newer one."""
         log = self._log
         route = self._route
         if log.stamp(route) is None or log.current_keys.epochs(route) < self._key_epochs:
@@ -283,7 +283,7 @@ class OutboxSender:
     async def confirm(self) -> None:
         """Look for attestations of the rows that were sent, and for a new generation.
 
-        Raises as `VoterClient.ask`.
+        It raises the errors of `VoterClient.ask`.
         """
         outbox = self._outbox
         if outbox.declared is None or self._must_verify():

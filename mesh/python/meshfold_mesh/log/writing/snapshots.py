@@ -1,7 +1,7 @@
-"""`SnapshotWriter`: the owner of a `latest` route replaces its stored entries by their result.
+"""Compacts a `latest` route: its owner replaces the stored entries with a snapshot of their result.
 
-A snapshot is made from the store, not from the graph.
-So it has the values of earlier runs and of other owners, too.
+A snapshot is built from the store, not from the graph, so it also contains the values of earlier runs and of
+other owners.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ GROWTH_BYTES_MIN: Final = 64 * 1024
 
 
 async def check_token(log: DurableLog, log_reader: LogReader, batch: Batch) -> None:
-    """Return if a writer has shown the token of a batch, or a higher one, to the voters. Waits for them.
+    """Check with the voters that a writer has presented the batch's token, or a higher one.
 
-    :raises FrameRejected: with reason `fence` if none has: an invented token must not lock the leader out
+    :raises FrameRejected: with reason `fence` if none has, because an invented token must not lock out the
+        leader
     """
     if batch.route.addr.site is not None:
         # Its voucher has shown that.
@@ -50,7 +51,7 @@ async def check_token(log: DurableLog, log_reader: LogReader, batch: Batch) -> N
 
 
 async def load_values(refusals: Refusals, log: DurableLog, log_reader: LogReader) -> LatestTable:
-    """Read what is stored of a route. Raises as `LogReader.next`."""
+    """Read what is stored of a route. It raises the errors of `LogReader.next`."""
     values = LatestTable(log_reader.offset)
     async for stored in log_reader.backlog():
         batch = values.tasks.fence(stored)
@@ -108,7 +109,7 @@ class SnapshotWriter:
         When an attestation confirms it, remove what it replaces from the store and the outbox.
 
         :raises TooLarge: if the values need more than an eighth of the route's size
-        :raises MeshfoldError: as `LogReader.next` and `DurableLog.trim`
+        :raises MeshfoldError: the same as for `LogReader.next` and `DurableLog.trim`
         """
         me = self._me
         outbox = self._outbox
@@ -143,7 +144,7 @@ class SnapshotWriter:
         return last
 
     async def _queue(self, parts: list[Sections], token: int, last_seq: int = 0) -> int:
-        """Seal and queue the parts of a snapshot. Return their size."""
+        """Encrypt and queue the parts of a snapshot. Return their size."""
         while (stamp := self._log.stamp(self._route)) is None:  # noqa: ASYNC110 - until the keys are here
             await asyncio.sleep(RETRY_S)
         sealed = [

@@ -1,7 +1,7 @@
-"""`Waiters`: the calls of `reached` that wait on one durable route.
+"""Tracks the calls of `reached` that are waiting on one durable route.
 
-Invariant: each gets one answer, no later than its deadline.
-All share one timer, because a timer for each would slow single events.
+Invariant: each call completes exactly once, no later than its deadline. All calls share one timer, because a
+timer per call would slow down single events.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Waiter:
     """A call of `reached`."""
 
     level: Level
-    #: the last event, and its row as soon as it is sealed
+    #: the last event, and its row as soon as it is encrypted
     seq: int
     row: int | None
     done: asyncio.Future[None]
@@ -68,7 +68,7 @@ class Waiters:
         return any(waiter.level == level and waiter.seq <= seq for waiter in self._waiters)
 
     def answer(self) -> None:
-        """Answer those whose events have come far enough, or never will."""
+        """Complete the waiters whose events have reached their level, or never will."""
         if self._waiters:
             self._waiters = [waiter for waiter in self._waiters if not self._answer(waiter)]
 

@@ -1,6 +1,6 @@
-"""`RouteWriter`: keeps the sealed batches of a route on this node's disk and at the broker.
+"""Stores the encrypted batches of a route on this node's disk and at the broker.
 
-A shared route writes through one, and so does each output of a consumer.
+Each shared route, and each output of a consumer, writes through a `RouteWriter`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _log = get_logger("meshfold.mesh")
 
 
 class RouteWriter:
-    """An outbox with its sender. It is an `Output` of the committer whose batches are sealed already.
+    """An outbox with its sender. It is a `SharedOutput` of the committer whose batches are already encrypted.
 
     :param scope: for this writer alone
     :param key: the name of the outbox in the node's file
@@ -70,16 +70,19 @@ class RouteWriter:
         self.sender = OutboxSender(log, route, me.identity.tag, self.outbox, self.declare, self._evict)
 
     async def declare(self) -> DeclareResponse:
-        """Tell the voters that this node stores the route. Raises as `DurableLog.declare`."""
+        """Declare to the voters that this node stores the route.
+
+        It raises the errors of `DurableLog.declare`.
+        """
         options = self._options
         return await self._log.declare(self.route, options.delivery, options.retention, options.token)
 
     def stage(self, events: int, writing: int = 0) -> bool:
-        """Do nothing, and return True. The batches of this output are sealed before they are added."""
+        """Do nothing, and return True. The batches of this output are encrypted before they are added."""
         return True
 
     async def wait_until_written(self) -> None:
-        """Return when the batches that were added before the call are on the disk, or the scope is closed."""
+        """Wait until the batches that were added before the call are on disk, or the scope is closed."""
         row = self.outbox.last
         await poll_until(lambda: self._scope.closed or self.outbox.written >= row)
 
@@ -96,9 +99,9 @@ class RouteWriter:
 
     @property
     def awaits_key(self) -> bool:
-        """Whether nothing may be sealed until keys arrive that are on their way.
+        """Whether encryption must wait for keys that are about to arrive.
 
-        Shredding would not erase the key of a draft.
+        A draft cannot be used, because shredding would not erase its key.
         """
         needs_key = self.route.shreddable and self._log.policy_sync.hears_voters
         return needs_key and self._log.stamp(self.route) is None
@@ -118,12 +121,12 @@ class RouteWriter:
         return outbox.add(frames, batch.count, stamp >> 16)
 
     async def append(self, batch: Sealable, envelope: EntryHeader, schema_id: bytes) -> None:
-        """Seal and queue a batch.
+        """Encrypt and queue a batch.
 
-        Return when the broker has it. If the call is cancelled or fails, it may still be sent.
+        Wait until the broker has it. If the call is cancelled or fails, it may still be sent.
 
         :raises StoreUnavailable: if the store is full, or the disk fails and the outbox is full
-        :raises GrantDenied: if this node does not own the route any more
+        :raises GrantDenied: if this node no longer owns the route
         """
         outbox = self.outbox
         await outbox.until(lambda: not outbox.is_full or self._committer.error or self.refusal)
@@ -138,7 +141,7 @@ class RouteWriter:
 
     @property
     def refusal(self) -> MeshfoldError | None:
-        """The sender's error, unless waiting is enough to end it."""
+        """The sender's error, unless it will resolve itself with time."""
         error = self.sender.error
         return error if error and (not error.retryable or error.fields.get("because") == "full") else None
 
@@ -177,7 +180,10 @@ class RouteWriter:
                 self._scope.clear("sending")
 
     async def clean_up(self) -> None:
-        """Delete the rows that are no longer needed, and save the progress. Raises as `LocalStore`."""
+        """Delete the rows that are no longer needed, and save the progress.
+
+        It raises the errors of `LocalStore`.
+        """
         await self._evict(may_wait=True)
         await self.outbox.save(may_wait=True)
         self._record_retention()
