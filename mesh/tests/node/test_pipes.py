@@ -100,7 +100,7 @@ async def test_checkpoints_are_rare_while_nobody_waits_for_one(simulated_mesh: S
         await publish_all_keys()
         checkpoints.add(consumer.counters["read"])
     assert len(checkpoints) <= 6
-    await publish_all_keys()
+    north.graph.publish_many(FEES.of("north"), list(range(1000)))
     await bridge.reached("stored", 3)
 
 
