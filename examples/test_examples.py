@@ -148,7 +148,7 @@ def test_an_example_is_short() -> None:
 
 
 def test_no_example_has_an_internal_address() -> None:
-    """Users write and see OWNER/FAMILY/STREAM, and give rights in rules."""
+    """Users write and see OWNER/FAMILY/STREAM, and give permissions in rules."""
     internal = re.compile(
         r"\b(read|write|state|query)\.(\*|logical|raw|bulk|internal|shadow|ephemeral)\.|Capability"
     )

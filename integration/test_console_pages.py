@@ -19,7 +19,7 @@ from meshfold_ops.console.listener import listen_on
 from meshfold_ops.console.server import serve
 from tools.sample_plant import EARLIER_PARTS, Plant, celsius, parts, running_plant
 from tools.sample_shop import running_shop
-from tools.screenshots import CHROMIUM, WAIT_MS, chromium, show_fleet, surveyed_fleet, visit
+from tools.screenshots import CHROMIUM, WAIT_MS, chromium, polled_fleet, show_fleet, visit
 
 pytestmark = [
     pytest.mark.slow,
@@ -163,7 +163,7 @@ async def test_the_map_shows_a_linked_site_with_its_traffic(page: Page) -> None:
     await expect(page.locator(".box", has_text="site · current")).to_contain_text("head-office")
     await expect(page.get_by_label("To head-office: 1 route")).to_have_text(re.compile(r"[1-9].*/s"))
     await page.locator(".box", has_text="head-office").click()
-    lane = page.get_by_role("row", name="leaves weather/roof/rain")
+    lane = page.get_by_role("row", name="outgoing weather/roof/rain")
     await expect(lane.locator("td").nth(2)).to_have_text(re.compile(r"^[1-9]"))
     await expect(page.get_by_role("row", name="head-office")).to_contain_text("current")
 
@@ -251,7 +251,7 @@ async def test_networks_show_templates_threads_and_a_stopped_actor(page: Page, p
     await expect(page.get_by_label("quality/good to quality/label")).to_have_text("2 queued")
 
 
-async def test_a_used_link_is_locked_and_a_stopped_console_shows_no_figures(
+async def test_a_used_link_is_locked_and_a_stopped_console_shows_no_metrics(
     browser: Browser, plant: Plant
 ) -> None:
     async with await browser.new_page() as first, await browser.new_page() as second:
@@ -263,13 +263,13 @@ async def test_a_used_link_is_locked_and_a_stopped_console_shows_no_figures(
             await expect(first.locator(".who")).to_contain_text("read-only")
             await visit(second, link)
             await expect(second.locator("h1")).to_contain_text("locked")
-        await expect(first.get_by_role("alert")).to_contain_text("does not answer")
+        await expect(first.get_by_role("alert")).to_contain_text("does not respond")
         assert await first.locator(".metrics").count() == 0
 
 
 @pytest.mark.parametrize("count", [6, pytest.param(200, marks=pytest.mark.soak)])
 async def test_a_fleet_is_one_box_that_says_how_many_are_silent(page: Page, count: int) -> None:
-    await show_fleet(page, page.url, await surveyed_fleet(count, silent=1))
+    await show_fleet(page, page.url, await polled_fleet(count, silent=1))
     await expect(page.locator(".box .title")).to_have_text(["dispatch", "hub", "tracker", "van-*"])
     await expect(page.get_by_label("van- to tracker")).to_have_count(1)
     await page.locator(".box", has_text=f"{count} nodes · 1 silent").click()

@@ -91,9 +91,9 @@ def test_on_an_open_server_the_inner_fence_holds_alone_and_doctor_says_so(
     started.append(server)
     site = Site(tmp_path, started, server.url)
     site.begin()
-    fences = site.check("fences")
-    assert fences["ok"]
-    assert "inner fence alone" in fences["detail"]
+    permissions = site.check("permissions")
+    assert permissions["ok"]
+    assert "only the nodes enforce grants" in permissions["detail"]
     assert "edge-1/host/heartbeat" in site.check("plaintext")["detail"]
     heard = asyncio.run(listen(server.url, 400))
     assert any(b"rounds" in data for data in heard), "the plaintext route is heard: the listener works"

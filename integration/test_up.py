@@ -109,7 +109,7 @@ def test_a_second_terminal_finds_the_running_mesh(up: Callable[..., Any], until:
     # A command that waits for events gets an error when the mesh stops.
     _, said = waiting.communicate(timeout=60)
     assert waiting.returncode == 1
-    assert "has ended" in said
+    assert "has stopped" in said
 
 
 @pytest.mark.soak
@@ -235,7 +235,7 @@ def test_a_server_that_dies_again_and_again_ends_up_with_exit_code_one(
     until(hunt, "the end of up")
     code, _ = process.finish()
     assert code == 1, process.errors()
-    assert "giving up" in process.errors()
+    assert "shutting down" in process.errors()
     assert process.leftovers() == []
 
 

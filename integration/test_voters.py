@@ -96,7 +96,7 @@ def test_a_mesh_outlives_the_machine_of_any_one_voter_and_waits_for_a_majority(v
         row["name"]: row for row in voters.home.ask("doctor", "--context", "node/context.json")["checks"]
     }
     assert doctor["voters"]["ok"] and before["leader"] in doctor["voters"]["detail"]
-    assert "the server's permissions follow the grants" in doctor["fences"]["detail"]
+    assert "the server's permissions follow the grants" in doctor["permissions"]["detail"]
 
     voters.kill(before["leader"])
     wait_for(voters.settled, voters.logs)
@@ -109,7 +109,7 @@ def test_a_mesh_outlives_the_machine_of_any_one_voter_and_waits_for_a_majority(v
     voters.kill(after["leader"])
     refused = voters.home.meshfold("key", "rotate", ">", "--context", "node/context.json")
     assert refused.returncode == 1
-    assert "start the voters that are away" in refused.stderr
+    assert "start the voters that are offline" in refused.stderr
 
     voters.start(before["leader"])
     assert voters.home.ask("key", "rotate", ">", "--context", "node/context.json")["epoch"] == 2
@@ -161,7 +161,7 @@ def test_the_guide_leads_from_one_voter_to_three_and_through_losses(tmp_path: Pa
         assert second.ask("voter", "grace", "12h") == {"grace_s": 43_200}
         assert set(responding(second.ask("voter", "remove", "hub-4", *key))) == set(NAMES[1:])
         kill("hub-3", "hub-4")
-        assert "that is no majority" in second.meshfold("voter", "ls").stdout
+        assert "there is no quorum" in second.meshfold("voter", "ls").stdout
         wait_for(lambda: "grace period ends" in second.meshfold("status").stdout, second.logs)
         kill("hub-2")
         assert "may be lost" in second.meshfold("voter", "rebuild", "--dir", "node", *key).stdout

@@ -34,7 +34,7 @@ SET_BY_CHART = frozenset(
 )
 HEAD = """# Values of the chart
 
-The chart refuses values that are not in this table. tools/chart_values.py generates the table
+The chart rejects values that are not in this table. tools/chart_values.py generates the table
 from helm/meshfold/values.yaml.
 
 | value | default | description |

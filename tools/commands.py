@@ -27,7 +27,7 @@ With `--json`, a command prints one JSON document on stdout. Messages and logs g
 | exit code | meaning |
 |---|---|
 | 0 | The command succeeded. |
-| 1 | The answer is negative at the moment. For example, no node answers, there is no leader, or a loss is unexplained. |
+| 1 | The result is negative, and a retry may change it. For example, no node responds, there is no leader, or a loss is unexplained. |
 | 2 | The input is not valid. The message says what is wrong, where, and what to do. |
 | 3 | A grant is missing. The message names it. |
 

@@ -26,7 +26,7 @@ from playwright.async_api import Page
 from meshfold.core import Schema, route
 from meshfold_core.concurrency.tasks import cancel_and_wait
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_ops.console.survey import WATCH_S
+from meshfold_ops.console.poller import WATCH_S
 from tools.screenshots import WAIT_MS, chromium, visit
 
 #: The page parses one JSON line for each update.

@@ -2,7 +2,7 @@
 
 python -m tools.sample_fleet VANS SILENT
 
-The nodes and the console's survey are the real ones.
+The nodes and the console's poller are the real ones.
 They run in the simulation, so that hundreds need no fast machine.
 """
 
@@ -18,8 +18,8 @@ import msgspec
 import meshfold as mf
 from meshfold.testing import SimulatedMesh, simulate
 from meshfold_core.concurrency.scope import Scope
+from meshfold_ops.console.poller import MeshPoller
 from meshfold_ops.console.schedule import next_step
-from meshfold_ops.console.survey import Survey
 
 RULES = """
 [roles.tracker]
@@ -51,7 +51,7 @@ positions = mf.route("{van}/gps/position", Position)
 far = mf.route("tracker/fleet/far", Position)
 
 
-async def survey_fleet(mesh: SimulatedMesh, count: int, silent: int) -> bytes:
+async def poll_fleet(mesh: SimulatedMesh, count: int, silent: int) -> bytes:
     """Return a line of the feed `mesh`."""
     tracker, dispatch = await mesh.start("tracker", "dispatch")
 
@@ -72,13 +72,13 @@ async def survey_fleet(mesh: SimulatedMesh, count: int, silent: int) -> bytes:
             await mesh.advance(1)
 
     async def console(node: mf.Node, stop: asyncio.Event) -> None:
-        async with Scope("survey") as scope:
-            survey = Survey(node, scope)
+        async with Scope("poller") as scope:
+            poller = MeshPoller(node, scope)
             while not stop.is_set():
-                survey.watch(["map"])
-                survey.step()
+                poller.watch(["map"])
+                poller.step()
                 document.clear()
-                document.update(survey.parts, now=time.monotonic())
+                document.update(poller.parts, now=time.monotonic())
                 await next_step()
 
     await drive(3)
@@ -95,5 +95,5 @@ async def survey_fleet(mesh: SimulatedMesh, count: int, silent: int) -> bytes:
 
 
 if __name__ == "__main__":
-    line = simulate(lambda mesh: survey_fleet(mesh, int(sys.argv[1]), int(sys.argv[2])), rules=RULES)
+    line = simulate(lambda mesh: poll_fleet(mesh, int(sys.argv[1]), int(sys.argv[2])), rules=RULES)
     sys.stdout.buffer.write(line + b"\n")

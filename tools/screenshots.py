@@ -57,7 +57,7 @@ async def visit(page: Page, url: str) -> None:
     await page.locator("main:has(h1):not(:has([aria-busy]))").wait_for(timeout=WAIT_MS)
 
 
-async def surveyed_fleet(vans: int, *, silent: int) -> bytes:
+async def polled_fleet(vans: int, *, silent: int) -> bytes:
     """Return what `sample_fleet.py` prints. A simulation needs a process of its own."""
     program = ROOT / "tools/sample_fleet.py"
     process = await asyncio.create_subprocess_exec(
@@ -70,7 +70,7 @@ async def surveyed_fleet(vans: int, *, silent: int) -> bytes:
 
 
 async def show_fleet(page: Page, url: str, fleet: bytes) -> None:
-    """Load the console with the result of `surveyed_fleet` in the place of its own mesh."""
+    """Load the console with the result of `polled_fleet` in the place of its own mesh."""
     await page.route("**/api/feeds/mesh?*", lambda request: request.fulfill(body=fleet))
     await page.goto("about:blank")
     await visit(page, url)
@@ -78,7 +78,7 @@ async def show_fleet(page: Page, url: str, fleet: bytes) -> None:
 
 async def take(images: Path, state: Path) -> None:
     """Write a picture of each view."""
-    fleet = await surveyed_fleet(VANS, silent=3)
+    fleet = await polled_fleet(VANS, silent=3)
     async with chromium() as browser, running_plant(state) as plant:
         page = await browser.new_page(viewport={"width": 1280, "height": 600}, device_scale_factor=1.5)
         page.on("console", lambda message: report(message.text))

@@ -1,5 +1,5 @@
 # A line that begins with `# --` describes the value below it. tools/chart_values.py writes these lines into the table of the
-# manual. values.schema.json refuses values that are not in this file.
+# manual. values.schema.json rejects values that are not in this file.
 
 # -- Replaces the name of the chart in the names of all objects.
 nameOverride: ""
@@ -41,7 +41,7 @@ mesh:
     # -- Key of the passphrase in that secret.
     passphraseKey: passphrase
 
-# -- Who may do what: the tables of `rules.toml`, or its text from `--set-file rules=rules.toml`. Workers of the kind `web` are the nodes `web-*`. Without a role, a node may only publish under its own name.
+# -- Permissions of the nodes: the tables of `rules.toml`, or its text from `--set-file rules=rules.toml`. Workers of the kind `web` are the nodes `web-*`. Without a role, a node may only publish under its own name.
 rules: {}
 
 broker:
@@ -74,7 +74,7 @@ broker:
     # -- Key of the private key of the client certificate in that secret.
     keyKey: ""
 
-# The NATS servers that the chart installs if `broker.url` is empty: one with one voter, else three.
+# The NATS servers that the chart installs if `broker.url` is empty: one server for a single voter, and three otherwise.
 nats:
   image:
     # -- Registry of the servers' image.
@@ -97,15 +97,15 @@ nats:
   resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 1Gi}}
   # -- Additional lines of the servers' configuration.
   extraConfig: ""
-  # -- Affinity of the servers. Unless it has a `podAntiAffinity`, that of `voters.antiAffinity` is added.
+  # -- Affinity of the servers. Unless it has a `podAntiAffinity`, the chart adds one according to `voters.antiAffinity`.
   affinity: {}
   # -- Topology spread constraints of the servers. Empty: they prefer different zones.
   topologySpreadConstraints: []
-  # -- Node selector of the servers. Empty: that of the voters.
+  # -- Node selector of the servers. Empty: the same as for the voters.
   nodeSelector: {}
-  # -- Tolerations of the servers. Empty: those of the voters.
+  # -- Tolerations of the servers. Empty: the same as for the voters.
   tolerations: []
-  # -- Priority class of the servers. Empty: that of the voters.
+  # -- Priority class of the servers. Empty: the same as for the voters.
   priorityClassName: ""
   # -- Annotations of the servers' pods.
   podAnnotations: {}
@@ -117,11 +117,11 @@ nats:
     # -- Annotations of that service.
     annotations: {}
 
-# The nodes that keep the control log.
+# The voters, which replicate the control log with Raft.
 voters:
   # -- Number of voters: 1, 3, 5 or 7. With 3 or more, the mesh survives the loss of any pod, Kubernetes node or volume.
   replicas: 1
-  # -- App that the voters run: `sampler` or `reader`. Your own could read every key of the mesh there, so run it as a worker.
+  # -- App that the voters run: `sampler` or `reader`. Run your own apps as workers, because an app on a voter could read every key of the mesh.
   app: ""
   # -- Routes that the voters read from the mesh.
   read: []
@@ -138,7 +138,7 @@ voters:
   resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 512Mi}}
   # -- Whether voters must (`hard`) or should (`soft`) run on different Kubernetes nodes. It applies to the NATS servers, too.
   antiAffinity: soft
-  # -- Affinity of the voters. Unless it has a `podAntiAffinity`, that of `antiAffinity` is added.
+  # -- Affinity of the voters. Unless it has a `podAntiAffinity`, the chart adds one according to `antiAffinity`.
   affinity: {}
   # -- Topology spread constraints of the voters. Empty: they prefer different zones.
   topologySpreadConstraints: []
@@ -156,7 +156,7 @@ voters:
 # -- Kinds of workers: nodes that run apps. Each item has a `name`, and any values of `workerDefaults`.
 workers: []
 
-# The values of a kind of workers, unless its item in `workers` sets them.
+# Defaults for every kind of worker. An item in `workers` can override them.
 workerDefaults:
   # -- Number of workers if autoscaling is disabled.
   replicas: 2
@@ -176,11 +176,11 @@ workerDefaults:
     # -- Whether to `Retain` or `Delete` the volume claims when the workers are scaled down, and when they are removed. A member is retired when its claim is deleted.
     retentionPolicy: {whenScaled: Retain, whenDeleted: Retain}
   gateway:
-    # -- Files of a gateway by name: `gateway.toml`, and those that it reads. With them, the kind is one pod with a volume, and `app`, `replicas`, `persistence.enabled`, `updateStrategy` and `autoscaling` do not apply.
+    # -- Files of a gateway, by name: `gateway.toml` and the files that it reads. If set, this kind of worker runs as a single pod with a volume, and `app`, `replicas`, `persistence.enabled`, `updateStrategy` and `autoscaling` do not apply.
     files: {}
-    # -- What the file may use: lists for `connect`, `listen`, `http`, `devices`, `files` and `secrets`, as in the table `[allow]` of meshfold.toml.
+    # -- Resources that the gateway may access: lists for `connect`, `listen`, `http`, `devices`, `files` and `secrets`, as in the table `[allow]` of meshfold.toml.
     allow: {}
-    # -- A Secret whose entries the file may name, as /etc/meshfold/secrets/KEY.
+    # -- Secret whose entries the gateway file can reference as /etc/meshfold/secrets/KEY.
     existingSecret: ""
   # -- Values that replace those of `image`, for an image with your app.
   image: {}
@@ -229,7 +229,7 @@ health:
   port: 8080
 
 probes:
-  # -- Startup probe. It succeeds when the process answers. A node that waits for NATS is alive, but not ready.
+  # -- Startup probe. It succeeds when the process responds. A node that waits for NATS is alive, but not ready.
   startup: {periodSeconds: 2, timeoutSeconds: 3, failureThreshold: 90}
   # -- Readiness probe. A node is ready when its grants are loaded and its bridges can transfer events. It does not have to be the leader.
   readiness: {periodSeconds: 5, timeoutSeconds: 3, failureThreshold: 3}
@@ -282,7 +282,7 @@ metrics:
     enabled: false
     # -- Labels by which Prometheus selects the ServiceMonitor.
     labels: {}
-    # -- Time between two scrapes.
+    # -- Interval between scrapes.
     interval: 30s
     # -- Timeout of a scrape.
     scrapeTimeout: 10s
@@ -313,5 +313,5 @@ extraVolumeMounts: []
 extraContainers: []
 # -- Additional init containers in every pod.
 extraInitContainers: []
-# -- Additional Kubernetes objects. Each one is a map, or a template as text.
+# -- Additional Kubernetes objects. Each one is a map, or a string that is rendered as a template.
 extraObjects: []

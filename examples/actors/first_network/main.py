@@ -1,4 +1,4 @@
-"""A first network of actors: a function, and a class with settings and state. Needs: nothing."""
+"""Build a first actor network from a function and a class with settings and state. Needs: nothing."""
 
 from dataclasses import dataclass
 

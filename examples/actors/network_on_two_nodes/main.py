@@ -1,5 +1,6 @@
-"""Run one network on two nodes. The second starts later, and misses nothing. Needs:
-a running `meshfold up`.
+"""Run one network on two nodes. The second node starts later and misses no events.
+
+Needs: a running `meshfold up`.
 """
 
 import subprocess

@@ -1,4 +1,5 @@
-"""A work queue on disk: two workers, retries, and a dead letter that is repeated after a restart.
+"""Run a persistent work queue with two workers and retries, and redrive a dead letter after a restart.
+
 Needs: nothing.
 """
 
@@ -18,7 +19,7 @@ class PrintLabel(mf.Actor):
     def run(self, tick: mf.Tick[None]) -> None:
         printer = tick[self.printer]
         if printer in offline or (printer == "printer-2" and tick.attempt == 1):
-            raise ConnectionError(f"{printer} does not answer")
+            raise ConnectionError(f"{printer} does not respond")
         tick.done(receipt=f"printed on {printer} in attempt {tick.attempt}")
 
 
@@ -27,7 +28,7 @@ def start(store: Keyspace) -> mf.Network:
     net = mf.Network(graph, "labels", store=store)
     net.add("print", PrintLabel, run="thread", workers=2, on_failure=mf.Retry(2, backoff=0.01))
     graph.observe(net.route("print.receipt"), lambda event: print(event.value))
-    graph.observe(net.route("print.dead_letters"), lambda event: print("put aside:", event.value.error))
+    graph.observe(net.route("print.dead_letters"), lambda event: print("dead letter:", event.value.error))
     net.start()
     return net
 

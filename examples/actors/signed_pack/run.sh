@@ -11,7 +11,7 @@ export MESHFOLD_PACKS_DIR="$work/packs"
 public=$(meshfold pack key author.key)
 meshfold pack build "$here" --key author.key
 
-# A machine refuses the pack until it trusts the author.
+# A machine rejects the pack until it trusts the author.
 meshfold pack load units-1.0.0.mfpack 2>&1 || true
 echo "packs.trust = ['$public']" > meshfold.toml
 export MESHFOLD_CONFIG="$work/meshfold.toml"

@@ -18,7 +18,7 @@ class Camera(mf.Actor):
         try:
             with tick.open(self.video, content_type="video/x-raw") as video:
                 for brightness in count(step=tick[self.fade_in]):
-                    # Half a frame at a time. `write` waits while the reader is behind.
+                    # Half a frame at a time. `write` blocks while the reader lags.
                     for _ in range(2):
                         video.write(bytes([min(brightness, 255)]) * (WIDTH * HEIGHT // 2))
         except StreamClosed:

@@ -1,4 +1,4 @@
-"""A webhook made only of templates: it prices an order or refuses it. Needs: the extra `web`."""
+"""Build a webhook from templates alone, which prices or rejects an order. Needs: the extra `web`."""
 
 import json
 from contextlib import closing
@@ -13,14 +13,14 @@ with mf.Graph() as graph, mf.Network(graph, "shop", effects=Effects(listen=["127
     net.add("price", mf.template("compute", expression="{'total': round(body.count * 4.2, 2)}"))
     net.add("accept", mf.template("http_reply", status=201))
     net.add("reason", mf.template("constant", value={"error": "count must be a number"}, once=False))
-    net.add("refuse", mf.template("http_reply", status=422))
+    net.add("reject", mf.template("http_reply", status=422))
 
-    # Everything that is made from a request has its id as the key. That is how a reply finds its client.
+    # Every event derived from a request has the request id as its key, so the reply reaches the right client.
     net.connect("listen.request", "valid.in")
     net.connect("valid.yes", "price.in")
     net.connect("price.out", "accept.body")
     net.connect("valid.no", "reason.trigger")
-    net.connect("reason.out", "refuse.body")
+    net.connect("reason.out", "reject.body")
     net.start()
 
     with graph.stream(net.route("listen.address")) as addresses:

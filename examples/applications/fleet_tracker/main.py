@@ -1,4 +1,5 @@
-"""A tracker saves the positions of all vehicles, also of new ones, and reports those that fall silent.
+"""Save the positions of all vehicles, including new ones, and report vehicles that stop sending.
+
 Needs: a running `meshfold up`.
 """
 

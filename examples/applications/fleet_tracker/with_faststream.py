@@ -1,4 +1,5 @@
-"""The same with FastStream, for comparison. It has no rights, and the timers are the program's own.
+"""The same program with FastStream, for comparison. It has no permissions, and manages its own timers.
+
 Run `nats-server -js` first.
 """
 

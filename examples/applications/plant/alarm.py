@@ -1,4 +1,4 @@
-"""The alarm. Two nodes declare it, and one at a time runs it. The other continues with its state."""
+"""The alarm. Two nodes declare it and one runs it. On failover, the other resumes from its checkpoint."""
 
 import sys
 

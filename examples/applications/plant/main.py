@@ -15,7 +15,7 @@ from servers import start_database, start_jaeger
 
 
 def start_site(programs: Programs, site: str, port: int) -> None:
-    """Make a mesh with a NATS server and a voter, and apply its rules."""
+    """Create a mesh with a NATS server and a voter, and apply its rules."""
     folder = programs.folder / site
     url = f"nats://127.0.0.1:{port}"
     key = programs.folder / f"{site}.key"
@@ -27,8 +27,8 @@ def start_site(programs: Programs, site: str, port: int) -> None:
 
 
 def start_plant(programs: Programs) -> None:
-    """Start the nodes. Here they use the folder of their mesh.
-    On machines of their own, each would join with a token.
+    """Start the nodes from the directory of their mesh.
+    On separate machines, each would join with a token.
     """
     programs.start("press", sys.executable, "-m", "meshfold.ops.demo.modbus_press", 5020, port=5020)
     for name in ("gateway", "recorder"):

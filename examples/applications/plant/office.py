@@ -1,6 +1,4 @@
-"""At the other site: print each alarm of each plant.
-Those of a plant that was offline arrive when it is back.
-"""
+"""Print the alarms of all plants at the office. Alarms from an offline plant arrive when it reconnects."""
 
 from datetime import UTC, datetime
 

@@ -19,7 +19,7 @@ def is_listening(port: int) -> bool:
 
 
 class Programs(contextlib.ExitStack):
-    """Each program has a log in `folder`. At the end they are stopped, the last one first."""
+    """Runs programs with their logs in `folder`, and stops them in reverse order on exit."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__()
@@ -33,7 +33,7 @@ class Programs(contextlib.ExitStack):
         return self.environment | context
 
     def run(self, *command: object, site: str | None = None, attempts: int = 1, **options: Any) -> None:
-        """Run a command to its end, in the mesh of a site. Exit if it fails each time."""
+        """Run a command to completion in the mesh of a site. Exit if all attempts fail."""
         words = [str(word) for word in command]
         for _ in range(attempts):
             done = subprocess.run(
@@ -56,7 +56,7 @@ class Programs(contextlib.ExitStack):
         if port is not None and is_listening(port):
             sys.exit(f"{name} needs the port {port}, which another program uses")
         with (self.folder / f"{name}.log").open("wb") as log:
-            # In a session of its own it does not get our Ctrl-C, so the programs end in order.
+            # A separate session does not receive our Ctrl-C, so the programs can be stopped in order.
             process = self._running[name] = subprocess.Popen(
                 [str(word) for word in command],
                 env=self._environment(site),
@@ -80,7 +80,7 @@ class Programs(contextlib.ExitStack):
             time.sleep(0.1)
 
     def watch(self) -> None:
-        """Tell of each program that ends. The others go on."""
+        """Report each program that exits, and leave the others running."""
         while True:
             time.sleep(0.5)
             for name, process in list(self._running.items()):

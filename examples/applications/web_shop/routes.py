@@ -1,4 +1,4 @@
-"""What both programs agree on."""
+"""The routes that both programs use."""
 
 from models import Order, Quote, Receipt
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A FastAPI shop with two workers, a call, a handler and live results. The same with FastStream is beside it. Needs: a running `meshfold up`, and fastapi
+# A FastAPI shop with two workers, a call, a handler and live results. A FastStream version is included for comparison. Needs: a running `meshfold up`, and fastapi
 set -euo pipefail
 cd "$(dirname "$0")"
 port=${1:-8000}

@@ -1,5 +1,6 @@
-"""Set the brightness of a lamp from another node, and get the value that the lamp has applied. Needs:
-a running `meshfold up`.
+"""Set the brightness of a lamp from another node, and get the value that the lamp applied.
+
+Needs: a running `meshfold up`.
 """
 
 import subprocess
@@ -19,14 +20,14 @@ with mf.Node.open("lamp-3") as lamp:
         try:
             panel.request(brightness.request, 80.0).result()
         except GrantDenied as error:
-            print("refused:", error.fix)
+            print("denied:", error.fix)
 
     command = "meshfold grant issue panel lamp-3/light/brightness --action calls"
     subprocess.run(command.split(), check=True, capture_output=True)
 
     with mf.Node.open("panel") as panel:
-        answer = panel.request(brightness.request, 80.0).result()
-        print(answer.owner, "reports", answer.value, "percent")
+        response = panel.request(brightness.request, 80.0).result()
+        print(response.owner, "reports", response.value, "percent")
 
     # Somebody turns the knob: a report without a request.
     shadow.report(20.0)

@@ -1,5 +1,6 @@
-"""Elect a leader among two nodes, and reject the previous leader by its fencing token. Needs:
-a running `meshfold up`.
+"""Elect a leader among two nodes, and reject the previous leader by its fencing token.
+
+Needs: a running `meshfold up`.
 """
 
 import asyncio
@@ -12,7 +13,7 @@ from meshfold.core.errors import Fenced, NotLeader
 
 
 async def main(folder: Path) -> None:
-    # The protected resource remembers the highest token it has seen, and refuses lower ones.
+    # The protected resource remembers the highest token it has seen, and rejects lower ones.
     line = Fence(folder / "line-7")
     async with mf.Node.open("robot-1") as first, mf.Node.open("robot-2") as second:
         async with first.election("line-7").lead(barrier=[line]) as lease:
@@ -24,7 +25,7 @@ async def main(folder: Path) -> None:
             try:
                 line.admit(old)
             except Fenced:
-                print("the token of robot-1 is refused")
+                print("the token of robot-1 is rejected")
 
 
 with TemporaryDirectory() as folder:

@@ -1,4 +1,4 @@
-"""A rolling mean continues on another node after its process is killed. Needs: nothing."""
+"""Fail over a rolling mean to another node when its process is killed. Needs: nothing."""
 
 import multiprocessing
 import subprocess

@@ -1,4 +1,5 @@
-"""Three workers share a queue. A job that fails is tried again, and each result arrives once.
+"""Share a queue among three workers. A failed job is retried, and each result arrives once.
+
 Needs: nothing.
 """
 

@@ -8,12 +8,12 @@ count = mf.route("line-7/counter/count", int)
 following = mf.route("line-7/counter/following", int)
 graph = mf.Graph()
 
-# A loop without a barrier would never end, so `connect` refuses it.
+# A loop without a barrier would never end, so `connect` rejects it.
 with graph.pipe(count).map(lambda n: n + 1).into(following):
     try:
         graph.connect(following, count)
     except WiringError as error:
-        print("refused:", error.what)
+        print("rejected:", error.what)
 
 step = ReadThenWriteNextEpochStep.map("count up", count, following, lambda n: n + 1)
 step.install(graph)

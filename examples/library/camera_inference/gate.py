@@ -12,7 +12,7 @@ models = mf.route("gate/camera/model", bytes, latest=True)
 
 
 class Announce(mf.Actor):
-    """Publishes each frame as a lazy payload. Only its time and its labels travel."""
+    """Publishes each frame as a lazy payload. Only its timestamp and labels are sent."""
 
     wait = "zip"
     image = mf.In(Image)

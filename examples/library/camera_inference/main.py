@@ -1,6 +1,8 @@
-"""One node tells of each frame of a camera. Another one fetches only those with motion, classifies them, and
-saves a clip. Needs: the extras `video` and `inference`, `onnx`, `safetensors`, and a file, device or RTSP URL
-as the argument, or `scikit-video`.
+"""One node announces each frame of a camera. Another fetches only the frames with motion, classifies them,
+and saves a clip.
+
+Needs: the extras `video` and `inference`, `onnx`, `safetensors`, and a file, device or RTSP URL as the
+argument, or `scikit-video`.
 """
 
 import sys

@@ -1,6 +1,4 @@
-"""Builds an ONNX model of the weights of `timm/resnet18.a1_in1k`,
-which the Hugging Face Hub has only as tensors.
-"""
+"""Builds an ONNX model from `timm/resnet18.a1_in1k`, for which the Hugging Face Hub has only the weights."""
 
 import json
 from pathlib import Path
@@ -50,8 +48,6 @@ def write_model(path: Path) -> None:
 
 
 def class_names() -> list[str]:
-    """Return the names of the 1,000 classes of ImageNet.
-    The repository of another model for them has the list.
-    """
+    """Return the names of the 1,000 ImageNet classes, from the configuration of another model."""
     names = json.loads(Path(hf_hub_download("microsoft/resnet-50", "config.json")).read_text())["id2label"]
     return [names[str(number)].partition(",")[0] for number in range(1000)]

@@ -1,4 +1,5 @@
-"""An alarm on the power in a band of a sound continues on another gateway after its process is killed.
+"""Raise an alarm on the power in an audio frequency band, and fail over when the gateway is killed.
+
 Needs: the extra `signal`, and a WAV file as the argument, or Debian's `pocketsphinx-testdata`.
 """
 

@@ -1,5 +1,6 @@
-"""Read a route without the right to, see the error, allow it for an hour and read again. Needs:
-a running `meshfold up`.
+"""Read a route without permission, see the error, grant access for an hour, and read again.
+
+Needs: a running `meshfold up`.
 """
 
 import asyncio
@@ -16,7 +17,7 @@ async def main() -> None:
         try:
             outsider.stream(temperature)
         except GrantDenied as error:
-            print("refused:", error.fix)
+            print("denied:", error.fix)
 
     command = "meshfold grant issue outsider kiln-7/thermal/temperature --action reads --for 1h"
     granting = await asyncio.create_subprocess_shell(command, stdout=asyncio.subprocess.DEVNULL)

@@ -19,7 +19,7 @@ meshfold join --dir "$folder/edge-1" --token-file "$folder/token" >/dev/null
 echo "edge-1 joined"
 meshfold join --dir "$folder/thief" --token-file "$folder/token" || echo "the token works once: exit code $?"
 
-# On edge-1: run the node with the built-in app that shares the machine's CPU and memory figures.
+# On edge-1: run the node with the built-in app that shares the machine's CPU and memory metrics.
 meshfold node run --dir "$folder/edge-1" --app sampler --log-level error &
 until meshfold route latest edge-1/host/cpu --context "$hub" >/dev/null 2>&1; do :; done
 echo "edge-1/host/cpu is there"

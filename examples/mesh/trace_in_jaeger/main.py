@@ -1,5 +1,6 @@
-"""Trace one event across two nodes, and find the trace in Jaeger by event id. Needs:
-a running `meshfold up`, and Jaeger.
+"""Trace one event across two nodes, and find the trace in Jaeger by event id.
+
+Needs: a running `meshfold up`, and Jaeger.
 """
 
 import asyncio
@@ -21,8 +22,8 @@ fahrenheit = mf.route("panel/thermal/fahrenheit", float)
 def spans_of(event: str) -> list[str]:
     """Return the spans that Jaeger has for the trace of an event, as `node: operation`."""
     query = {"service": "kiln-7", "tags": json.dumps({"meshfold.event.id": event})}
-    with urllib.request.urlopen(f"{JAEGER}/api/traces?{urllib.parse.urlencode(query)}") as answer:
-        traces = json.load(answer)["data"]
+    with urllib.request.urlopen(f"{JAEGER}/api/traces?{urllib.parse.urlencode(query)}") as response:
+        traces = json.load(response)["data"]
     names = {name: process["serviceName"] for trace in traces for name, process in trace["processes"].items()}
     return sorted(f"{names[s['processID']]}: {s['operationName']}" for t in traces for s in t["spans"])
 

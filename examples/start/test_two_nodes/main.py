@@ -1,4 +1,5 @@
-"""Test two nodes with pytest: cut the network, kill a process and move the clock, in a simulated mesh.
+"""Test two nodes with pytest in a simulated mesh: partition the network, kill a process, advance the clock.
+
 Needs: pytest.
 """
 
@@ -28,7 +29,7 @@ async def billing_app(node: mf.Node, stop: asyncio.Event) -> None:
         return sum(saved)
 
 
-async def test_an_order_survives_a_cut_and_a_crash(mesh: SimulatedMesh) -> None:
+async def test_an_order_survives_a_partition_and_a_crash(mesh: SimulatedMesh) -> None:
     shop, _ = await mesh.start("shop", billing_app)
     with mesh.disconnect(shop):
         await shop.publish(orders, 500)
@@ -38,7 +39,7 @@ async def test_an_order_survives_a_cut_and_a_crash(mesh: SimulatedMesh) -> None:
     assert await shop.call(total, None) == 500
 
 
-async def test_a_call_gives_up_after_its_time(mesh: SimulatedMesh) -> None:
+async def test_a_call_fails_after_its_timeout(mesh: SimulatedMesh) -> None:
     shop = await mesh.start("shop")
     with pytest.raises(TransportTimeout, match="has not run"):
         await shop.call(total, None, timeout="10s")

@@ -1,5 +1,6 @@
-"""Analyse stored events with polars, and see what a changed pipeline would have made of them. Needs:
-a running `meshfold up`, polars.
+"""Analyse stored events with polars, and replay them through a changed pipeline to compare the results.
+
+Needs: a running `meshfold up`, polars.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Add a field to a record without a further line, and then rename one with a mapper. Needs: nothing."""
+"""Evolve a schema: add a field with no migration code, then rename one with a mapper. Needs: nothing."""
 
 import asyncio
 from dataclasses import dataclass

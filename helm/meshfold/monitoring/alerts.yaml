@@ -22,8 +22,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} reports {{ $value }} problems that somebody has to solve ({{ $labels.kind }})"
-          description: "`meshfold status` says what they are."
+          summary: "{{ $labels.node }} reports {{ $value }} problems that need attention ({{ $labels.kind }})"
+          description: "`meshfold status` lists them."
       - alert: MeshfoldBridgeFailed
         expr: meshfold_bridge_state{state="failed"} == 1
         labels: {severity: warning}
@@ -59,12 +59,12 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.kind }}s of {{ $labels.route }} at {{ $labels.node }} are behind"
+          summary: "{{ $labels.kind }}s of {{ $labels.route }} at {{ $labels.node }} are lagging"
       - alert: MeshfoldRejectsFrames
         expr: increase(meshfold_rejected_total[10m]) > 0 or (meshfold_rejected_total > 0 unless meshfold_rejected_total offset 10m)
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} refuses frames ({{ $labels.reason }})"
+          summary: "{{ $labels.node }} rejects frames ({{ $labels.reason }})"
           description: Another node or the network sends frames that are unsigned, not granted, replayed or damaged.
       - alert: MeshfoldGrantExpires
         expr: meshfold_grant_expiry_timestamp_seconds - time() < 86400
@@ -90,20 +90,20 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "{{ $labels.node }} loses spans ({{ $labels.result }})"
-          description: The receiver of traces is slow or down, or the node samples more spans than it can export.
+          description: The trace collector is slow or down, or the node samples more spans than it can export.
       - alert: MeshfoldSiteOffline
         expr: meshfold_link_overdue_seconds > 0
         labels: {severity: warning}
         annotations:
-          summary: "nothing has come from the site {{ $labels.site }} for longer than the rules allow"
-          description: Its events wait. Check that site and its network link.
+          summary: "the site {{ $labels.site }} has been offline for longer than the rules allow"
+          description: Its events are queued. Check that site and its network link.
       - alert: MeshfoldLinkBlocked
         expr: max without (state) (meshfold_link_state{state=~"blocked|stopped|lagging"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "the link to {{ $labels.site }} is blocked, stopped or lagging"
-          description: "`meshfold link ls` says why, also if the cause is at the other site."
+          description: "`meshfold link ls` shows the reason, even if the cause is at the other site."
       # Events expire while the link's node is down, and its count outlasts a restart. So it is compared with the last one that is known.
       - alert: MeshfoldLinkLosesEvents
         expr: >-
@@ -111,5 +111,5 @@ groups:
           or (meshfold_link_missed_events_total > 0 unless last_over_time(meshfold_link_missed_events_total[7d] offset 10m))
         labels: {severity: warning}
         annotations:
-          summary: "the link to {{ $labels.site }} has given up events"
+          summary: "the link to {{ $labels.site }} has dropped events"
           description: They waited longer than `retention`, or the store removed them before they were sent.

@@ -220,7 +220,7 @@
 {{- $ := index . 0 -}}
 {{- $part := index . 1 -}}
 automountServiceAccountToken: false
-# Kubernetes would add a variable for each service, and a node could take them for its settings.
+# Kubernetes would add a variable for each service, and a node could mistake them for its settings.
 enableServiceLinks: false
 terminationGracePeriodSeconds: {{ $.Values.terminationGracePeriodSeconds }}
 securityContext: {{- toYaml $.Values.podSecurityContext | nindent 2 }}

@@ -36,7 +36,7 @@ metadata:
 spec: {{ fromYaml $rules | toJson }}
 {{- end }}
 {{- if .Values.metrics.dashboard.enabled }}
-{{- /* Grafana asks for inputs only when a person imports a dashboard. A variable selects the data source instead. */}}
+{{- /* Grafana prompts for inputs only when a person imports a dashboard. A variable selects the data source instead. */}}
 {{- $board := omit (.Files.Get "monitoring/dashboard.json" | fromJson) "__inputs" }}
 {{- $source := dict "name" "DS_PROMETHEUS" "label" "data source" "type" "datasource" "query" "prometheus" }}
 {{- $_ := set $board.templating "list" (prepend $board.templating.list $source) }}

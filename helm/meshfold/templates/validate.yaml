@@ -1,4 +1,4 @@
-{{- /* Refuses invalid combinations of values, which values.schema.json cannot express. Renders nothing. */ -}}
+{{- /* Rejects invalid combinations of values, which values.schema.json cannot express. Renders nothing. */ -}}
 {{- $dev := .Values.dev.enabled -}}
 {{- $workers := include "meshfold.workers" . | fromJsonArray -}}
 {{- if and (eq .Values.image.tag "latest") (not .Values.image.digest) (not $dev) -}}

@@ -61,7 +61,7 @@ from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, DURABLE_TRIM, PurgeRequest, TrimRequest
 from meshfold_mesh.transport.broker import server as embedded
 from meshfold_mesh.voter.store import scrubber, stream_monitor
-from meshfold_ops.cli.store_check import inspect_store, judge_store
+from meshfold_ops.cli.store_check import assess_store, inspect_store
 
 SUMS = route("adder", "line", "sums", schema=Schema.int(), retention="7d")
 ADDER = """
@@ -518,7 +518,7 @@ async def test_other_servers_work_or_say_what_is_missing(
             for bridge in (shared, hub.read(BLOBS, since="first")):
                 with pytest.raises(ConfigError, match="need JetStream"):
                     await bridge.ready(WAIT_S)
-            assert "need JetStream" in judge_store({}, await inspect_store(edge))[0]
+            assert "need JetStream" in assess_store({}, await inspect_store(edge))[0]
             edge.share(LIVE_COUNTS)
             await hub.read(LIVE_COUNTS).ready(WAIT_S)
     finally:
@@ -545,7 +545,7 @@ async def test_a_cluster_loses_no_event_with_the_leader_of_the_stream(
             assert values(await read_all(mesh)) == list(range(20))
             await stores_a_payload(edge, hub, tmp_path)
             async with asyncio.timeout(WAIT_S):
-                while "only 2 of 3" not in judge_store({}, await inspect_store(hub))[0]:  # noqa: ASYNC110 - it depends on the server
+                while "only 2 of 3" not in assess_store({}, await inspect_store(hub))[0]:  # noqa: ASYNC110 - it depends on the server
                     await asyncio.sleep(10 * POLL_S)
 
 
@@ -733,7 +733,7 @@ async def test_doctor_finds_a_server_that_is_not_strict(
     mesh.restart_server()
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(COUNTS).ready(WAIT_S)
-        assert "strict: false" in judge_store(hub.diagnostics.transport.server, await inspect_store(hub))[1]
+        assert "strict: false" in assess_store(hub.diagnostics.transport.server, await inspect_store(hub))[1]
 
 
 async def test_a_producer_that_crashed_leaves_an_unknown_tail(mesh: LocalMesh) -> None:

@@ -102,7 +102,7 @@ async def test_an_answer_that_is_none_is_refused_and_its_sender_named(mesh: Loca
         everyone = await operator.admin.query_all(REPORT, ReportQuery(), timeout=WAIT_S)
         assert [line.partition(":")[0] for line in everyone.silent] == ["intruder"]
         done = await command(mesh, "status")
-        assert "Traceback" not in done.error and "no answer from intruder" in done.out
+        assert "Traceback" not in done.error and "no response from intruder" in done.out
 
 
 async def test_nobody_answers_as_another_node(mesh: LocalMesh) -> None:

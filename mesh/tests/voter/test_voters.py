@@ -145,7 +145,7 @@ async def test_one_of_three_may_be_away_and_two_may_not(
         for call, request in changes:
             with pytest.raises(NoQuorum) as nobody:
                 await parts_of(operator).voter_client.ask(call, request, 1.0)
-            assert "start the voters that are away" in str(nobody.value)
+            assert "start the voters that are offline" in str(nobody.value)
         store = voters.control(second).policy_store
         with pytest.raises((NoQuorum, NotLeader)):
             await store.revoke([grant.hash], None)

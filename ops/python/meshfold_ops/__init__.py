@@ -1,3 +1,3 @@
-"""Running a mesh: the commands, the console, deployment, packs, and the demonstration `meshfold up`."""
+"""Operations tooling: the command line, the web console, deployment, packs, and the `meshfold up` demo."""
 
 __all__ = ()

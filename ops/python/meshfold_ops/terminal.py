@@ -23,8 +23,8 @@ PROBLEM_CHARS_MAX: Final = 150
 class Column:
     """A column of a `Screen`.
 
-    :param rank: on a narrow terminal the columns with the highest rank are left out first
-    :param least: the width to which its text may be cut. None: it is never cut, as suits numbers
+    :param rank: on a narrow terminal the columns with the highest rank are hidden first
+    :param least: the width to which its text may be truncated; None never truncates, which suits numbers
     """
 
     title: str
@@ -36,7 +36,9 @@ class Column:
 
 @dataclass(frozen=True, slots=True)
 class Screen:
-    """A table above some notes. The notes are always shown; the last rows give way to them."""
+    """A table with status lines below it. If the terminal is too short, rows are dropped instead of those
+    lines.
+    """
 
     columns: Sequence[Column]
     rows: Sequence[Sequence[str]]

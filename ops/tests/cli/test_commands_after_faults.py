@@ -41,7 +41,7 @@ async def test_a_killed_producer_is_named_and_its_tail_is_not_shown_as_no_loss(m
         )
     assert "0 + unknown tail" in top.out
     assert "0 lost + an unknown tail" in show.out and show.code == 1
-    assert " 7 " in latest.out and "no answer from edge" in latest.out and latest.code == 1
+    assert " 7 " in latest.out and "no response from edge" in latest.out and latest.code == 1
 
 
 async def test_a_failover_pipeline_is_found_by_its_name_and_its_failures_outlast_a_takeover(

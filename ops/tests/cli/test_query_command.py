@@ -37,7 +37,7 @@ def test_an_answer_is_one_line_a_row_and_says_how_it_goes_on() -> None:
     assert rows_text(Responses({"hub": LatestEvent(None)}, ("edge: refused",))) == [
         "hub:",
         '  {"event": null}',
-        "no answer from edge: refused",
+        "no response from edge: refused",
     ]
     refused = QueryResponse(error="core.wiring", message="no route")
     assert rows_text(Responses({"hub": refused})) == ["hub:", "  core.wiring: no route"]

@@ -20,7 +20,7 @@ from meshfold_ops.cli.problem_checks import problem_checks
 from meshfold_ops.cli.status import status_of
 from meshfold_ops.cli.top import TopSampler
 from meshfold_ops.console.parts import MeshPart
-from meshfold_ops.console.survey import Survey
+from meshfold_ops.console.poller import MeshPoller
 
 LEVEL = route("edge", "tank", "level", schema=Schema.int())
 #: The beginning of each problem that the test causes. A machine under load may add others.
@@ -66,15 +66,15 @@ async def test_everything_names_the_same_problems(mesh: LocalMesh, monkeypatch: 
                 edge.diagnostics.report(),
             )
             async with Scope("console") as scope:
-                survey = Survey(operator, scope)
+                poller = MeshPoller(operator, scope)
 
                 def has_heard_edge() -> bool:
-                    survey.step()
-                    part = survey.parts.get("mesh")
+                    poller.step()
+                    part = poller.parts.get("mesh")
                     return isinstance(part, MeshPart) and ERRORS[0] in str(part.problems)
 
                 await until(has_heard_edge)
-                console = survey.parts["mesh"]
+                console = poller.parts["mesh"]
                 assert isinstance(console, MeshPart)
 
     for shown in (status, top, console):

@@ -74,4 +74,4 @@ def test_status_says_when_the_holder_of_a_lease_does_not_answer() -> None:
     document = Status(
         mesh="plant", nodes=[], servers=1, groups=groups, problems=[], warnings=[], findings=[], silent=()
     )
-    assert "leader edge (does not answer;" in screen_of(document, 200, 50)[1]
+    assert "leader edge (does not respond;" in screen_of(document, 200, 50)[1]

@@ -14,7 +14,7 @@ from meshfold_mesh.protocol.leaders import GroupState
 from meshfold_ops.cli.status import NodeLine, Status
 from meshfold_ops.cli.status import screen_of as status_screen
 from meshfold_ops.cli.top import TopSample, screen_of
-from meshfold_ops.demo.summary import Refused
+from meshfold_ops.demo.summary import DeniedAction
 from meshfold_ops.demo.view import render
 from meshfold_ops.terminal import Screen
 from ops.tests.support.summaries import GOOD
@@ -35,7 +35,7 @@ UP = replace(
     GOOD,
     routes=[ROW] * 100,
     unexplained=9,
-    refused=[Refused("outsider", "edge/host/cpu", "META_READ", "", "")] * 5,
+    refused=[DeniedAction("outsider", "edge/host/cpu", "META_READ", "", "")] * 5,
     problems=PROBLEMS,
 )
 TOP = TopSample(

@@ -58,8 +58,8 @@ async def test_the_console_shows_and_changes_only_what_grants_allow(mesh: LocalM
             if grant.subject == "outsider"
         )
         assert grant.capabilities[0].actions == "META_READ|PAYLOAD_OPEN"
-        async with console(mesh, "outsider") as (client, _, _), feed(client, "mesh") as survey:
-            seen = await survey(lambda found: {"mesh", "catalog/hub", "totals/hub"} <= found.keys())
+        async with console(mesh, "outsider") as (client, _, _), feed(client, "mesh") as mesh_feed:
+            seen = await mesh_feed(lambda found: {"mesh", "catalog/hub", "totals/hub"} <= found.keys())
             assert counts.text in str(seen) and secret.text not in str(seen)
             assert not seen["mesh"]["administers"] and seen["totals/hub"]["shared"] == 1
             async with feed(client, "route", secret.text) as values:
@@ -118,16 +118,16 @@ async def test_what_a_page_shows_is_asked_for_without_the_rest(mesh: LocalMesh) 
         mesh.node("hub") as hub,
         mesh.node("panel") as panel,
         console(mesh, "operator") as (client, _, _),
-        feed(client, "mesh") as survey,
+        feed(client, "mesh") as mesh_feed,
     ):
         for one in (counts, secret):
             await hub.share(one).ready(WAIT_S)
             await panel.read(one).ready(WAIT_S)
             hub.graph.publish(one, 1)
-        seen = await survey(lambda found: len(found.get("flow/panel", {}).get("routes", ())) == 2)
+        seen = await mesh_feed(lambda found: len(found.get("flow/panel", {}).get("routes", ())) == 2)
         while "watched/panel" not in seen or seen.get("totals/panel", {}).get("routes") != 2:
             await client.get("api/feeds/watch", params={"of": f"map {counts.text}"})
-            await survey(bool)
+            await mesh_feed(bool)
         assert [row["route"] for row in seen["watched/panel"]["routes"]] == [counts.text]
         assert seen["watched/panel"]["at"] <= seen["now"] and "watched/hub" not in seen
 
@@ -161,10 +161,14 @@ async def test_why_names_the_route_of_an_event_that_is_no_longer_retained(mesh: 
 
 
 async def test_the_answers_of_a_node_that_left_are_removed(mesh: LocalMesh) -> None:
-    async with mesh.node("hub"), console(mesh, "operator") as (client, _, _), feed(client, "mesh") as survey:
+    async with (
+        mesh.node("hub"),
+        console(mesh, "operator") as (client, _, _),
+        feed(client, "mesh") as mesh_feed,
+    ):
         async with mesh.node("job"):
-            await survey(lambda found: {"mesh", "status/job"} <= found.keys())
-        seen = await survey(lambda found: found["mesh"]["nodes"] == ["hub"])
+            await mesh_feed(lambda found: {"mesh", "status/job"} <= found.keys())
+        seen = await mesh_feed(lambda found: found["mesh"]["nodes"] == ["hub"])
         assert "status/job" not in seen and "job" not in str(seen["mesh"]["problems"])
 
 
@@ -175,14 +179,14 @@ async def test_nodes_stay_on_the_page_while_no_voter_answers(mesh: LocalMesh) ->
         async with (
             mesh.node("edge"),
             console(mesh, "operator") as (client, node, _),
-            feed(client, "mesh") as survey,
+            feed(client, "mesh") as mesh_feed,
         ):
-            await survey(lambda found: {"mesh", "status/edge"} <= found.keys())
+            await mesh_feed(lambda found: {"mesh", "status/edge"} <= found.keys())
             await voter.aclose()
-            await survey(lambda found: "hub" in found["mesh"]["silent"])
-            # The survey has asked before us, so it has given up when we have.
+            await mesh_feed(lambda found: "hub" in found["mesh"]["silent"])
+            # The poller sent its query before ours, so it has timed out when ours has.
             asking = asyncio.create_task(parts_of(node).presence.discovery.everyone())
-            seen = await survey(lambda _: asking.done())
+            seen = await mesh_feed(lambda _: asking.done())
             assert not asking.result().complete and seen["mesh"]["nodes"] == ["edge", "hub"]
 
 

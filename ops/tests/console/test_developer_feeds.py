@@ -136,12 +136,12 @@ async def test_tracebacks_and_dead_letters_go_only_to_who_may_read_them_and_only
             assert (await letter(bool))["letters"][0]["value"] == "4112"
 
         async with (
-            feed(guest, "mesh") as survey,
+            feed(guest, "mesh") as mesh_feed,
             feed(guest, "exceptions") as raised,
             feed(guest, "letters") as letters,
         ):
             seen = [
-                await survey(lambda found: found.get("mesh", {}).get("problems")),
+                await mesh_feed(lambda found: found.get("mesh", {}).get("problems")),
                 await raised(lambda found: found.get("node/hub", {}).get("withheld")),
                 await letters(bool),
             ]

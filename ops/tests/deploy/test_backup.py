@@ -96,7 +96,7 @@ async def test_a_voter_keeps_the_backups_of_a_week_and_reports_a_failure(
     kept = backups_of(mesh)
     assert first not in kept and DAYS_KEPT - 1 <= len(kept) <= DAYS_KEPT + 2
     restored = await mesh.command(f"restore {kept[-1]} --dir {tmp_path}/new --key-file {mesh.root_key} --yes")
-    assert "it has the voter hub" in restored.out
+    assert "it contains the voter hub" in restored.out
 
 
 async def test_a_retirement_is_saved_soon_and_a_shredded_key_leaves_the_backups(

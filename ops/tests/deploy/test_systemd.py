@@ -16,7 +16,7 @@ from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.init_mesh import init_mesh
 from meshfold_mesh.transport.broker import find_server
 from meshfold_ops.cli.app import run_command
-from meshfold_ops.deploy.host import hand_over
+from meshfold_ops.deploy.host import transfer_ownership
 from meshfold_ops.deploy.systemd import cluster_config, nats_unit, server_name, write_cluster_config
 
 
@@ -86,9 +86,9 @@ def test_a_folder_of_root_is_handed_over_without_following_links(tmp_path: Path)
     (folder / "authority/key").touch()
     (tmp_path / "outside").touch()
     (folder / "link").symlink_to(tmp_path / "outside")
-    hand_over(folder, voter)
+    transfer_ownership(folder, voter)
     assert {path.lstat().st_uid for path in (folder, *folder.rglob("*"))} == {voter.pw_uid}
     assert folder.stat().st_mode & 0o777 == 0o700
     assert (tmp_path / "outside").stat().st_uid == 0
-    with pytest.raises(ConfigError, match="another user"):
-        hand_over(folder, app)
+    with pytest.raises(ConfigError, match="a user other than"):
+        transfer_ownership(folder, app)

@@ -143,7 +143,7 @@ def test_loading_is_idempotent_and_a_version_has_one_content(
         list(threads.map(packs.load, [built(network_source(tmp_path), key)] * 4))
     assert audited(packs) == [f"signed by {key.public}"]
     other = built(wasm_source(tmp_path), key)
-    with pytest.raises(PackRejected, match="another content"):
+    with pytest.raises(PackRejected, match="different content"):
         packs.load(other)
     packs.remove("units@2.0.0")
     assert packs.load(other).manifest.kind == "wasm"

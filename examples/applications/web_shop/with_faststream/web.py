@@ -27,12 +27,12 @@ app = FastAPI(lifespan=lifespan)
 @app.post("/orders")
 async def create(order: Order) -> Quote:
     await broker.publish(order, "sales.orders", stream="sales")
-    answer = await broker.request(order, "pricing.quote", timeout=10)
-    return Quote.model_validate_json(answer.body)
+    response = await broker.request(order, "pricing.quote", timeout=10)
+    return Quote.model_validate_json(response.body)
 
 
 @broker.subscriber("sales.receipts")
-async def tell_visitors(receipt: Receipt) -> None:
+async def notify_visitors(receipt: Receipt) -> None:
     for queue in visitors:
         queue.put_nowait(receipt)
 

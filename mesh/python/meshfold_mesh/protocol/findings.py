@@ -75,7 +75,7 @@ def findings(
         about the rest of the mesh
     """
     problems = [
-        Problem(ProblemKind.UNANSWERED, text.partition(":")[0], "", f"no answer from {text}")
+        Problem(ProblemKind.UNANSWERED, text.partition(":")[0], "", f"no response from {text}")
         for text in silent
     ]
     all_answered = not problems

@@ -1,4 +1,4 @@
-"""The command `meshfold`."""
+"""The entry point of the `meshfold` command line."""
 
 import gc
 import os
@@ -17,13 +17,12 @@ def main() -> None:
         # Process 1 of a container ignores signals for which it has no handler.
         for number in (signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, lambda number, frame: os._exit(128 + number))
-    # The image blocks SIGTERM while Python starts, so that it is kept until now.
+    # The container image blocks SIGTERM while Python starts, so an early signal is delivered here.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     try:
         from meshfold_ops.cli.interrupts import exit_on_interrupt
 
-        # Imports create many objects and no garbage.
-        # Without this, the collector would examine them again and again.
+        # Imports create many objects but no garbage, so garbage collection during them only wastes time.
         gc.disable()
         with exit_on_interrupt():
             from meshfold_ops.cli.app import run

@@ -1,4 +1,7 @@
-"""The command tree of `meshfold`. Commands import heavy modules when they run, so that `--help` is fast."""
+"""The command tree of `meshfold`, and the conversion of errors to exit codes.
+
+Commands import heavy modules only when they run, which keeps `--help` fast.
+"""
 
 from __future__ import annotations
 
@@ -69,10 +72,10 @@ app = typer.Typer(
     add_completion=False,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
-    help="Run dataflow on many machines, over NATS. To try it: meshfold up --ui",
-    epilog="`meshfold COMMAND --help` shows the options of a command, and an example.",
+    help="Run and operate a dataflow mesh over NATS. To try it on this machine, run: meshfold up --ui",
+    epilog="Run `meshfold COMMAND --help` to see the options of a command and an example.",
 )
-audit = typer.Typer(no_args_is_help=True, help="Check the accounting, and who did what.")
+audit = typer.Typer(no_args_is_help=True, help="Check event accounting, and read the audit logs.")
 audit.command()(log)
 audit.command()(flow)
 app.add_typer(routes.app, name="route")
@@ -115,7 +118,9 @@ app.command()(expiry.expiry)
 
 @app.command()
 def version(as_json: AsJson = False) -> None:
-    """Versions of both wheels, the server and the frame format. `meshfold --version` prints the same.
+    """Print the versions of Meshfold, its native engine, the NATS server and the wire protocol.
+
+    `meshfold --version` is equivalent.
 
     Example: meshfold version --json
     """
@@ -158,7 +163,7 @@ def run() -> None:
 
 @cache
 def command_tree() -> Any:
-    """Return all commands as Click has them."""
+    """Return the root Click command, with all subcommands."""
     tree = typer.main.get_command(app)
     summarize(tree)
     return tree
@@ -167,7 +172,7 @@ def command_tree() -> Any:
 def run_command(words: Sequence[str]) -> int:
     """Run a command, and return its exit code. Print an expected error as one line.
 
-    :param words: what follows `meshfold`
+    :param words: the arguments, without the program name
     """
     if words and words[0] == "--version":
         words = ["version", *words[1:]]
@@ -182,7 +187,7 @@ def run_command(words: Sequence[str]) -> int:
     except OSError as error:
         # Errors that no command handles, such as a full disk.
         where = f" {error.filename}" if error.filename else ""
-        say(f"meshfold: {error.strerror or error}{where}; nothing more was done")
+        say(f"meshfold: {error.strerror or error}{where}; the command was aborted")
         return ExitCode.UNUSABLE_INPUT
     return code if isinstance(code, int) else 0
 

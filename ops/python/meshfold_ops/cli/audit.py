@@ -12,9 +12,9 @@ from msgspec import structs
 from meshfold_core.errors import ConfigError, MeshfoldError
 from meshfold_mesh.protocol.call import Record, Responses
 from meshfold_mesh.protocol.node_queries import AUDIT, AuditQuery, AuditTail
-from meshfold_ops.cli.ask_all import exit_code, unanswered
+from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
-from meshfold_ops.lookup.answers import require_answer
+from meshfold_ops.lookup.responses import require_response
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
@@ -25,7 +25,7 @@ COUNT_MAX = 2000
 
 
 class _Log(Record, frozen=True):
-    """A log that was verified here."""
+    """An audit log with the result of its local verification."""
 
     node: str
     holds: bool
@@ -42,7 +42,7 @@ class _Logs(Record, frozen=True):
 
 
 def _checked(tail: AuditTail) -> _Log:
-    """Verify the audit log in a node's answer. The node's own result is not trusted alone."""
+    """Verify the audit log in a node's response, because the node's own verdict cannot be trusted."""
     from meshfold_security import read_audit
 
     report = read_audit(
@@ -53,7 +53,7 @@ def _checked(tail: AuditTail) -> _Log:
 
 
 def _from_file(path: Path) -> AuditTail:
-    """Read a log on disk. The identity of its node, or the key of a folder of packs, is beside it."""
+    """Read an audit log from disk, with the public key from the same directory."""
     from meshfold_security import Identity
 
     try:
@@ -67,7 +67,9 @@ def _from_file(path: Path) -> AuditTail:
             key = identity.node_pub
     except (OSError, UnicodeDecodeError, MeshfoldError) as error:
         raise ConfigError(
-            f"cannot read {path}: {error}", fix="name an audit.log in the folder of its node", item=str(path)
+            f"cannot read {path}: {error}",
+            fix="pass the audit.log in the state directory of a node",
+            item=str(path),
         ) from None
     first = path.name == "audit.log" and not path.with_name("audit.log.1").exists()
     return AuditTail(name, key.hex(), lines, first, True, "")
@@ -77,35 +79,38 @@ def _from_file(path: Path) -> AuditTail:
 def log(
     call: Invocation,
     node: Annotated[
-        str | None, typer.Option("--node", help="one node; default: everyone that is here")
+        str | None, typer.Option("--node", help="query only this node; default: all online nodes")
     ] = None,
-    count: Annotated[int, typer.Option("--count", help="lines of each node", min=1, max=COUNT_MAX)] = 200,
-    denied: Annotated[bool, typer.Option("--denied", help="only the actions that were denied")] = False,
+    count: Annotated[
+        int, typer.Option("--count", help="number of entries to show per node", min=1, max=COUNT_MAX)
+    ] = 200,
+    denied: Annotated[bool, typer.Option("--denied", help="show only denied actions")] = False,
     file: Annotated[
-        Path | None, typer.Option("--file", help="a log on disk instead of a running mesh")
+        Path | None, typer.Option("--file", help="read this log file instead of querying the mesh")
     ] = None,
 ) -> None:
-    """Show who did or was refused what, and verify the log's chain and signatures;
-    exit code 1 if one does not hold or a node did not answer.
+    """Show which actions were allowed or denied, and verify the hash chain and signatures of each log.
+
+    Exits with 1 if a log fails verification or a node does not respond.
 
     Example: meshfold audit log --denied
     """
 
-    async def work(asking: Node) -> Responses[AuditTail]:
+    async def operation(client: Node) -> Responses[AuditTail]:
         if node is not None:
-            return Responses({node: await asking.admin.query(AUDIT, AuditQuery(count), node=node)})
-        return require_answer(await asking.admin.query_all(AUDIT, AuditQuery(count)))
+            return Responses({node: await client.admin.query(AUDIT, AuditQuery(count), node=node)})
+        return require_response(await client.admin.query_all(AUDIT, AuditQuery(count)))
 
-    everyone = Responses({"": _from_file(file)}) if file is not None else call.run(work)
+    responses = Responses({"": _from_file(file)}) if file is not None else call.run(operation)
     logs = [
         structs.replace(
             whole, entries=[entry for entry in whole.entries if not (denied and entry["allowed"])]
         )
-        for whole in map(_checked, everyone.answers.values())
+        for whole in map(_checked, responses.answers.values())
     ]
     holds = all(checked.holds for checked in logs)
-    call.emit(_Logs(logs, holds, everyone.silent), _lines)
-    raise typer.Exit(exit_code(everyone.silent, holds=holds))
+    call.emit(_Logs(logs, holds, responses.silent), _lines)
+    raise typer.Exit(exit_code(responses.silent, holds=holds))
 
 
 def _lines(document: _Logs) -> list[str]:
@@ -113,7 +118,7 @@ def _lines(document: _Logs) -> list[str]:
     out: list[str] = []
     for at_ms, name, entry in sorted(rows, key=lambda row: (row[0], row[1], row[2]["seq"])):
         when = time.strftime("%H:%M:%S", time.localtime(at_ms / 1000))
-        said = "allowed" if entry["allowed"] else "REFUSED"
+        said = "allowed" if entry["allowed"] else "DENIED "
         times = f" x{entry['count']}" if entry["count"] > 1 else ""
         what = f"{entry['who'] or '-'} {entry['action']} {entry['route']}".rstrip()
         out.append(
@@ -121,9 +126,9 @@ def _lines(document: _Logs) -> list[str]:
         )
     for checked in document.logs:
         state = (
-            f"holds, signed to entry {checked.signed_to}"
+            f"verified, signed up to entry {checked.signed_to}"
             if checked.holds
-            else f"DOES NOT HOLD: {checked.broken}"
+            else f"VERIFICATION FAILED: {checked.broken}"
         )
         out.append(f"{checked.node}: {state}")
-    return out + unanswered(document.silent)
+    return out + no_response_lines(document.silent)

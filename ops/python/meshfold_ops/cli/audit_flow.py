@@ -1,4 +1,4 @@
-"""`meshfold audit flow`: the accounting of every route at every reader."""
+"""`meshfold audit flow`: check that every event is accounted for at every reader."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.protocol.consumers import task_label
 from meshfold_mesh.protocol.flow_totals import FlowAudit, lag_text, refetched_text
 from meshfold_mesh.protocol.route_rows import FlowRow, QueueRow
-from meshfold_ops.cli.ask_all import exit_code, unanswered
+from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.lookup.consumers import listed_tasks
 
@@ -25,10 +25,12 @@ __all__ = ("flow",)
 
 @on_mesh
 def flow(call: Invocation) -> None:
-    """The accounting equation of every route at every reader, a line for each life of its producer.
+    """Check that offered = delivered + dropped + pending for every route and reader.
 
-    A reader inside a node, such as a stream, has a line if it has dropped events, or events wait for it.
-    Exit code 1 if something is unexplained or a node did not answer.
+    The output has one line for each run of a producer. A reader inside a node, such as a stream, is listed
+    only if it has dropped or pending events.
+
+    Exits with 1 if events are unexplained or a node does not respond.
 
     Example: meshfold audit flow
     """
@@ -38,7 +40,7 @@ def flow(call: Invocation) -> None:
 
 
 async def _audit(node: Node) -> FlowAudit:
-    """Name the consumers whose outputs are read. Their readers know only the node that has stored them."""
+    """Run the audit, and add consumer names, because readers only know the node that stored an output."""
     audit = await node.diagnostics.audit_flow()
     names: dict[str, str] = {}
     if not audit.silent and any(row.sender not in (None, row.producer) for row in audit.routes):
@@ -56,23 +58,23 @@ async def _audit(node: Node) -> FlowAudit:
 
 
 def _lines(audit: FlowAudit) -> list[str]:
-    lives = Counter((row.route, row.reader) for row in audit.routes)
+    runs = Counter((row.route, row.reader) for row in audit.routes)
     return [
-        *(_flow_line(row, one_of_several=lives[row.route, row.reader] > 1) for row in audit.routes),
+        *(_flow_line(row, has_several_runs=runs[row.route, row.reader] > 1) for row in audit.routes),
         *(f"{_equation(row, '', row.depth)}  at a local {row.kind}{_task(row)}" for row in audit.local),
         *(backlog.text for backlog in audit.outboxes),
-        f"{audit.unexplained} unexplained" + (" at the nodes that answered" if audit.silent else ""),
-        *unanswered(audit.silent),
+        f"{audit.unexplained} unexplained" + (" at the nodes that responded" if audit.silent else ""),
+        *no_response_lines(audit.silent),
     ]
 
 
-def _flow_line(row: FlowRow, *, one_of_several: bool) -> str:
+def _flow_line(row: FlowRow, *, has_several_runs: bool) -> str:
     return (
         _equation(row, refetched_text(row), row.pending)
-        + (f"  unknown tail (up to {row.unknown_tail}, or more if cut off)" if row.unknown_tail else "")
-        + ("" if row.incarnation or row.offered else "  has heard no producer")
+        + (f"  unknown tail (up to {row.unknown_tail}, or more if disconnected)" if row.unknown_tail else "")
+        + ("" if row.incarnation or row.offered else "  no producer seen")
         + _task(row)
-        + (_life(row) if row.incarnation and one_of_several else "")
+        + (_producer_run(row) if row.incarnation and has_several_runs else "")
         + (f"  reads the store {lag_text(row)}" if lag_text(row) else "")
     )
 
@@ -88,15 +90,15 @@ def _task(row: FlowRow | QueueRow) -> str:
     return "" if row.task is None else f"  in task {row.task}"
 
 
-def _life(row: FlowRow) -> str:
-    """Return the producer and incarnation of a row, for a route of which a reader heard several."""
+def _producer_run(row: FlowRow) -> str:
+    """Return the producer and run of a row, to distinguish several rows of one route and reader."""
     state = ""
     if row.silent:
         state = " (silent)"
     elif row.ended:
         unsure = row.stopped_cleanly is False and not row.unknown_tail
         state = " (ended, maybe not cleanly)" if unsure else " (ended)"
-    return f"  from {row.producer_name}, life {row.incarnation}{state}"
+    return f"  from {row.producer_name}, run {row.incarnation}{state}"
 
 
 def _dropped(reasons: dict[str, int]) -> str:

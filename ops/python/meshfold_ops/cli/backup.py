@@ -1,4 +1,4 @@
-"""`meshfold backup` and `meshfold restore`."""
+"""`meshfold backup` and `meshfold restore`: save and restore the state of a voter."""
 
 from __future__ import annotations
 
@@ -18,17 +18,18 @@ from meshfold_ops.cli.voter_commands import KeyFile, PolicyFile, read_policy
 
 __all__ = ("backup", "restore")
 
-File = Annotated[Path, typer.Argument(help="the file of the backup")]
+File = Annotated[Path, typer.Argument(help="path of the backup file")]
 
 
 def backup(
     file: File,
-    folder: Annotated[Path, typer.Option("--dir", help="the state folder of a voter")],
+    folder: Annotated[Path, typer.Option("--dir", help="state directory of a voter")],
     as_json: AsJson = False,
 ) -> None:
-    """Save the keys and the control log of a voter in a file that only the root key opens. The voter may run.
+    """Back up the keys and the control log of a voter to an encrypted file.
 
-    Each voter also does this by itself, into the folder `backups` of its state folder.
+    Only the root key can decrypt the file. The voter can keep running. Each voter also writes backups
+    automatically, to `backups` in its state directory.
 
     Example: meshfold backup mesh.backup --dir ./mesh
     """
@@ -51,11 +52,14 @@ def restore(
     key_file: KeyFile = None,
     policy: PolicyFile = None,
     yes: Annotated[
-        bool, typer.Option("--yes", help="restore it; without this, the backup is only checked")
+        bool,
+        typer.Option("--yes", help="perform the restore; without this option, the backup is only verified"),
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Restore a backup as the only voter of its mesh. Use it when all voters are lost.
+    """Restore a backup as the only voter of its mesh.
+
+    Use this command when all voters are lost.
 
     Example: meshfold restore mesh.backup --dir ./mesh --key-file ./root.key --yes
     """
@@ -72,14 +76,14 @@ def restore(
             saved, folder.absolute(), lock, newer_policy=read_policy(policy), dry_run=not yes
         )
     lines = [
-        f"the backup was made at {created}, and signed by a voter of this root key",
-        f"it has the voter {rebuilt.voter}, and the control log up to entry {rebuilt.last_index}",
+        f"the backup was created at {created}, and signed by a voter of this root key",
+        f"it contains the voter {rebuilt.voter}, and the control log up to entry {rebuilt.last_index}",
         *(f"restoring it retires the voter {name}" for name in rebuilt.retired),
-        "what was decided after the backup is lost:",
+        "changes made after the backup are lost:",
         *(f"  {text}" for text in MAY_BE_LOST),
         f"start it: meshfold node run --dir {folder}"
         if yes
-        else "nothing was restored: repeat this with --yes",
+        else "nothing was restored: run the command again with --yes",
     ]
     emit(
         {**asdict(rebuilt), "created": created, "restored": yes, "may_be_lost": MAY_BE_LOST},

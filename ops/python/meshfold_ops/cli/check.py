@@ -1,4 +1,4 @@
-"""`CheckResult`: a line of `meshfold doctor`."""
+"""The result type of the checks that `meshfold doctor` runs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ __all__ = ("CheckResult", "check")
 
 
 class CheckResult(Record, frozen=True):
-    """The result of one check. One that warns is also `ok`."""
+    """The result of one check. A check that only warns still has `ok` set."""
 
     name: str
     ok: bool
@@ -18,11 +18,11 @@ class CheckResult(Record, frozen=True):
 
     @property
     def line(self) -> str:
-        """As the command prints it."""
+        """The line that `meshfold doctor` prints for this result."""
         verdict = "warn" if self.warn else "ok  " if self.ok else "FAIL"
         return f"{verdict} {self.name}: {self.detail}" + (f" - {self.fix}" if self.fix else "")
 
 
 def check(name: str, ok: bool, detail: str, fix: str = "", *, warn: bool = False) -> CheckResult:
-    """Return a check. `fix` is only included if it fails or warns."""
+    """Create a result. `fix` is included only if the check fails or warns."""
     return CheckResult(name, ok, warn and ok, detail, fix if warn or not ok else "")

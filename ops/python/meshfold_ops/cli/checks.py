@@ -1,4 +1,4 @@
-"""The checks of `meshfold doctor`."""
+"""The list of checks that `meshfold doctor` runs, and the checks of the local machine."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from meshfold_mesh.transport.broker import find_server, server_version
 from meshfold_ops.cli.check import CheckResult, check
 from meshfold_ops.cli.mesh_checks import (
     clock_check,
-    fence_check,
     inspect_mesh,
     login_check,
+    permission_check,
     plaintext_check,
     server_check,
     store_check,
@@ -30,7 +30,7 @@ from meshfold_ops.cli.problem_checks import problem_checks
 
 __all__ = ("exporter_check", "run_checks")
 
-#: Timeout for connecting to the receiver of traces.
+#: Timeout in seconds for connecting to the trace collector.
 EXPORTER_S = 2.0
 
 
@@ -38,7 +38,7 @@ def run_checks(call: Invocation, monitor: str | None = None) -> list[CheckResult
     """Run all checks.
 
     :param monitor: monitoring address of the server, or None to skip its check
-    :raises ConfigError: if no nats-server answers there
+    :raises ConfigError: if no nats-server responds there
     """
     facts = server_info(monitor) if monitor is not None else None
     checks: list[CheckResult] = []
@@ -66,7 +66,7 @@ def run_checks(call: Invocation, monitor: str | None = None) -> list[CheckResult
     if facts is not None and (config := facts.get("jetstream", {}).get("config")):
         state = replace(state, store=state.store.with_config(config))
     checks += problem_checks(state.problems, state.reports, state.voters)
-    checks += [server_check(state), store_check(state), fence_check(state), login_check(state)]
+    checks += [server_check(state), store_check(state), permission_check(state), login_check(state)]
     checks += [clock_check(state), plaintext_check(state)]
     return checks
 
@@ -77,17 +77,19 @@ def _port_check() -> CheckResult:
         with socket.socket() as probe:
             probe.bind(("127.0.0.1", 0))
     except OSError as error:
-        return check("ports", False, f"no port on 127.0.0.1: {error}", "bring the loopback interface up")
-    return check("ports", True, "127.0.0.1 gives out ports")
+        return check(
+            "ports", False, f"cannot listen on 127.0.0.1: {error}", "bring the loopback interface up"
+        )
+    return check("ports", True, "can listen on 127.0.0.1")
 
 
 def exporter_check(environ: Mapping[str, str]) -> CheckResult:
-    """Check the `OTEL_*` variables and that the receiver of traces accepts connections."""
+    """Check that the `OTEL_*` variables are valid and that the trace collector accepts connections."""
     name = "exporter"
     try:
         endpoint = TelemetrySettings.from_environ(environ).endpoint
         if endpoint is None:
-            return check(name, True, "off: OTEL_EXPORTER_OTLP_ENDPOINT names no receiver of traces")
+            return check(name, True, "disabled: OTEL_EXPORTER_OTLP_ENDPOINT is not set")
         require_exporter()
     except MeshfoldError as error:
         return check(name, False, error.what, error.fix)
@@ -96,5 +98,5 @@ def exporter_check(environ: Mapping[str, str]) -> CheckResult:
     try:
         socket.create_connection((parts.hostname or "", port), EXPORTER_S).close()
     except OSError as error:
-        return check(name, False, f"nobody answers at {endpoint}: {error}", "start the receiver of traces")
+        return check(name, False, f"cannot connect to {endpoint}: {error}", "start the trace collector")
     return check(name, True, f"OTLP to {endpoint}")

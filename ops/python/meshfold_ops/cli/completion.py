@@ -26,11 +26,11 @@ def prepare() -> None:
 
 
 def completion(shell: Annotated[str, typer.Argument(help=", ".join(SHELLS))]) -> None:
-    """Print the completion script of a shell.
+    """Print the completion script for a shell.
 
     Example: source <(meshfold completion bash)
     """
     if shell not in SHELLS:
-        raise ConfigError(f"no completion for {shell!r}", fix=f"one of {', '.join(SHELLS)}", item="SHELL")
+        raise ConfigError(f"no completion for {shell!r}", fix=f"use one of {', '.join(SHELLS)}", item="SHELL")
     script = shells.get_completion_script(prog_name="meshfold", complete_var=VARIABLE, shell=shell)
     put(script + "\n")

@@ -1,4 +1,4 @@
-"""`--yes`, which each command needs that loses events or state."""
+"""The `--yes` option, which every command that can lose events or state requires."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from meshfold_core.errors import ConfigError
 
 __all__ = ("Yes", "confirm")
 
-Yes = Annotated[bool, typer.Option("--yes", help="confirm that events or state are lost")]
+Yes = Annotated[bool, typer.Option("--yes", help="confirm the loss of events or state")]
 
 
 def confirm(loss: str, *, yes: bool) -> None:
-    """Return if the user has confirmed a loss.
+    """Require that the user has confirmed the data loss that `loss` describes.
 
-    :raises ConfigError: which says what would be lost
+    :raises ConfigError: without `yes`; the message is `loss`
     """
     if not yes:
         raise ConfigError(loss, fix="confirm it with --yes", item="--yes")

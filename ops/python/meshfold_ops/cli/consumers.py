@@ -1,6 +1,4 @@
-"""`meshfold consumer`: list and move handlers, pipelines, sinks and queues, and show,
-redrive or discard their dead letters.
-"""
+"""`meshfold consumer`: inspect consumers, change their offsets, and manage their dead letters."""
 
 from __future__ import annotations
 
@@ -41,17 +39,22 @@ if TYPE_CHECKING:
 
 __all__ = ("app",)
 
-app = typer.Typer(no_args_is_help=True, help="Handlers, pipelines, sinks and queues.")
-Name = Annotated[str, typer.Argument(help="the name of the consumer")]
+app = typer.Typer(no_args_is_help=True, help="Manage consumers: handlers, pipelines, sinks and queues.")
+Name = Annotated[str, typer.Argument(help="name of the consumer")]
 OfNode = Annotated[
-    str, typer.Option("--node", help="its node, if several have one of that name without failover")
+    str,
+    typer.Option(
+        "--node", help="node of the consumer, if several nodes run one with this name and without failover"
+    ),
 ]
-Events = Annotated[list[str] | None, typer.Option("--event", help="the id of a dead letter; default: all")]
+Events = Annotated[
+    list[str] | None, typer.Option("--event", help="event id of a dead letter; can be repeated; default: all")
+]
 
 
 def _table(rows: list[ConsumerRow]) -> list[str]:
     if not rows:
-        return ["no consumer is known"]
+        return ["no consumers found"]
     labels = [task_label(row.name, row.task) for row in rows]
     width = max(4, *map(len, labels))
     node_width = max(4, *(len(row.node) for row in rows))
@@ -80,7 +83,7 @@ def _queue_lines(queue: QueueDetails) -> list[str]:
     for group in queue.groups:
         lines.append(
             f"group {group.name}: {group.waiting} waiting, {group.leased} leased, {group.acks} acks,"
-            f" {group.redeliveries} redeliveries, {group.dead_letters} given up"
+            f" {group.redeliveries} redeliveries, {group.dead_letters} dead letters"
         )
         lines += [f"  {member}" for member in group.members]
     return lines
@@ -104,25 +107,28 @@ def _details(rows: list[ConsumerRow]) -> list[str]:
         if row.dead and not row.running:
             lines.append(f"the dead letters of {label} are in its checkpoint: start it to see them")
     letters = [line for row in rows for letter in row.dead_letters for line in _letter_lines(letter)]
-    return [*lines, "dead letters, the newest last:", *letters] if letters else lines
+    return [*lines, "dead letters, oldest first:", *letters] if letters else lines
 
 
 @app.command("ls")
 @on_mesh
 def ls(
-    call: Invocation, node: Annotated[str, typer.Option("--node", help="only those of this node")] = ""
+    call: Invocation,
+    node: Annotated[str, typer.Option("--node", help="list only the consumers of this node")] = "",
 ) -> None:
-    """List all consumers, also those that do not run, with the stored events that they have not finished.
-    Each partition has a row.
+    """List consumers with their lag.
+
+    Lag is the number of stored events that a consumer has not processed yet. Stopped consumers are included,
+    and each partition has its own row.
 
     Example: meshfold consumer ls
     """
 
-    async def work(asking: Node) -> list[ConsumerRow]:
-        tasks = await listed_tasks(asking)
-        return await consumer_rows(asking, [task for task in tasks if node in ("", task.node)])
+    async def operation(client: Node) -> list[ConsumerRow]:
+        tasks = await listed_tasks(client)
+        return await consumer_rows(client, [task for task in tasks if node in ("", task.node)])
 
-    rows = call.run(work)
+    rows = call.run(operation)
     documents = [msgspec.to_builtins(row) for row in rows]
     for document in documents:
         del document["dead_letters"]
@@ -137,16 +143,17 @@ def show(
     node: OfNode = "",
     event: Annotated[str, typer.Option("--event", help="show only this dead letter, with its value")] = "",
 ) -> None:
-    """Show a consumer, and its newest dead letters with their reasons;
-    exit code 1 if `--event` is not among them.
+    """Show a consumer, with its most recent dead letters and their errors.
+
+    Exits with 1 if `--event` is not one of its dead letters.
 
     Example: meshfold consumer show save
     """
 
-    async def work(asking: Node) -> list[ConsumerRow]:
-        return await consumer_rows(asking, await find_consumer(asking, name, node), letters=True, event=event)
+    async def operation(client: Node) -> list[ConsumerRow]:
+        return await consumer_rows(client, await find_consumer(client, name, node), letters=True, event=event)
 
-    rows = call.run(work)
+    rows = call.run(operation)
     call.emit({"consumers": rows}, lambda _: _details(rows))
     is_missing = event and not any(row.dead_letters for row in rows)
     raise typer.Exit(ExitCode.DOES_NOT_HOLD if is_missing else ExitCode.HOLDS)
@@ -155,10 +162,10 @@ def show(
 def _change_letters(
     call: Invocation, name: str, node: str, action: Literal["redrive", "discard"], events: list[str] | None
 ) -> None:
-    async def work(asking: Node) -> ChangedDeadLetters:
-        return await change_letters(asking, await find_consumer(asking, name, node), action, events or None)
+    async def operation(client: Node) -> ChangedDeadLetters:
+        return await change_letters(client, await find_consumer(client, name, node), action, events or None)
 
-    changed = call.run(work)
+    changed = call.run(operation)
     done = "redriven" if action == "redrive" else "discarded"
     lines = [f"events {done}: {changed.events}"]
     if action == "redrive" and changed.events:
@@ -171,9 +178,9 @@ def _change_letters(
         ]
     if changed.unusable:
         lines.append(
-            f"dead letters that stay: {changed.unusable}. They have no event or no payload,"
-            " or this version cannot read it;"
-            " `meshfold consumer seek --to first` reads stored events again"
+            f"dead letters that cannot be redriven: {changed.unusable}. Their event or payload is missing,"
+            " or this version cannot decode it; `meshfold consumer seek --to first` replays the"
+            " stored events"
         )
     call.emit({"name": name, done: changed.events, "unusable": changed.unusable}, lambda _: lines)
     is_incomplete = changed.unusable or changed.letters < len(set(events or ()))
@@ -183,8 +190,10 @@ def _change_letters(
 @app.command()
 @on_mesh
 def redrive(call: Invocation, name: Name, node: OfNode = "", event: Events = None) -> None:
-    """Queue dead letters for another attempt; exit code 1 if one cannot be, or a named one is not there.
-    The consumer must run.
+    """Queue dead letters for another attempt.
+
+    The consumer must be running. Exits with 1 if a dead letter cannot be redriven, or if an `--event` is not
+    found.
 
     Example: meshfold consumer redrive save
     """
@@ -194,7 +203,9 @@ def redrive(call: Invocation, name: Name, node: OfNode = "", event: Events = Non
 @app.command()
 @on_mesh
 def discard(call: Invocation, name: Name, node: OfNode = "", event: Events = None, yes: Yes = False) -> None:
-    """Remove dead letters for good; exit code 1 if a named one is not there. The consumer must run.
+    """Delete dead letters permanently.
+
+    The consumer must be running. Exits with 1 if an `--event` is not found.
 
     Example: meshfold consumer discard save --yes
     """
@@ -205,10 +216,10 @@ def discard(call: Invocation, name: Name, node: OfNode = "", event: Events = Non
 def _seek(
     call: Invocation, name: str, node: str, action: SeekAction, since_ns: int | None = 0, event: str = ""
 ) -> None:
-    async def work(asking: Node) -> list[CommandResult | None]:
-        return await submit_command(asking, await find_consumer(asking, name, node), action, since_ns, event)
+    async def operation(client: Node) -> list[CommandResult | None]:
+        return await submit_command(client, await find_consumer(client, name, node), action, since_ns, event)
 
-    answers = call.run(work)
+    answers = call.run(operation)
     results = [result for result in answers if result is not None]
     is_applied = len(results) == len(answers)
     refusal = results[0].refusal if is_applied and all(result.refusal for result in results) else ""
@@ -220,12 +231,12 @@ def _seek(
         line = f"{name} cannot {verb}: {refusal}"
     elif not is_applied:
         line = (
-            f"{name} will {verb} as soon as it runs and reaches a voter;"
-            " `meshfold consumer cancel` withdraws the command"
+            f"{name} will {verb} as soon as it runs and reaches a voter; `meshfold consumer cancel` cancels"
+            " the command"
         )
     else:
         line = f"{name} has applied the command {action}" + (
-            f"; events left out: {skipped}"
+            f"; events skipped: {skipped}"
             if action in ("skip", "seek_forward") and skipped is not None
             else ""
         )
@@ -245,11 +256,12 @@ def _seek(
 def skip(
     call: Invocation,
     name: Name,
-    event: Annotated[str, typer.Option("--event", help="the id of the event")],
+    event: Annotated[str, typer.Option("--event", help="id of the event to skip")],
     node: OfNode = "",
 ) -> None:
-    """Skip one event of a handler or sink. The event becomes a dead letter.
-    A stopped consumer applies the command at its next start.
+    """Skip one event of a handler or sink, and turn it into a dead letter.
+
+    A stopped consumer applies the command when it next starts.
 
     Example: meshfold consumer skip save --event ID
     """
@@ -282,31 +294,35 @@ def seek(
         bool, typer.Option("--forward", help="with a time: skip the events that were stored before it")
     ] = False,
     backward: Annotated[
-        bool, typer.Option("--backward", help="with a time: read the events since then again")
+        bool, typer.Option("--backward", help="with a time: replay the events since then")
     ] = False,
     node: OfNode = "",
     yes: Yes = False,
 ) -> None:
-    """Move the offset of a consumer. A stopped consumer applies the command at its next start.
+    """Move the offset of a consumer.
 
-    Seeking forward skips events and keeps the state. Seeking backward reads events again: a pipeline
-    starts with an empty state, and publishes its results as new events. The offset never moves against
-    the requested direction.
+    Seeking forward skips events and preserves the state. Seeking backward replays events: a pipeline starts
+    with empty state and publishes its results as new events. The offset never moves against the requested
+    direction.
+
+    A stopped consumer applies the command when it next starts.
 
     Example: meshfold consumer seek save --to first --yes
     """
     action, since_ns = _seek_target(to, forward=forward, backward=backward)
     if action == "seek_forward":
-        confirm(f"{name} will never get the events that it skips", yes=yes)
+        confirm(f"{name} will never receive the events that it skips", yes=yes)
     else:
-        confirm(f"{name} will lose its state, and get events that it has had before", yes=yes)
+        confirm(f"{name} will lose its state and process earlier events again", yes=yes)
     _seek(call, name, node, action, since_ns)
 
 
 @app.command()
 @on_mesh
 def reset(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) -> None:
-    """Begin as a new consumer: where its `since` says, without dead letters, and with an empty state.
+    """Reset the offset, state and dead letters of a consumer.
+
+    The consumer starts again like a new one, at the offset that its `since` argument selects.
 
     Example: meshfold consumer reset save --yes
     """
@@ -317,18 +333,19 @@ def reset(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) -> 
 @app.command()
 @on_mesh
 def cancel(call: Invocation, name: Name, node: OfNode = "") -> None:
-    """Withdraw a pending skip, seek or reset; exit code 1 if there is none.
-    A task that has already received it still applies it.
+    """Cancel a pending skip, seek or reset.
+
+    A task that has already received the command still applies it. Exits with 1 if no command is pending.
 
     Example: meshfold consumer cancel save
     """
 
-    async def work(asking: Node) -> SeekAction | None:
-        tasks = await find_consumer(asking, name, node)
-        await asking.admin.query(CONSUMER_CANCEL, consumer_of(tasks[0]))
+    async def operation(client: Node) -> SeekAction | None:
+        tasks = await find_consumer(client, name, node)
+        await client.admin.query(CONSUMER_CANCEL, consumer_of(tasks[0]))
         return next((task.command.action for task in tasks if task.command is not None), None)
 
-    action = call.run(work)
+    action = call.run(operation)
     line = f"the command {action} for {name} is cancelled" if action else f"{name} has no pending command"
     call.emit({"name": name, "cancelled": action}, lambda _: [line])
     raise typer.Exit(ExitCode.HOLDS if action else ExitCode.DOES_NOT_HOLD)
@@ -337,31 +354,32 @@ def cancel(call: Invocation, name: Name, node: OfNode = "") -> None:
 @app.command()
 @on_mesh
 def unregister(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) -> None:
-    """Remove a stopped consumer from the list, with its pending command.
-    Its checkpoint stays, so it can still continue.
+    """Unregister a stopped consumer, and cancel its pending command.
 
-    A node with failover that waits for this checkpoint stops waiting. It continues from the broker's
-    copy, and without one as a new consumer, by default at the first event. If there may be such a node,
-    `--yes` is needed.
+    Its checkpoint is not deleted, so the consumer can still resume.
+
+    A failover node that is waiting for this checkpoint stops waiting. It resumes from the copy at the broker
+    or, if there is none, starts as a new consumer, by default at the first event. `--yes` is required if such
+    a node might exist.
 
     Example: meshfold consumer unregister save --yes
     """
     from meshfold_mesh.member.consumer_names import TaskName
 
-    async def work(asking: Node) -> list[str]:
-        tasks = await find_consumer(asking, name, node)
-        if running := [row.node for row in await consumer_rows(asking, tasks) if row.running]:
+    async def operation(client: Node) -> list[str]:
+        tasks = await find_consumer(client, name, node)
+        if running := [row.node for row in await consumer_rows(client, tasks) if row.running]:
             raise ConfigError(f"{name} runs on {running[0]}", fix="stop it first", item=name)
         if any(task.may_fail_over and not task.failover for task in tasks):
             confirm(
-                f"a node that waits for this checkpoint of {name} may begin at the first event,"
-                " and repeat results",
+                f"a node that waits for this checkpoint of {name} may start at the first event and publish"
+                " duplicate results",
                 yes=yes,
             )
-        await asking.admin.query(CONSUMER_UNREGISTER, consumer_of(tasks[0]))
+        await client.admin.query(CONSUMER_UNREGISTER, consumer_of(tasks[0]))
         return [TaskName(name, task.task).changelog.address for task in tasks if task.failover]
 
-    changelogs = call.run(work)
+    changelogs = call.run(operation)
     lines = [f"{name} is no longer listed"]
     if changelogs:
         lines.append(

@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 __all__ = ("app",)
 
 
-app = typer.Typer(no_args_is_help=True, help="The control log: what applications keep there.")
-Prefix = Annotated[str, typer.Argument(help="the beginning of the keys, such as app/edge/")]
+app = typer.Typer(no_args_is_help=True, help="Manage the keys that applications store in the control log.")
+Prefix = Annotated[str, typer.Argument(help="key prefix, such as app/edge/")]
 
 
 @app.command()
 @on_mesh
 def usage(call: Invocation) -> None:
-    """How much of the control log the keys of each owner take up.
+    """Show how much space the keys of each owner use in the control log.
 
     Example: meshfold control usage
     """
@@ -32,7 +32,7 @@ def usage(call: Invocation) -> None:
     def lines(usage: LogUsage) -> list[str]:
         rows = sorted(usage.owners, key=lambda row: -row.size_bytes)
         return [f"{row.owner:<24} {row.size_bytes:>12,} bytes in {row.keys:,} keys" for row in rows] or [
-            "no application keeps anything there"
+            "no application has stored any keys"
         ]
 
     call.emit(call.run(lambda node: node.admin.query(LOG_USAGE, NOTHING)), lines)
@@ -41,7 +41,7 @@ def usage(call: Invocation) -> None:
 @app.command()
 @on_mesh
 def ls(call: Invocation, prefix: Prefix = "app/") -> None:
-    """List keys, with the size of their values.
+    """List keys with the sizes of their values.
 
     Example: meshfold control ls app/edge/
     """
@@ -59,15 +59,15 @@ def ls(call: Invocation, prefix: Prefix = "app/") -> None:
 @on_mesh
 def rm(
     call: Invocation,
-    key: Annotated[str, typer.Argument(help="a key, or with --all the beginning of keys")],
-    every: Annotated[bool, typer.Option("--all", help="delete every key that begins so")] = False,
+    key: Annotated[str, typer.Argument(help="key to delete, or a key prefix with --all")],
+    every: Annotated[bool, typer.Option("--all", help="delete all keys with this prefix")] = False,
 ) -> None:
-    """Delete what an application keeps in the control log.
+    """Delete application keys from the control log.
 
     Example: meshfold control rm app/edge/ --all
     """
 
-    async def work(node: Node) -> dict[str, list[str]]:
+    async def operation(node: Node) -> dict[str, list[str]]:
         keys = [name for name in await node.control_log.snapshot(key) if every or name == key]
         if not keys:
             raise ConfigError(
@@ -79,4 +79,4 @@ def rm(
             await node.control_log.delete(name)
         return {"deleted": keys}
 
-    call.emit(call.run(work), lambda document: [f"deleted {len(document['deleted'])} keys"])
+    call.emit(call.run(operation), lambda document: [f"deleted {len(document['deleted'])} keys"])

@@ -1,4 +1,4 @@
-"""`meshfold doctor`. Its checks are in `checks.py`."""
+"""`meshfold doctor`: diagnose a machine and its mesh. The checks are in `checks.py`."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ __all__ = ("doctor",)
 def doctor(
     call: Invocation,
     monitor: Annotated[
-        str | None, typer.Option(help="the server's monitoring address, for what a client cannot see of it")
+        str | None,
+        typer.Option(help="monitoring URL of the NATS server, to check settings that clients cannot see"),
     ] = None,
 ) -> None:
-    """Check the server, this machine's clock and disk, and the running mesh.
+    """Check the NATS server, the clock and disk of this machine, and the running mesh.
 
     Example: meshfold doctor --monitor http://127.0.0.1:8222
     """

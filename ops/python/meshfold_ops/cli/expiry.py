@@ -1,4 +1,4 @@
-"""`meshfold expiry`: everything in a mesh that has an end, and who renews it."""
+"""`meshfold expiry`: list the credentials and keys that expire, and who renews them."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from meshfold_mesh.protocol.grants import GRANT_LIST, GrantRow
 from meshfold_mesh.protocol.keys import KEY_LIST
 from meshfold_mesh.protocol.members import INVITE_LIST, MEMBER_LIST
 from meshfold_mesh.protocol.report import Report
-from meshfold_ops.cli.ask_all import exit_code, unanswered
+from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("Ending", "Expiry", "expiry")
+__all__ = ("Expiry", "ExpiryEntry", "expiry")
 
 Renewer = Literal["voters", "you", "nobody"]
-#: Who renews what a node connects with.
+#: Who renews each kind of connection credential.
 _CONNECTION_RENEWERS: Final[dict[str, Renewer]] = {
     "login": "voters",
     "nats_credentials": "you",
@@ -32,32 +32,32 @@ _CONNECTION_RENEWERS: Final[dict[str, Renewer]] = {
 _LAST_MS: Final = 253_402_300_799_000
 
 
-class Ending(Record, frozen=True):
-    """One thing that has an end."""
+class ExpiryEntry(Record, frozen=True):
+    """A credential, grant or key that expires."""
 
     kind: str
-    #: the node that has it; empty if it belongs to the whole mesh
+    #: the node that holds it; empty if it belongs to the whole mesh
     node: str
-    #: of a grant or a token
+    #: the id of the grant or token
     id: str
     ends_ms: int
     renewed_by: Renewer
 
 
 class Expiry(Record, frozen=True):
-    """What `meshfold expiry` prints."""
+    """The output of `meshfold expiry`."""
 
-    #: first what the voters renew, then the rest; each in the order of the ends
-    ends: list[Ending]
+    #: the items that the voters renew, then the others; each group is sorted by expiry
+    ends: list[ExpiryEntry]
     silent: tuple[str, ...]
 
 
 @on_mesh
 def expiry(call: Invocation) -> None:
-    """List everything that has an end, and who renews it; exit code 1 if a node did not answer.
+    """List when credentials, grants and keys expire, and who renews them.
 
-    What the voters do not renew comes last. Logins and TLS certificates are listed only for the
-    nodes that run.
+    Items that the voters do not renew are listed last. Logins and TLS certificates are listed only for
+    running nodes. Exits with 1 if a node does not respond.
 
     Example: meshfold expiry --json
     """
@@ -72,45 +72,48 @@ async def _expiry_of(node: Node) -> Expiry:
     members = [row for row in (await node.admin.query(MEMBER_LIST, NOTHING)).nodes if not row.retired]
     grants = (await node.admin.query(GRANT_LIST, NOTHING)).grants
     rotation_ms = (await node.admin.query(KEY_LIST, NOTHING)).next_rotation_ms
-    everyone = await node.diagnostics.inspector.reports()
+    responses = await node.diagnostics.inspector.reports()
     ends = [
-        Ending("route_keys", "", "", rotation_ms, "voters"),
-        *_of_reports(everyone.answers, node.diagnostics.inspector.voters),
-        *(Ending("identity", row.name, "", row.not_after_ms, "voters") for row in members),
+        ExpiryEntry("route_keys", "", "", rotation_ms, "voters"),
+        *_of_reports(responses.answers, node.diagnostics.inspector.voters),
+        *(ExpiryEntry("identity", row.name, "", row.not_after_ms, "voters") for row in members),
         *_of_grants(grants, now_ms),
         *(
-            Ending("join_token", row.name, row.id, row.expires_ms, "nobody")
+            ExpiryEntry("join_token", row.name, row.id, row.expires_ms, "nobody")
             for row in invites
             if row.state == "open"
         ),
     ]
-    ends.sort(key=lambda ending: (ending.renewed_by != "voters", ending.ends_ms, ending.node))
-    return Expiry(ends, everyone.silent)
+    ends.sort(key=lambda entry: (entry.renewed_by != "voters", entry.ends_ms, entry.node))
+    return Expiry(ends, responses.silent)
 
 
-def _of_reports(reports: Mapping[str, Report], voters: list[str]) -> Iterator[Ending]:
-    terms_ms = [
+def _of_reports(reports: Mapping[str, Report], voters: list[str]) -> Iterator[ExpiryEntry]:
+    issuer_expiries_ms = [
         report.expires_ms["issuer"]
         for name, report in reports.items()
         if name in voters and "issuer" in report.expires_ms
     ]
-    if terms_ms:
-        yield Ending("issuers", "", "", min(terms_ms), "voters")
+    if issuer_expiries_ms:
+        yield ExpiryEntry("issuers", "", "", min(issuer_expiries_ms), "voters")
     for name, report in reports.items():
         for kind, renewer in _CONNECTION_RENEWERS.items():
             if kind in report.connection_ends_ms:
-                yield Ending(kind, name, "", report.connection_ends_ms[kind], renewer)
+                yield ExpiryEntry(kind, name, "", report.connection_ends_ms[kind], renewer)
 
 
-def _of_grants(grants: list[GrantRow], now_ms: int) -> Iterator[Ending]:
-    """A right with an end is listed with that end, though the voters renew its grant until then."""
+def _of_grants(grants: list[GrantRow], now_ms: int) -> Iterator[ExpiryEntry]:
+    """Yield the expiry of each grant.
+
+    A temporary permission is listed with its final expiry, although the voters renew its grant until then.
+    """
     valid = sorted((grant for grant in grants if not grant.revoked), key=lambda grant: grant.not_after_ms)
     newest = {(grant.subject, tuple(grant.capabilities), grant.ends_ms): grant for grant in valid}
     for grant in newest.values():
         if grant.ends_ms is None:
-            yield Ending("grant", grant.subject, grant.id, grant.not_after_ms, "voters")
+            yield ExpiryEntry("grant", grant.subject, grant.id, grant.not_after_ms, "voters")
         elif now_ms < grant.ends_ms:
-            yield Ending("grant", grant.subject, grant.id, grant.ends_ms, "nobody")
+            yield ExpiryEntry("grant", grant.subject, grant.id, grant.ends_ms, "nobody")
 
 
 def _lines(state: Expiry) -> list[str]:
@@ -126,5 +129,5 @@ def _lines(state: Expiry) -> list[str]:
             f"{name:<{width}}  until {utc(min(row.ends_ms, _LAST_MS))}  renewed by {row.renewed_by}"
             for name, row in zip(names, state.ends, strict=True)
         ),
-        *unanswered(state.silent),
+        *no_response_lines(state.silent),
     ]

@@ -1,4 +1,4 @@
-"""`meshfold route export`: the stored events of a span of time, as a file."""
+"""`meshfold route export`: write the stored events of a time range to a file."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import typer
 from meshfold_core.durations import text_ns
 from meshfold_core.errors import ConfigError
 from meshfold_core.model.address import Address
-from meshfold_ops.cli.ask_all import exit_code
+from meshfold_ops.cli.missing_responses import exit_code
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.cli.support import say
 from meshfold_ops.lookup.routes import stored_route
@@ -25,12 +25,12 @@ if TYPE_CHECKING:
 
 __all__ = ("export",)
 
-#: Seconds between two reports of progress: on a terminal, where each replaces the last, and elsewhere.
+#: Seconds between progress reports on a terminal, where each overwrites the last, and in a log.
 TERMINAL_S: Final = 0.2
 LOG_S: Final = 5.0
-#: Gaps that are printed. `--json` has all.
+#: The maximum number of gaps to print. `--json` includes all of them.
 GAPS_MAX: Final = 20
-_TIME_HELP: Final = "by the events' own times: a time such as 2030-01-31T08:00Z, or how long ago, such as 2h"
+_TIME_HELP: Final = "in event time: a timestamp such as 2030-01-31T08:00Z, or an age such as 2h"
 
 
 def _instant(text: str | None, option: str) -> datetime | None:
@@ -52,7 +52,7 @@ def _instant(text: str | None, option: str) -> datetime | None:
 
 
 class _Progress:
-    """Says on stderr how far an export is."""
+    """Reports the progress of an export on stderr."""
 
     def __init__(self) -> None:
         self._is_terminal = sys.stderr.isatty()
@@ -79,15 +79,16 @@ class _Progress:
 @on_mesh
 def export(
     call: Invocation,
-    route: Annotated[str, typer.Argument(help="a durable route; it may have placeholders")],
+    route: Annotated[str, typer.Argument(help="durable route; can contain placeholders")],
     path: Annotated[
-        Path, typer.Argument(help="the file: .parquet, .csv, .jsonl, or .arrow for History.load")
+        Path, typer.Argument(help="output file: .parquet, .csv, .jsonl, or .arrow for History.load")
     ],
-    since: Annotated[str | None, typer.Option("--since", help=f"the beginning, {_TIME_HELP}")] = None,
-    until: Annotated[str | None, typer.Option("--until", help="the end, which is not included")] = None,
+    since: Annotated[str | None, typer.Option("--since", help=f"start of the range, {_TIME_HELP}")] = None,
+    until: Annotated[str | None, typer.Option("--until", help="end of the range, exclusive")] = None,
 ) -> None:
-    """Write stored events to a file that is not encrypted, with a column for each field.
-    Exit code 1 if events may be missing.
+    """Export stored events to a file, with one column per field.
+
+    The file is not encrypted. Exits with 1 if events may be missing.
 
     Example: meshfold route export '{vehicle}/gps/position' positions.parquet --since 1d
     """
@@ -96,12 +97,12 @@ def export(
     until_time = _instant(until, "--until")
     progress = _Progress()
 
-    async def work(node: Node) -> Exported:
+    async def operation(node: Node) -> Exported:
         r = await stored_route(node, address)
         return await node.export(r, path, since=since_time, until=until_time, progress=progress)
 
     try:
-        exported = call.run(work)
+        exported = call.run(operation)
     finally:
         progress.clear()
     gaps = exported.gaps

@@ -1,4 +1,4 @@
-"""What the commands do with a network file that has routes, sources or sinks."""
+"""Command support for gateways, which are network files with routes, sources or sinks."""
 
 from __future__ import annotations
 
@@ -29,19 +29,20 @@ from meshfold_ops.packs.store import Packs
 __all__ = (
     "actors_in",
     "checked_plan",
+    "environment_of",
     "open_gateway",
     "probe_lines",
     "review_gateway",
     "serve_gateway",
-    "surroundings_of",
 )
 
 
-def surroundings_of(
+def environment_of(
     config: Path | None, modules: list[str] | None, allowed: Mapping[str, Any], *, enforces: bool = True
 ) -> GatewayEnvironment:
-    """Return what the operator's settings and options give a file.
-    Raises `ConfigError` if they are invalid.
+    """Return the effects, actors and packs that the operator's settings make available to a gateway file.
+
+    :raises ConfigError: if the settings or options are invalid
     """
     return GatewayEnvironment(
         Effects(**msgspec.structs.asdict(load_allow_settings(config, allowed))),
@@ -51,9 +52,9 @@ def surroundings_of(
     )
 
 
-def checked_plan(file: Path, surroundings: GatewayEnvironment, *, with_sinks: bool = True) -> Plan:
+def checked_plan(file: Path, environment: GatewayEnvironment, *, with_sinks: bool = True) -> Plan:
     """Return the plan of a file, or raise its first error."""
-    plan = Plan(file, read_file(file), surroundings, with_sinks=with_sinks)
+    plan = Plan(file, read_file(file), environment, with_sinks=with_sinks)
     if plan.errors:
         raise plan.errors[0]
     return plan
@@ -61,14 +62,15 @@ def checked_plan(file: Path, surroundings: GatewayEnvironment, *, with_sinks: bo
 
 def actors_in(file: Path, modules: list[str] | None, config: Path | None) -> Network:
     """Return the actors of a gateway, with its routes as exposed ports."""
-    return checked_plan(file, surroundings_of(config, modules, {}, enforces=False)).declare(Graph())[0]
+    return checked_plan(file, environment_of(config, modules, {}, enforces=False)).declare(Graph())[0]
 
 
 def review_gateway(file: Path, modules: list[str] | None, config: Path | None) -> dict[str, Any]:
-    """Return what `review` does, and what the gateway `needs`:
-    what to allow, its extras, and the rules of its node.
+    """Return the result of `review` for a gateway, with an additional `needs` entry.
+
+    That entry lists the effects to allow, the extras to install, and the rules that the node requires.
     """
-    plan = Plan(file, read_file(file), surroundings_of(config, modules, {}, enforces=False))
+    plan = Plan(file, read_file(file), environment_of(config, modules, {}, enforces=False))
     with Graph() as graph:
         net = None if plan.errors else plan.declare(graph)[0]
         findings = findings_of(net)
@@ -90,14 +92,13 @@ def review_gateway(file: Path, modules: list[str] | None, config: Path | None) -
     }
 
 
-def open_gateway(file: Path, surroundings: GatewayEnvironment, find_folder: Callable[[], Path]) -> Gateway:
-    """Return a gateway that has a version to run,
-    so that a mistake is found before its node joins or connects.
+def open_gateway(file: Path, environment: GatewayEnvironment, find_folder: Callable[[], Path]) -> Gateway:
+    """Return a gateway with a runnable version, so that errors surface before its node joins or connects.
 
     :param find_folder: returns the folder of the node. It is called only if the file has an error
     :raises MeshfoldError: the first error of the file, unless that folder has a saved version that may run
     """
-    gateway = Gateway(file, surroundings)
+    gateway = Gateway(file, environment)
     if gateway.refusal is not None:
         try:
             folder = find_folder()
@@ -108,7 +109,7 @@ def open_gateway(file: Path, surroundings: GatewayEnvironment, find_folder: Call
 
 
 def serve_gateway(gateway: Gateway, open_node: Callable[[], Node], for_s: float | None) -> None:
-    """Run a gateway until a signal, or for some seconds."""
+    """Run a gateway until it receives a signal, or for `for_s` seconds."""
     end_s = math.inf
 
     async def app(node: Node, stop: asyncio.Event) -> None:

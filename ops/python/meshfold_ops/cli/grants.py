@@ -41,24 +41,28 @@ __all__ = (
     "revoke_grant",
 )
 
-#: The longest time of a temporary grant: ten years.
+#: The maximum duration of a temporary grant: ten years.
 TEMPORARY_S_MAX = 3660 * 86_400.0
 
-app = typer.Typer(no_args_is_help=True, help="Capability grants.")
-RouteText = Annotated[str, typer.Argument(help="owner/family/stream, or all six tokens")]
+app = typer.Typer(no_args_is_help=True, help="Manage capability grants.")
+RouteText = Annotated[str, typer.Argument(help="route as OWNER/FAMILY/STREAM, or its full six-token address")]
 Pattern = Annotated[
     str,
     typer.Argument(
-        help="a route, OWNER/> or OWNER/FAMILY/> for all below it, > for all; with --action LEAD the name of"
-        " an election"
+        help="route, or a wildcard: OWNER/FAMILY/>, OWNER/> or >; with --action LEAD, the name of an election"
     ),
 ]
 NodeName = Annotated[str, typer.Argument(help="name of a member")]
 Caveats = Annotated[
     list[str] | None,
-    typer.Option("--caveat", help="events/s=N, bytes/s=N, open-bytes=N, since-ms=N"),
+    typer.Option("--caveat", help="restrict the grant: events/s=N, bytes/s=N, open-bytes=N or since-ms=N"),
 ]
-Actions = Annotated[list[str], typer.Option("--action", help="META_READ, PAYLOAD_OPEN, OWN, LEAD, ...")]
+Actions = Annotated[
+    list[str],
+    typer.Option(
+        "--action", help="action to allow, such as META_READ, PAYLOAD_OPEN, OWN or LEAD; can be repeated"
+    ),
+]
 
 
 @app.command("ls")
@@ -93,7 +97,7 @@ def _action(names: list[str]) -> Action:
     for name in names:
         if name not in Action.__members__:
             raise ConfigError(
-                f"unknown action {name!r}", fix=f"one of {', '.join(Action.__members__)}", item=name
+                f"unknown action {name!r}", fix=f"use one of {', '.join(Action.__members__)}", item=name
             )
         wanted |= Action[name]
     return wanted
@@ -103,7 +107,7 @@ def pattern_of(text: str, actions: Action) -> str:
     """Return the pattern of a capability: that of a route, or with LEAD that of an election.
 
     :raises ConfigError: if LEAD is combined with actions on routes
-    :raises WiringError: if the text is neither a route nor a prefix
+    :raises WiringError: if `text` is neither a route nor a prefix
     """
     if "@" in text:
         from meshfold_mesh.rules.verbs import EVENTS, REQUESTS, route_pattern
@@ -137,7 +141,7 @@ def pattern_of(text: str, actions: Action) -> str:
 
 
 def _permissions(target: str, names: list[str]) -> tuple[Capability, ...]:
-    """Return what one verb of the rules allows, or what some actions do."""
+    """Return the capabilities for one verb of the rules, or for a list of actions."""
     from meshfold_mesh.rules.verbs import VERBS, capabilities_of
     from meshfold_security import Capability
 
@@ -160,20 +164,21 @@ def issue(
             "--action", help="one verb of the rules, such as reads or calls; or actions, such as META_READ"
         ),
     ],
-    for_: Annotated[str, typer.Option("--for", help="how long it holds")] = "1d",
+    for_: Annotated[str, typer.Option("--for", help="how long the grant is valid")] = "1d",
     fresh: Annotated[
         bool,
-        typer.Option(
-            "--fresh", help="it opens only what is published from now on: a new key epoch begins first"
-        ),
+        typer.Option("--fresh", help="allow decrypting only new events, by rotating the key first"),
     ] = False,
     delegate: Annotated[
-        int, typer.Option("--delegate", help="links its holder and those below may add", min=0, max=1)
+        int,
+        typer.Option("--delegate", help="how many times the grant can be delegated further", min=0, max=1),
     ] = 0,
     caveat: Caveats = None,
 ) -> None:
-    """Give a node temporary access. It has it at once if it runs, else from its next start.
-    Lasting rights belong in the rules.
+    """Give a node temporary access.
+
+    A running node receives the grant immediately, and a stopped node when it next starts. Use the rules for
+    permanent permissions.
 
     Example: meshfold grant issue outsider edge/host/cpu --action reads --for 2h
     """
@@ -191,7 +196,7 @@ def issue(
     issuer = AuthorityFolder.open(chosen.authority_dir).issuer
     call = replace(call, context=str(chosen.path))
 
-    async def work(node: Node) -> GrantIssued:
+    async def operation(node: Node) -> GrantIssued:
         now_ms = node.admin.now_ms()
         until_ms = now_ms + int(seconds * 1000)
         limits = caveats
@@ -220,11 +225,11 @@ def issue(
         newest = "" if fresh else ", and the newest value of every key"
         return [
             f"grant {issued.id}",
-            *(f"it opens {opens.pattern} {since(opens.since_ms)}{newest}" for opens in issued.opens),
+            *(f"it decrypts {opens.pattern} {since(opens.since_ms)}{newest}" for opens in issued.opens),
             f"it is valid {_until(issued.not_after_ms)} (--for sets the time)",
         ]
 
-    call.emit(call.run(work), lines)
+    call.emit(call.run(operation), lines)
 
 
 async def key_of(node: Node, chosen: Context, name: str) -> bytes:
@@ -232,7 +237,7 @@ async def key_of(node: Node, chosen: Context, name: str) -> bytes:
     A node that was enrolled here may not have started yet.
 
     :raises ConfigError: if there is no such node
-    :raises FrameRejected: if the identity in the answer is not signed by the authority, or has another name
+    :raises FrameRejected: if the returned identity is not signed by the authority, or has another name
     """
     from meshfold_mesh.member.enrolment import identity_of
 
@@ -240,10 +245,10 @@ async def key_of(node: Node, chosen: Context, name: str) -> bytes:
 
 
 def since(at_ms: int) -> str:
-    """Describe since when events can be opened with the keys of a grant."""
+    """Describe the earliest events that the keys of a grant can decrypt."""
     if not at_ms:
         return "from the beginning (--fresh: from now on)"
-    return "as sealed since " + time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_ms / 1000))
+    return "for events encrypted since " + time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_ms / 1000))
 
 
 def parse_caveats(texts: list[str]) -> tuple[Caveat, ...]:
@@ -283,23 +288,27 @@ def parse_caveats(texts: list[str]) -> tuple[Caveat, ...]:
 @on_mesh
 def attenuate(
     call: Invocation,
-    grant_id: Annotated[str, typer.Argument(help="a grant that you hold, or the beginning of its id")],
+    grant_id: Annotated[str, typer.Argument(help="id or id prefix of a grant that you hold")],
     public_key: Annotated[
-        str, typer.Argument(help="whom to pass it on to: node's public key in hex, see `status --json`")
+        str, typer.Argument(help="public key of the recipient node in hex; see `meshfold status --json`")
     ],
     pattern: Pattern,
     action: Actions,
-    for_: Annotated[str, typer.Option("--for", help="how long it holds, at most as long as yours")] = "1d",
+    for_: Annotated[
+        str, typer.Option("--for", help="how long the new grant is valid, at most as long as the original")
+    ] = "1d",
     caveat: Caveats = None,
-    folder: Annotated[Path | None, typer.Option("--dir", help="folder of the node that holds it")] = None,
+    folder: Annotated[
+        Path | None, typer.Option("--dir", help="state directory of the node that holds the grant")
+    ] = None,
     out: Annotated[
-        Path | None, typer.Option("--out", help="write the grant here; default: print it in hex")
+        Path | None, typer.Option("--out", help="write the grant to this file; default: print it in hex")
     ] = None,
 ) -> None:
-    """Pass on less than a grant of this node allows, signed by its own key:
-    no voter, issuer or network is asked.
+    """Delegate a subset of a grant to another node.
 
-    Whoever receives it puts the file into its node's folder as NAME.grant.
+    The new grant is signed with the holder's own key, so no voter, issuer or network connection is needed.
+    The recipient saves it in its state directory as NAME.grant.
 
     Example: meshfold grant attenuate 3f2a edc0... edge/host/cpu --action META_READ --for 1h --dir ./node
     """
@@ -307,7 +316,7 @@ def attenuate(
 
     actions = _action(action)
     text = pattern_of(pattern, actions)
-    made = attenuate_from(
+    created = attenuate_from(
         folder or Path(),
         grant_id,
         public_key,
@@ -317,20 +326,23 @@ def attenuate(
         parse_duration(for_, "--for"),
     )
     if out is not None:
-        out.write_bytes(made.raw)
-    document = {"id": made.hash.hex(), "links": len(made.links), "grant": made.raw.hex()}
+        out.write_bytes(created.raw)
+    document = {"id": created.hash.hex(), "links": len(created.links), "grant": created.raw.hex()}
     call.emit(
         document,
-        lambda _: [f"grant {made.hash.hex()} of {len(made.links)} links", *([] if out else [made.raw.hex()])],
+        lambda _: [
+            f"grant {created.hash.hex()} of {len(created.links)} links",
+            *([] if out else [created.raw.hex()]),
+        ],
     )
 
 
 @app.command()
 @on_mesh
 def show(
-    call: Invocation, grant_id: Annotated[str, typer.Argument(help="its id, or the beginning of it")]
+    call: Invocation, grant_id: Annotated[str, typer.Argument(help="id or id prefix of the grant")]
 ) -> None:
-    """Show a grant link by link.
+    """Show the delegation chain of a grant.
 
     Example: meshfold grant show 3f2a
     """
@@ -353,9 +365,11 @@ def show(
 @app.command()
 @on_mesh
 def revoke(
-    call: Invocation, grant_id: Annotated[str, typer.Argument(help="its id, or the beginning of it")]
+    call: Invocation, grant_id: Annotated[str, typer.Argument(help="id or id prefix of the grant")]
 ) -> None:
-    """Revoke a grant: the policy epoch rises and every node that is here refuses it.
+    """Revoke a grant.
+
+    This increments the policy epoch, and all online nodes reject the grant from then on.
 
     Example: meshfold grant revoke $(meshfold grant ls --json | jq -r '.grants[0].id')
     """
@@ -371,9 +385,12 @@ def explain(
     call: Invocation,
     node_name: NodeName,
     route: RouteText,
-    action: Annotated[str, typer.Option("--action", help="one action")] = "META_READ",
+    action: Annotated[str, typer.Option("--action", help="action to check")] = "META_READ",
 ) -> None:
-    """Say whether a member may do something, and which grant or lack of one decides; exit code 1 for denied.
+    """Explain whether a member is allowed to perform an action, and why.
+
+    The output identifies the grant that allows the action, or the one that is missing. Exits with 1 if the
+    action is denied.
 
     Example: meshfold grant explain edge hub/host/pressure --action PAYLOAD_OPEN
     """

@@ -1,4 +1,4 @@
-"""Ctrl-C during imports."""
+"""Reliable handling of Ctrl-C during imports."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ("exit_on_interrupt",)
 
 @contextmanager
 def exit_on_interrupt() -> Generator[None]:
-    """Let Ctrl-C end the process at once while the block runs.
+    """Make Ctrl-C terminate the process immediately while the block runs.
     Use it around imports, when there is nothing to clean up.
 
     A `KeyboardInterrupt` could be lost there: Python ignores exceptions in the callbacks of its import locks.

@@ -1,4 +1,4 @@
-"""Finds the issuer for commands that make grants or tokens."""
+"""Finds the issuer for commands that create grants or join tokens."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ def issuing_context(which: str | None) -> Context:
     if which is None and holders:
         return holders[0]
     raise ConfigError(
-        f"{chosen.path} is of a node that joined: grants and tokens are made at a voter, which has an issuer",
-        fix=f"name its context: --context {holders[0].path}" if holders else "run it on a voter's machine",
+        f"{chosen.path} belongs to a node without an issuer:"
+        " grants and tokens can only be created at a voter",
+        fix=f"use the voter's context: --context {holders[0].path}"
+        if holders
+        else "run it on a voter's machine",
         item="issuer",
     )

@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
 __all__ = ("app", "epochs_of")
 
-app = typer.Typer(no_args_is_help=True, help="Key epochs.")
-Target = Annotated[str, typer.Argument(help="a route, or a prefix of its full address ending in >")]
+app = typer.Typer(no_args_is_help=True, help="List, rotate and shred encryption keys.")
+Target = Annotated[str, typer.Argument(help="route, or a prefix of its full address that ends in >")]
 
 
 def _text(target: str) -> str:
@@ -48,14 +48,16 @@ def epochs_of(policy: PolicyRecord, pattern: str) -> tuple[int, ...]:
 @app.command("ls")
 @on_mesh
 def ls(call: Invocation) -> None:
-    """List the nodes of the key tree whose epoch was ever raised; the others stand at 0.
+    """List the entries of the key tree that have been rotated.
+
+    All other entries are at epoch 0.
 
     Example: meshfold key ls
     """
 
-    def lines(answer: EpochList) -> list[str]:
-        out = [f"policy epoch {answer.policy_epoch}, suite {answer.suite}"]
-        for row in answer.epochs:
+    def lines(response: EpochList) -> list[str]:
+        out = [f"policy epoch {response.policy_epoch}, suite {response.suite}"]
+        for row in response.epochs:
             since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(row.since_ms / 1000))
             more = " shredded" if row.shredded else " shreddable" if row.shreddable else ""
             out.append(f"{row.node:<44} epoch {row.epoch:<6} since {since}{more}")
@@ -67,22 +69,23 @@ def ls(call: Invocation) -> None:
 @app.command()
 @on_mesh
 def rotate(call: Invocation, route: Target) -> None:
-    """Begin a new epoch for a route, or for everything below a prefix. Nothing is lost;
-    old keys open nothing new.
+    """Rotate the key of a route, or of all routes below a prefix.
+
+    Rotation starts a new key epoch. Existing events stay readable, and old keys cannot decrypt new events.
 
     Example: meshfold key rotate edge/host/cpu
     """
     text = _text(route)
 
-    async def work(node: Node) -> Rotation:
+    async def operation(node: Node) -> Rotation:
         before = epochs_of(node.admin.policy, text)
         return await node.admin.change_policy(
             KEY_ROTATE, RotateKey(text), lambda _, policy: epochs_of(policy, text) > before
         )
 
     call.emit(
-        call.run(work),
-        lambda answer: [f"{answer.node}: epoch {answer.epoch}, {answer.packets} key packets sent"],
+        call.run(operation),
+        lambda response: [f"{response.node}: epoch {response.epoch}, {response.packets} key packets sent"],
     )
 
 
@@ -91,12 +94,12 @@ def rotate(call: Invocation, route: Target) -> None:
 def shred(
     call: Invocation,
     route: Annotated[str, typer.Argument(help="a route declared with shreddable=True")],
-    epoch: Annotated[int, typer.Argument(help="the epoch to erase, see `key ls`", min=0, max=65_535)],
+    epoch: Annotated[int, typer.Argument(help="epoch to erase; see `meshfold key ls`", min=0, max=65_535)],
 ) -> None:
-    """Erase an epoch of a shreddable route at voters and grantees, and say who has not confirmed;
-    exit code 1 then.
+    """Erase a key epoch of a shreddable route at the voters and all grantees.
 
-    Copies of disks that were taken before are not reached by it.
+    This does not affect earlier copies of their disks. If a node has not confirmed the erasure, the command
+    lists it and exits with 1.
 
     Example: meshfold key shred edge/vault/secret 1
     """
@@ -108,12 +111,16 @@ def shred(
         }
         return (address.tokens, epoch) in shredded
 
-    def lines(answer: Shredding) -> list[str]:
+    def lines(response: Shredding) -> list[str]:
         out = [
-            f"{answer.route} epoch {answer.epoch} is shredded at {', '.join(answer.confirmed) or 'nobody'}"
+            (
+                f"{response.route} epoch {response.epoch} is shredded at"
+                f" {', '.join(response.confirmed) or 'nobody'}"
+            )
         ]
         return out + [
-            f"not confirmed: {name}; it erases the epoch when it is here again" for name in answer.unconfirmed
+            f"not confirmed: {name}; it erases the epoch when it is back online"
+            for name in response.unconfirmed
         ]
 
     document = call.run(lambda node: node.admin.change_policy(KEY_SHRED, ShredKey(address.text, epoch), done))

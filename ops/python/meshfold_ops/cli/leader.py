@@ -23,13 +23,14 @@ __all__ = ("leader",)
 def leader(
     call: Invocation,
     group: Annotated[
-        str, typer.Argument(help="`control`, or the name of an election, or of a consumer with failover")
+        str,
+        typer.Argument(help="`control`, the name of an election, or the name of a consumer with failover"),
     ],
-    step_down: Annotated[
-        bool, typer.Option("--step-down", help="make the leader give way to another")
-    ] = False,
+    step_down: Annotated[bool, typer.Option("--step-down", help="make the current leader step down")] = False,
 ) -> None:
-    """Who leads a group, with term and token; exit code 1 if nobody does.
+    """Show the leader of a group, with its term and fencing token.
+
+    Exits with 1 if the group has no leader.
 
     Example: meshfold leader pressure --step-down
     """
@@ -38,21 +39,21 @@ def leader(
         if row.leader is None:
             return [f"nobody leads {group}, or there is no such election; `meshfold status` lists them"]
         said = f"{row.leader} leads {group} in term {row.term}, token {row.token}"
-        return [f"{said}: told to step down" if step_down else said]
+        return [f"{said}: asked to step down" if step_down else said]
 
-    async def ask(node: Node, name: str) -> GroupRow:
+    async def fetch(node: Node, name: str) -> GroupRow:
         if step_down:
             return await node.admin.query(GROUP_STEP_DOWN, StepDown(name))
         return await node.admin.query(GROUP_LEADER, GroupName(name))
 
-    async def work(node: Node) -> GroupRow:
-        row = await ask(node, group)
+    async def operation(node: Node) -> GroupRow:
+        row = await fetch(node, group)
         if row.leader is None:
             with contextlib.suppress(WiringError, GrantDenied):
-                task = await ask(node, TaskName(group, "main").election)
+                task = await fetch(node, TaskName(group, "main").election)
                 return row if task.leader is None else task
         return row
 
-    document = call.run(work, needs_keys=False)
+    document = call.run(operation, needs_keys=False)
     call.emit(document, lines)
     raise typer.Exit(ExitCode.HOLDS if document.leader is not None else ExitCode.DOES_NOT_HOLD)

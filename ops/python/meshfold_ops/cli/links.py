@@ -1,4 +1,4 @@
-"""`meshfold link`: link this mesh to other sites. The rules say what crosses."""
+"""`meshfold link`: link this mesh to other sites. The rules define which routes a link carries."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ __all__ = ("app",)
 TOKEN_BYTES_MAX = 8192
 FIRST_NODE = "link-1"
 
-app = typer.Typer(no_args_is_help=True, help="Links to other sites. They are declared in rules.toml.")
-Site = Annotated[str, typer.Argument(help="the name of the other site")]
-Link = Annotated[str, typer.Argument(help="the name of a table of [links] in the rules")]
+app = typer.Typer(no_args_is_help=True, help="Manage links to other sites. Links are declared in rules.toml.")
+Site = Annotated[str, typer.Argument(help="name of the other site")]
+Link = Annotated[str, typer.Argument(help="name of the link, as in [links.NAME] in the rules")]
 OwnName = Annotated[
     str | None,
-    typer.Option("--as", help="what the other side calls this site; default: the name of the mesh"),
+    typer.Option("--as", help="name of this site at the other end; default: the name of the mesh"),
 ]
 
 
@@ -55,14 +55,22 @@ def _folders(call: Invocation, site: str | None) -> list[LinkFolder]:
 def invite(
     call: Invocation,
     link: Link,
-    out: Annotated[Path, typer.Option("--out", help="the file for the token, which is secret")],
+    out: Annotated[Path, typer.Option("--out", help="file to write the token to; keep it secret")],
     uses: Annotated[
-        int, typer.Option("--uses", min=1, max=links.SITES_MAX, help="how many sites it admits")
+        int,
+        typer.Option(
+            "--uses", min=1, max=links.SITES_MAX, help="number of sites that can join with the token"
+        ),
     ] = 1,
-    for_: Annotated[str, typer.Option("--for", help="the time within which they must connect")] = "1d",
+    for_: Annotated[
+        str,
+        typer.Option("--for", help="how long the token is valid; the sites must connect within this time"),
+    ] = "1d",
     name: OwnName = None,
 ) -> None:
-    """Write a token with which other sites can join a link. Each gets an identity of its own.
+    """Create a token that other sites can use to join a link.
+
+    Each site that joins receives its own identity.
 
     Example: meshfold link invite ships --uses 50 --for 30d --out ships.token
     """
@@ -72,23 +80,25 @@ def invite(
     if out.exists():
         raise ConfigError(f"{out} exists", fix="remove it, or choose another file", item="--out")
     request = links.InviteSites(link, name or _context(call).mesh, uses, parse_duration(for_, "--for"))
-    made = call.run(lambda node: node.admin.query(links.LINK_INVITE, request))
-    write_private(out, f"{made.token}\n".encode())
+    created = call.run(lambda node: node.admin.query(links.LINK_INVITE, request))
+    write_private(out, f"{created.token}\n".encode())
     lines = [
-        f"the token is valid until {utc(made.until_ms)}",
+        f"the token is valid until {utc(created.until_ms)}",
         (
             f"at each other site, add [links.{request.name}] to the rules, and run:"
             f" meshfold link join --token-file {out.name}"
         ),
         "here, run: meshfold link run",
     ]
-    call.emit({"link": link, "token_file": str(out), "until_ms": made.until_ms}, lambda _: lines)
+    call.emit({"link": link, "token_file": str(out), "until_ms": created.until_ms}, lambda _: lines)
 
 
 @app.command()
 @on_mesh
 def withdraw(call: Invocation, link: Link) -> None:
-    """End all tokens of a link. The sites that have joined stay.
+    """Revoke all tokens of a link.
+
+    Sites that have already joined stay linked.
 
     Example: meshfold link withdraw ships
     """
@@ -101,12 +111,14 @@ def withdraw(call: Invocation, link: Link) -> None:
 def join(
     call: Invocation,
     token_file: Annotated[
-        Path, typer.Option("--token-file", help="what `link invite` wrote at the other site")
+        Path,
+        typer.Option("--token-file", help="token file that `meshfold link invite` created at the other site"),
     ],
     name: OwnName = None,
 ) -> None:
-    """Join the site that has written a token. It need not be reachable now.
-    The rules must have a link for it.
+    """Join the site that created a token.
+
+    That site does not have to be reachable yet. The rules of this mesh must declare a link to it.
 
     Example: meshfold link join --token-file ships.token --as ship-7
     """
@@ -125,12 +137,15 @@ def join(
 @app.command()
 @on_mesh
 def rm(call: Invocation, site: Site, yes: Yes = False) -> None:
-    """End the link to a site, and the token that admitted it.
-    What it has sent stays, and so do the other sites.
+    """Remove the link to a site, and revoke the token that it joined with.
+
+    Events that were already received from the site are kept, and other sites are not affected.
 
     Example: meshfold link rm ship-7 --yes
     """
-    confirm(f"this ends the link to {site}, and linking again needs a command there", yes=yes)
+    confirm(
+        f"this removes the link to {site}; to link it again, you must run a command at that site", yes=yes
+    )
     row = call.run(lambda node: node.admin.query(links.LINK_REMOVE, links.RemoveSite(site)))
     call.emit(row, lambda _: [f"removed {row.site}; the token that admitted it admits no more sites"])
 
@@ -140,12 +155,15 @@ def rm(call: Invocation, site: Site, yes: Yes = False) -> None:
 def run(
     call: Invocation,
     name: Annotated[
-        str | None, typer.Option("--name", help=f"a name that begins with link-; default: {FIRST_NODE}")
+        str | None,
+        typer.Option("--name", help=f"node name, which must begin with link-; default: {FIRST_NODE}"),
     ] = None,
     health_listen: HealthListen = None,
 ) -> None:
-    """Run all links until it is stopped. It follows the rules without a restart.
-    A second one with another name is a standby.
+    """Run all links in the foreground.
+
+    Changes to the rules take effect without a restart. A second process with a different name acts as a
+    standby.
 
     Example: meshfold link run
     """
@@ -181,7 +199,7 @@ def _listing_lines(listing: LinkListing) -> list[str]:
         silence = [f"silent for {link.silent_s:,.0f} s"] * (link.state == "offline")
         details = "; ".join(filter(None, (*traffic, *silence, link.reason)))
         lines.append(f"{link.site:<{width}}  {link.state:<7}  {row.fingerprint}  {details}".rstrip())
-    return lines + ["no other sites; `meshfold link invite` admits some"] * (not listing.links)
+    return lines + ["no other sites; invite one with `meshfold link invite`"] * (not listing.links)
 
 
 @app.command("ls")
@@ -208,13 +226,13 @@ def _report_lines(link: LinkReport) -> list[str]:
     lines += [
         f"  {row.direction:<3} {_channel(row)}: {row.delivered:,} delivered, {row.backlog:,} backlog,"
         f" {row.missed + row.skipped:,} missed, lag {row.lag_s:.1f} s"
-        + (f"; the space keeps events for only {row.kept_s:,} s" if row.kept_s is not None else "")
+        + (f"; storage space limits retention to {row.kept_s:,} s" if row.kept_s is not None else "")
         + (f"; {row.refused}" if row.refused else "")
         for row in link.routes
     ]
     if link.sender_lagging:
         lines.append(f"  {link.site} reports a backlog that does not arrive in time")
-    lines += [f"  refused messages ({reason}): {count:,}" for reason, count in link.rejected.items()]
+    lines += [f"  rejected messages ({reason}): {count:,}" for reason, count in link.rejected.items()]
     lines += [f"  {subject}: {problem}" for subject, problem in link.problems.items()]
     return lines + [
         f"  at {link.site}, {subject}: {problem}" for subject, problem in link.their_problems.items()
@@ -224,14 +242,16 @@ def _report_lines(link: LinkReport) -> list[str]:
 @app.command()
 @on_mesh
 def show(call: Invocation, site: Site) -> None:
-    """Show one link with all its routes. Its journal is read if that is on this machine,
-    which also works without the mesh.
+    """Show a link with all its routes.
+
+    If the link runs on this machine, the command reads its journal directly, which also works while the mesh
+    is down.
 
     Example: meshfold link show ship-7
     """
     from meshfold_mesh.sites import status
 
-    async def ask(node: Node) -> LinkReport | None:
+    async def fetch(node: Node) -> LinkReport | None:
         runner = (await node.admin.query(links.LINK_SITES, NOTHING)).runner
         return (
             None
@@ -240,7 +260,7 @@ def show(call: Invocation, site: Site) -> None:
         )
 
     (folder,) = _folders(call, site)
-    report = None if folder.exists() and folder.is_running() else call.run(ask)
+    report = None if folder.exists() and folder.is_running() else call.run(fetch)
     call.emit(report or status(folder), _report_lines)
 
 
@@ -272,12 +292,12 @@ def _verify_lines(document: dict[str, list[LinkVerdict]]) -> list[str]:
 @app.command()
 @on_mesh
 def verify(
-    call: Invocation, site: Annotated[str | None, typer.Argument(help="default: all sites")] = None
+    call: Invocation,
+    site: Annotated[str | None, typer.Argument(help="site to verify; default: all sites")] = None,
 ) -> None:
-    """Compare the frames here with the digests that the other site signed, and list the events that differ;
-    exit code 1 then.
+    """Verify the local frames against the digests that the other site signed.
 
-    Run it on the machine that runs the links.
+    Run this command on the machine that runs the links. If events differ, it lists them and exits with 1.
 
     Example: meshfold link verify
     """

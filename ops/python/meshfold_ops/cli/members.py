@@ -25,7 +25,7 @@ from meshfold_mesh.protocol.members import (
 )
 from meshfold_ops.cli.health import health
 from meshfold_ops.cli.interrupts import exit_on_interrupt
-from meshfold_ops.cli.options import AsJson, Chosen, HealthListen, Invocation
+from meshfold_ops.cli.options import AsJson, ContextOption, HealthListen, Invocation
 from meshfold_ops.cli.support import emit, parse_duration, say
 
 if TYPE_CHECKING:
@@ -38,19 +38,23 @@ if TYPE_CHECKING:
 __all__ = ("app", "node_app")
 
 app = typer.Typer()
-node_app = typer.Typer(no_args_is_help=True, help="Run a node; list, retire and remove members.")
+node_app = typer.Typer(no_args_is_help=True, help="Run a node, and manage the members of the mesh.")
 node_app.command("health")(health)
-Folder = Annotated[Path, typer.Option("--dir", help="folder of its state, made if needed")]
-Server = Annotated[str | None, typer.Option("--nats", help="the server's URL, such as nats://host:4222")]
+Folder = Annotated[Path, typer.Option("--dir", help="state directory; created if it does not exist")]
+Server = Annotated[
+    str | None, typer.Option("--nats", help="URL of the NATS server, such as nats://host:4222")
+]
 PASSPHRASE_BYTES_MAX = 4096
 
 
 def root_lock(passphrase_file: Path | None, key_file: Path | None, *, new: bool) -> RootLock:
-    """Return the secret that seals the root key: a passphrase from a file or the terminal, or a key file."""
+    """Return the secret that encrypts the root key:
+    a key file, or a passphrase from a file or the terminal.
+    """
     from meshfold_mesh.member.enrolment import RootLock
 
     if passphrase_file is not None and key_file is not None:
-        raise ConfigError("give --passphrase-file or --key-file, and not both", item="--key-file")
+        raise ConfigError("--passphrase-file and --key-file cannot be used together", item="--key-file")
     if key_file is not None:
         return RootLock.new_file(key_file) if new and not key_file.exists() else RootLock.file(key_file)
     if passphrase_file is not None:
@@ -58,8 +62,10 @@ def root_lock(passphrase_file: Path | None, key_file: Path | None, *, new: bool)
         return RootLock(passphrase=raw.strip(b"\r\n"))
     if not sys.stdin.isatty():
         raise ConfigError(
-            "the root key has to be sealed under something" if new else "this command needs the root key",
-            fix="name a --passphrase-file or a --key-file",
+            "a passphrase or a key file is required to encrypt the root key"
+            if new
+            else "this command needs the root key",
+            fix="pass --passphrase-file or --key-file",
             item="--passphrase-file",
         )
     typed = typer.prompt("passphrase of the root key", hide_input=True, confirmation_prompt=new, err=True)
@@ -71,14 +77,17 @@ PassphraseFile = Annotated[
 ]
 KeyFile = Annotated[
     Path | None,
-    typer.Option("--key-file", help="32-byte key file instead of a passphrase; made if it is not there"),
+    typer.Option(
+        "--key-file",
+        help="32-byte key file to use instead of a passphrase; `meshfold init` creates it if it is missing",
+    ),
 ]
 Grace = Annotated[
     str | None,
     typer.Option(
         "--grace",
-        help="how long routes work without a voter, and a revoked reader may read from a producer that hears"
-        " none; default: 1h",
+        help="how long routes keep working without a voter; for this long, a producer that cannot reach a"
+        " voter may still serve a revoked reader; default: 1h",
     ),
 ]
 IsOpen = Annotated[
@@ -93,33 +102,38 @@ def init(
     mesh: Annotated[str, typer.Option("--mesh", help="name of the mesh")] = "mesh",
     voter: Annotated[
         list[str] | None,
-        typer.Option("--voter", help="name of a node that hosts the control log; once, or 3, 5 or 7 times"),
+        typer.Option("--voter", help="name of a voter; pass it 1, 3, 5 or 7 times"),
     ] = None,
     nats: Annotated[
-        str, typer.Option("--nats", help="where nodes find the server")
+        str, typer.Option("--nats", help="URL at which nodes reach the NATS server")
     ] = "nats://127.0.0.1:4222",
     passphrase_file: PassphraseFile = None,
     key_file: KeyFile = None,
     server_config: Annotated[
-        Path | None, typer.Option("--server-config", help="where the server's configuration goes instead")
+        Path | None,
+        typer.Option("--server-config", help="write the NATS server configuration to this file instead"),
     ] = None,
-    if_missing: Annotated[bool, typer.Option("--if-missing", help="take the mesh that is there")] = False,
+    if_missing: Annotated[
+        bool, typer.Option("--if-missing", help="reuse the mesh if the directory already contains one")
+    ] = False,
     grace: Grace = None,
     is_open: IsOpen = False,
     sync_interval: Annotated[
         str | None,
         typer.Option(
             "--sync-interval",
-            help="when a server syncs stored events to its disk: always, or a duration; default: always,"
-            " and 1s in a cluster",
+            help="how often a NATS server syncs stored events to disk: always, or a duration; default:"
+            " always, or 1s in a cluster",
         ),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Make a mesh: its sealed root, its issuer, its voters, and the configuration of a nats-server for it.
+    """Create a mesh.
 
-    The first voter runs from the folder. Each further one gets a folder of its own in it,
-    to be moved to its machine.
+    This generates an encrypted root key, an issuer, the voters, and a configuration for nats-server.
+
+    The first voter runs from the given directory. Each additional voter gets a subdirectory, which you move
+    to its machine.
 
     Example: meshfold init --dir ./mesh --key-file ./root.key --nats nats://broker:4222
     """
@@ -134,7 +148,7 @@ def init(
             item="--sync-interval",
         )
     lock = root_lock(passphrase_file, key_file, new=True)
-    made = init_mesh(
+    created = init_mesh(
         folder,
         lock,
         mesh=mesh,
@@ -147,23 +161,23 @@ def init(
         grace_ms=None if grace is None else check_grace(parse_duration(grace, "--grace")),
     )
     with as_config_error("write the configuration of the servers"):
-        cluster_config = write_cluster_config(made, sync_interval)
-    _show_new_mesh(made, cluster_config, server_config, is_open=is_open, as_json=as_json)
+        cluster_config = write_cluster_config(created, sync_interval)
+    _show_new_mesh(created, cluster_config, server_config, is_open=is_open, as_json=as_json)
 
 
 def _show_new_mesh(
-    made: NewMesh, cluster_config: Path | None, server_config: Path | None, *, is_open: bool, as_json: bool
+    created: NewMesh, cluster_config: Path | None, server_config: Path | None, *, is_open: bool, as_json: bool
 ) -> None:
     from meshfold_mesh.member.enrolment.init_mesh import SERVER_CONF
 
-    folder = made.context.state_dir
+    folder = created.context.state_dir
     document = {
-        "mesh": made.context.mesh,
-        "node": made.voters[0].name,
-        "id": made.voters[0].tag.hex(),
-        "voters": [{"name": made_voter.name, "id": made_voter.tag.hex()} for made_voter in made.voters],
-        "carry": [str(path) for path in made.voter_folders],
-        "fingerprint": made.fingerprint,
+        "mesh": created.context.mesh,
+        "node": created.voters[0].name,
+        "id": created.voters[0].tag.hex(),
+        "voters": [{"name": made_voter.name, "id": made_voter.tag.hex()} for made_voter in created.voters],
+        "carry": [str(path) for path in created.voter_folders],
+        "fingerprint": created.fingerprint,
         "dir": str(folder),
         "server_config": str(cluster_config or server_config or folder / SERVER_CONF),
     }
@@ -171,7 +185,7 @@ def _show_new_mesh(
         document,
         as_json=as_json,
         lines=lambda shown: [
-            f"mesh {made.context.mesh} in {folder}; authority {made.fingerprint[:16]}",
+            f"mesh {created.context.mesh} in {folder}; authority {created.fingerprint[:16]}",
             f"start a server:  nats-server -c {shown['server_config']}"
             if cluster_config is None
             else f"on each server's host: meshfold service install --nats-config {cluster_config}",
@@ -179,18 +193,18 @@ def _show_new_mesh(
             *(
                 f"move {path} to the machine of that voter, and start it there:"
                 " meshfold node run --dir FOLDER"
-                for path in made.voter_folders
+                for path in created.voter_folders
             ),
             "the mesh is open: every node may read everything and lead every election"
             if is_open
-            else f"say who may do what: meshfold apply rules.toml --context {folder}/context.json",
-            f"let a node in:   meshfold invite NAME --context {folder}/context.json",
+            else f"set permissions: meshfold apply rules.toml --context {folder}/context.json",
+            f"invite a node:   meshfold invite NAME --context {folder}/context.json",
         ],
     )
 
 
 def _check_invited(name: str | None, uses: int, *, operator: bool) -> str:
-    """Return the name if it is valid for a token with so many uses.
+    """Return the name if it is valid for a token with this number of uses.
 
     :raises ConfigError: if it is not
     """
@@ -212,7 +226,7 @@ def _check_invited(name: str | None, uses: int, *, operator: bool) -> str:
         )
     if operator and uses > 1:
         raise ConfigError(
-            "a token that makes several operators", fix="make one token for each", item="--uses"
+            "an operator token can be used only once", fix="create one token for each operator", item="--uses"
         )
     return name
 
@@ -224,24 +238,29 @@ def _url_of(text: str) -> str:
     urls = check_urls(text)
     if all(urlsplit(url).hostname in ("127.0.0.1", "localhost", "::1") for url in urls):
         say(
-            f"note: this token leads to {text}, which is the joining machine itself;"
-            " --nats names another server"
+            f"note: this token points to {text}, which is a loopback address on the joining machine;"
+            " use --nats to set another server"
         )
     return ",".join(urls)
 
 
-def _ask_several(chosen: Context, ask: Callable[[Node], Awaitable[ResponseT]]) -> ResponseT | None:
-    """Send a query about tokens to the voters. None if only this folder counts:
-    it has all voters' tokens, or nobody answers.
+def _query_voters(chosen: Context, fetch: Callable[[Node], Awaitable[ResponseT]]) -> ResponseT | None:
+    """Send a query about tokens to the voters.
+
+    Return None if the caller should use only the local directory, either because it holds the tokens of all
+    voters or because no voter responds.
     """
     from meshfold_mesh.member.enrolment.voter_state import ever_changed
 
     if not ever_changed(chosen.state_dir):
         return None
     try:
-        return Invocation(str(chosen.path), None, None, False).run(ask)
+        return Invocation(str(chosen.path), None, None, False).run(fetch)
     except (NoQuorum, TransportClosed, TransportTimeout) as error:
-        say(f"note: only this folder is used; its voter tells the others when it reaches them ({error.what})")
+        say(
+            "note: only the local directory is used; its voter updates the others when it reaches them"
+            f" ({error.what})"
+        )
         return None
 
 
@@ -251,11 +270,11 @@ def _list_or_withdraw(
     from meshfold_mesh.member.enrolment.invites import describe
 
     if withdraw is not None:
-        gone = _ask_several(chosen, lambda node: node.admin.query(INVITE_WITHDRAW, WithdrawInvite(withdraw)))
+        gone = _query_voters(chosen, lambda node: node.admin.query(INVITE_WITHDRAW, WithdrawInvite(withdraw)))
         gone = gone or describe(invites.withdraw(withdraw), now_ms)
         emit(gone, as_json=as_json, lines=lambda row: [f"withdrawn: {row.name}"])
         return
-    listing = _ask_several(chosen, lambda node: node.admin.query(INVITE_LIST, NOTHING))
+    listing = _query_voters(chosen, lambda node: node.admin.query(INVITE_LIST, NOTHING))
     listing = listing or InviteList([describe(invite, now_ms) for invite in invites.all()])
     emit(
         listing,
@@ -266,32 +285,43 @@ def _list_or_withdraw(
 
 @app.command()
 def invite(
-    name: Annotated[str | None, typer.Argument(help="name the new node will have")] = None,
-    for_: Annotated[str, typer.Option("--for", help="how long the token holds")] = "24h",
+    name: Annotated[str | None, typer.Argument(help="name of the new node")] = None,
+    for_: Annotated[str, typer.Option("--for", help="how long the token is valid")] = "24h",
     operator: Annotated[
-        bool, typer.Option("--operator", help="reading and administration of everything")
+        bool, typer.Option("--operator", help="allow the node to read all routes and administer the mesh")
     ] = False,
     no_grants: Annotated[
-        bool, typer.Option("--no-grants", help="an identity alone; grant it things later")
+        bool, typer.Option("--no-grants", help="issue only an identity, without any grants")
     ] = False,
     uses: Annotated[
-        int, typer.Option("--uses", help="let in so many nodes, named NAME and a suffix of their own")
+        int,
+        typer.Option(
+            "--uses",
+            help="number of nodes that can join; with more than one, each is named NAME plus a unique suffix",
+        ),
     ] = 1,
     nats: Annotated[
         str | None,
-        typer.Option("--nats", envvar="MESHFOLD_INVITE_NATS", help="the server's URL for the new node"),
+        typer.Option(
+            "--nats", envvar="MESHFOLD_INVITE_NATS", help="URL at which the new node reaches the NATS server"
+        ),
     ] = None,
-    out: Annotated[Path | None, typer.Option("--out", help="write the token to this file (0600)")] = None,
-    list_: Annotated[bool, typer.Option("--list", help="list the tokens that were made")] = False,
+    out: Annotated[
+        Path | None, typer.Option("--out", help="write the token to this file, with mode 0600")
+    ] = None,
+    list_: Annotated[bool, typer.Option("--list", help="list the existing tokens")] = False,
     withdraw: Annotated[
-        str | None, typer.Option("--withdraw", help="forget the token of this id, or of the beginning of one")
+        str | None, typer.Option("--withdraw", help="revoke the token with this id or id prefix")
     ] = None,
-    context: Chosen = None,
+    context: ContextOption = None,
     as_json: AsJson = False,
 ) -> None:
-    """Make a one-time token by which a node joins. Whoever holds it first can use it: hand it over safely.
+    """Create a one-time token that lets a node join the mesh.
 
-    With --uses it lets in so many nodes, each under a name of its own: what a Deployment with replicas needs.
+    Anyone who has the token can use it, so treat it like a password.
+
+    With --uses, several nodes can join with one token, each under a unique name. Use this for a Deployment
+    with replicas.
 
     Example: meshfold invite edge-1 --for 1h --out edge-1.token
     """
@@ -321,7 +351,7 @@ def invite(
         site=chosen.site,
         uses=uses,
     )
-    _ask_several(chosen, lambda node: node.admin.query(INVITE_PUT, invites.offer(token.id)))
+    _query_voters(chosen, lambda node: node.admin.query(INVITE_PUT, invites.offer(token.id)))
     document = {
         "mesh": chosen.mesh,
         "node": name,
@@ -339,7 +369,8 @@ def invite(
 
 def _token_text(token_file: Path | None) -> str:
     """Read the token from a file, the environment or stdin.
-    A command line would be visible to other users.
+
+    It is never taken from the command line, which other users can see.
     """
     from meshfold_security.join import TOKEN_TEXT_MAX
 
@@ -355,14 +386,21 @@ def _token_text(token_file: Path | None) -> str:
 @app.command()
 def join(
     folder: Folder,
-    token_file: Annotated[Path | None, typer.Option("--token-file", help="file with the token")] = None,
+    token_file: Annotated[
+        Path | None, typer.Option("--token-file", help="file that contains the join token")
+    ] = None,
     words: Annotated[list[str] | None, typer.Argument(hidden=True)] = None,
     nats: Server = None,
-    creds: Annotated[Path | None, typer.Option("--creds", help="creds file for a server of your own")] = None,
+    creds: Annotated[
+        Path | None,
+        typer.Option("--creds", help="credentials file for a NATS server that you manage yourself"),
+    ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Join a mesh with a token from a file, MESHFOLD_JOIN_TOKEN or stdin.
-    Asked again, it goes on where it stopped.
+    """Join a mesh with a token.
+
+    The token is read from --token-file, MESHFOLD_JOIN_TOKEN or stdin. If joining is interrupted, run the
+    command again to resume.
 
     Example: meshfold join --dir ./edge-1 --token-file edge-1.token
     """
@@ -372,10 +410,11 @@ def join(
     from meshfold_mesh.member.enrolment.join_client import join as join_mesh
 
     if words:
-        # The message does not repeat it.
+        # The message must not repeat the token.
         raise ConfigError(
             "a token on the command line can be read by others",
-            fix="give it by --token-file, MESHFOLD_JOIN_TOKEN or stdin; better ask for a new one",
+            fix="pass it with --token-file, MESHFOLD_JOIN_TOKEN or stdin; this token is exposed,"
+            " so request a new one",
             item="token",
         )
     settings = load_settings(options={"nats": nats, "creds": str(creds) if creds else None})
@@ -395,38 +434,55 @@ def join(
 @node_app.command("run")
 def run(
     config: Annotated[
-        Path | None, typer.Option("--config", help="a meshfold.toml; default: MESHFOLD_CONFIG")
+        Path | None, typer.Option("--config", help="path of meshfold.toml; default: MESHFOLD_CONFIG")
     ] = None,
     name: Annotated[
-        str | None, typer.Option("--name", help="name of the node, where the authority is")
+        str | None,
+        typer.Option("--name", help="name of the node; only for a directory that contains the authority"),
     ] = None,
-    folder: Annotated[Path | None, typer.Option("--dir", help="folder of its state")] = None,
+    folder: Annotated[Path | None, typer.Option("--dir", help="state directory of the node")] = None,
     temporary_state: Annotated[
-        bool, typer.Option("--temporary-state", help="that folder is lost when the node is replaced")
+        bool,
+        typer.Option(
+            "--temporary-state", help="declare that the state directory is lost when the node is replaced"
+        ),
     ] = False,
     nats: Server = None,
-    creds: Annotated[Path | None, typer.Option("--creds", help="creds file for a server of your own")] = None,
+    creds: Annotated[
+        Path | None,
+        typer.Option("--creds", help="credentials file for a NATS server that you manage yourself"),
+    ] = None,
     token_file: Annotated[
-        Path | None, typer.Option("--token-file", help="join with this token if the folder holds no identity")
+        Path | None,
+        typer.Option(
+            "--token-file", help="join with the token in this file if the state directory has no identity yet"
+        ),
     ] = None,
     app_name: Annotated[
-        str | None, typer.Option("--app", help="sampler, reader, a gateway file, or package.module:function")
+        str | None,
+        typer.Option("--app", help="app to run: sampler, reader, a gateway file, or package.module:function"),
     ] = None,
-    read: Annotated[list[str] | None, typer.Option("--read", help="a route to bridge in")] = None,
+    read: Annotated[
+        list[str] | None, typer.Option("--read", help="route to read from the mesh; can be repeated")
+    ] = None,
     health_listen: HealthListen = None,
-    log_level: Annotated[str | None, typer.Option("--log-level", help="debug, info, warning, error")] = None,
+    log_level: Annotated[
+        str | None, typer.Option("--log-level", help="debug, info, warning or error")
+    ] = None,
     log_format: Annotated[str | None, typer.Option("--log-format", help="text or json")] = None,
     wait: Annotated[
         str | None,
         typer.Option(
             "--wait",
             metavar="SECONDS",
-            help="how long a voter or a new node waits for its server; default: until it is there."
-            " Others start without it",
+            help="how long a voter or a new node waits for the NATS server; other nodes start without it;"
+            " default: no limit",
         ),
     ] = None,
 ) -> None:
-    """Run a node in the foreground until SIGTERM or Ctrl-C; then it drains.
+    """Run a node in the foreground.
+
+    On SIGTERM or Ctrl-C, the node drains and exits.
 
     Example: meshfold node run --dir ./edge-1 --app sampler
     """

@@ -1,6 +1,6 @@
-"""The checks of `meshfold doctor` on the server and this machine's place in a running mesh.
+"""The checks of `meshfold doctor` for the NATS server and for this machine's connection to the mesh.
 
-Each is a pure function of what `inspect_mesh` found.
+Each check is a pure function of the state that `inspect_mesh` collects.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from meshfold_mesh.protocol.problem import Problem
 from meshfold_mesh.protocol.report import Report
 from meshfold_mesh.protocol.route_rows import RowsQuery
 from meshfold_ops.cli.check import CheckResult, check
-from meshfold_ops.cli.store_check import StoreState, inspect_store, judge_store
+from meshfold_ops.cli.store_check import StoreState, assess_store, inspect_store
 from meshfold_security import CLOCK_MS_MAX
 
 if TYPE_CHECKING:
@@ -27,15 +27,15 @@ if TYPE_CHECKING:
 __all__ = (
     "MeshState",
     "clock_check",
-    "fence_check",
     "inspect_mesh",
     "login_check",
+    "permission_check",
     "plaintext_check",
     "server_check",
     "store_check",
 )
 
-#: Messages may have half a MiB, and the login of a node with many grants is long.
+#: Messages can be as large as 512 KiB, and the login of a node with many grants is long.
 PAYLOAD_BYTES_MIN: Final = 1_048_576
 
 
@@ -43,15 +43,15 @@ PAYLOAD_BYTES_MIN: Final = 1_048_576
 class MeshState:
     """The state of a mesh as seen by one of its nodes."""
 
-    #: what the server says of itself when a client connects
+    #: the INFO that the server sends when a client connects
     server: Mapping[str, Any]
     max_payload_bytes: int
-    #: whether the server refused a subscription without a grant
+    #: whether the server rejected a subscription that no grant allows
     fenced: bool
     reports: Mapping[str, Report]
     problems: list[Problem]
-    #: time here before and after the query, Unix ms
-    asked_ms: tuple[int, int]
+    #: the local time before and after the query, in Unix ms
+    queried_ms: tuple[int, int]
     #: the routes that are not encrypted
     plaintext: list[str]
     #: weaknesses of this machine's login
@@ -67,8 +67,8 @@ async def inspect_mesh(node: Node) -> MeshState:
     """Collect the state of the mesh from a node."""
     inspector = node.diagnostics.inspector
     begun_ms = time.time_ns() // 1_000_000
-    # All at once, because each of them waits for the nodes that are down.
-    everyone, plaintext, clock_offsets = await asyncio.gather(
+    # Run the queries concurrently, because each of them waits for the nodes that are down.
+    responses, plaintext, clock_offsets = await asyncio.gather(
         inspector.reports(),
         inspector.rows(RowsQuery(("routes",), only_plaintext=True)),
         inspector.compare_clocks(),
@@ -79,11 +79,11 @@ async def inspect_mesh(node: Node) -> MeshState:
         server=node.diagnostics.transport.server,
         max_payload_bytes=node.diagnostics.transport.max_payload_bytes,
         fenced=await inspector.is_fenced(),
-        reports=everyone.answers,
+        reports=responses.answers,
         # The clock of this machine has a check of its own.
-        problems=findings(everyone.answers, everyone.silent, inspector.voters),
+        problems=findings(responses.answers, responses.silent, inspector.voters),
         store=await inspect_store(node),
-        asked_ms=(begun_ms, ended_ms),
+        queried_ms=(begun_ms, ended_ms),
         clock_offsets=clock_offsets,
         plaintext=sorted({row.route for row in routes if row.secrecy == "none"}),
         login_faults=tuple(node.diagnostics.transport.login_faults),
@@ -96,7 +96,7 @@ def server_check(state: MeshState) -> CheckResult:
     said = state.server
     detail = (
         f"nats-server {said.get('version')} {said.get('server_name')},"
-        f" messages to {state.max_payload_bytes} bytes"
+        f" max payload {state.max_payload_bytes} bytes"
     )
     if said.get("cluster"):
         detail += f", cluster {said['cluster']}"
@@ -110,24 +110,27 @@ def server_check(state: MeshState) -> CheckResult:
 
 def store_check(state: MeshState) -> CheckResult:
     """Report which failures durable routes survive. A mesh works without JetStream, so this only warns."""
-    detail, fix = judge_store(state.server, state.store)
+    detail, fix = assess_store(state.server, state.store)
     return check("store", True, detail, fix, warn=bool(fix))
 
 
-def fence_check(state: MeshState) -> CheckResult:
-    """Report whether the server enforces permissions. Frames are sealed and signed either way."""
+def permission_check(state: MeshState) -> CheckResult:
+    """Report whether the NATS server enforces permissions. Frames are encrypted and signed in any case."""
     if state.fenced:
         return check(
-            "fences", True, "the server's permissions follow the grants, and every frame is sealed and signed"
+            "permissions",
+            True,
+            "the server's permissions follow the grants, and every frame is encrypted and signed",
         )
     return check(
-        "fences",
+        "permissions",
         True,
-        "the inner fence alone holds: the server lets every login subscribe to everything."
-        " Frames stay sealed and"
-        " signed; subjects, sizes and timing are open to whoever may connect."
-        " A server with the configuration that"
-        " `meshfold init` writes has both fences",
+        (
+            "only the nodes enforce grants: the server lets every login subscribe to everything."
+            " Frames are still encrypted and signed, but anyone who can connect sees subjects,"
+            " sizes and timing. With the configuration that `meshfold init` writes,"
+            " the server enforces grants too"
+        ),
     )
 
 
@@ -138,7 +141,7 @@ def login_check(state: MeshState) -> CheckResult:
         not state.login_faults,
         f"the login at the server {' and '.join(state.login_faults)}"
         if state.login_faults
-        else "the login at the server is its holder's alone, and ends",
+        else "the login at the server is bound to its holder and expires",
         "mint a user JWT with an expiry, and not as a bearer token",
     )
 
@@ -146,11 +149,11 @@ def login_check(state: MeshState) -> CheckResult:
 def clock_check(state: MeshState) -> CheckResult:
     """Compare the clock of this machine with those of the voters and the other nodes."""
     if not state.clock_offsets and not state.reports:
-        return check("clocks", False, "not compared: no voter answers", "is a voter running?")
+        return check("clocks", False, "not compared: no voter responds", "check that a voter is running")
     offsets = dict(state.clock_offsets)
     for name, report in state.reports.items():
         # Both are lower bounds of the offset, so the larger one is closer to it.
-        offset_ms = ahead_ms(state.asked_ms[0], report.now_ms, state.asked_ms[1])
+        offset_ms = ahead_ms(state.queried_ms[0], report.now_ms, state.queried_ms[1])
         offsets[name] = max(offset_ms, offsets.get(name, 0), key=abs)
     # If this clock differs from most others, this one is wrong.
     ours = median_low(state.clock_offsets.values() or offsets.values())
@@ -164,7 +167,10 @@ def clock_check(state: MeshState) -> CheckResult:
         detail = f"this machine's clock is {offset_text(worst)} that of {where}"
     else:
         detail = f"at most {abs(worst)} ms apart" + (f", {where}" if worst else "")
-    fix = f"set {wrong}, best by NTP: beyond {CLOCK_MS_MAX // 1000} s what is published is refused"
+    fix = (
+        f"set {wrong}, preferably with NTP: published events are rejected if clocks differ by more than"
+        f" {CLOCK_MS_MAX // 1000} s"
+    )
     return check("clocks", abs(worst) < FAIL_MS, detail, fix, warn=abs(worst) >= WARN_MS)
 
 

@@ -1,5 +1,6 @@
-"""Checks of a nats-server through its monitoring address:
-open protocols and feature flags, which clients cannot see.
+"""Checks of a NATS server through its monitoring endpoint.
+
+The endpoint shows listeners and feature flags, which clients cannot see.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from meshfold_ops.cli.check import CheckResult, check
 
 __all__ = ("monitor_check", "server_info")
 
-ANSWER_S: Final = 2.0
-#: Limit of the answer. /varz has a few kilobytes.
+RESPONSE_TIMEOUT_S: Final = 2.0
+#: The maximum size of the response. /varz is only a few kilobytes.
 PAGE_BYTES_MAX: Final = 1024 * 1024
 
 
@@ -25,7 +26,7 @@ def server_info(url: str) -> dict[str, Any]:
     """Request `/varz` from the monitoring address of a nats-server.
 
     :param url: such as `http://127.0.0.1:8222`
-    :raises ConfigError: if the address is invalid, no nats-server answers there,
+    :raises ConfigError: if the address is invalid, no nats-server responds there,
         or the extra `web` is missing
     """
     parts = urlsplit(url)
@@ -44,7 +45,7 @@ def server_info(url: str) -> dict[str, Any]:
             "GET",
             url.rstrip("/") + "/varz",
             headers={"accept-encoding": "identity"},
-            timeout=ANSWER_S,
+            timeout=RESPONSE_TIMEOUT_S,
             verify=ssl.create_default_context(),
         ) as response:
             if not response.is_success:
@@ -56,35 +57,33 @@ def server_info(url: str) -> dict[str, Any]:
         document = json.loads(page) if len(page) <= PAGE_BYTES_MAX else None
     except (httpx.HTTPError, httpx.InvalidURL, ValueError) as error:
         raise ConfigError(
-            f"no nats-server answers at {url}: {error}",
-            fix="start the server with -m 8222, or leave --monitor out",
+            f"no nats-server responds at {url}: {error}",
+            fix="start the server with -m 8222, or omit --monitor",
             item="--monitor",
         ) from None
     if not isinstance(document, dict) or "server_id" not in document:
         raise ConfigError(
-            f"what answers at {url} is not a nats-server",
-            fix="name its monitoring address, or leave --monitor out",
+            f"the service at {url} is not a nats-server",
+            fix="pass the monitoring URL of the NATS server, or omit --monitor",
             item="--monitor",
         )
     return document
 
 
 def monitor_check(facts: Mapping[str, Any]) -> CheckResult:
-    """Check that the server has no unused protocols open,
-    and no feature flag that the client library does not support.
-    """
+    """Check that the server has no unused listeners, and no feature flag that the client does not support."""
     problems: list[str] = []
-    for door in ("mqtt", "websocket"):
-        settings = facts.get(door)
+    for protocol in ("mqtt", "websocket"):
+        settings = facts.get(protocol)
         port = settings.get("port", 0) if isinstance(settings, Mapping) else 0
         if port:
-            problems.append(f"{door} is open on port {port}")
+            problems.append(f"{protocol} is open on port {port}")
     flags = facts.get("feature_flags")
     if isinstance(flags, Mapping) and flags.get("js_ack_fc_v2"):
         problems.append("js_ack_fc_v2 is on, whose acknowledgement subjects the client library cannot read")
     return check(
-        "doors",
+        "listeners",
         not problems,
-        "; ".join(problems) or "no MQTT, no WebSocket, no feature flag that the client cannot follow",
-        "take them out of the server's configuration, unless something else needs them",
+        "; ".join(problems) or "no MQTT, no WebSocket, no feature flag that the client does not support",
+        "remove them from the server's configuration, unless something else needs them",
     )

@@ -1,4 +1,7 @@
-"""Loads and checks network files for the commands. A file itself contains no code."""
+"""Loads and validates network files for the commands.
+
+A network file contains no code. Custom actors come only from the modules that `--actors` lists.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,7 @@ def actors_of(modules: list[str] | None) -> dict[str, Any]:
 
 
 def _import_file(file: Path) -> ModuleType:
-    # On the path, so that worker processes find it, too.
+    # Add the directory to `sys.path`, so that worker processes can import the module too.
     sys.path.insert(0, str(file.parent.absolute()))
     return importlib.import_module(file.stem)
 

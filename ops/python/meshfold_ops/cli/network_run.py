@@ -34,19 +34,19 @@ from meshfold_ops.packs.store import Packs
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("Where", "run_gateway", "run_network")
+__all__ = ("RunTarget", "run_gateway", "run_network")
 
-#: Seconds between two looks at signals and reports, and between two samples of `--watch`.
-LOOK_S: Final = 0.1
+#: Seconds between polls for signals and reports, and between samples for `--watch`.
+POLL_S: Final = 0.1
 WATCH_S: Final = 1.0
 #: Seconds in which the actors on a node have to be restored and started.
 START_S: Final = 60.0
-#: Reports of one look, so that a flood of them does not hide a signal.
+#: The maximum number of reports per poll, so that a flood of them cannot delay a signal.
 REPORTS_MAX: Final = 2048
 
 
-class Where(NamedTuple):
-    """The options that say on which node a file runs, and what it may use."""
+class RunTarget(NamedTuple):
+    """The options that select the node on which a file runs, and the effects that it may use."""
 
     call: Invocation
     node: str | None
@@ -56,7 +56,7 @@ class Where(NamedTuple):
 
     @property
     def has_node(self) -> bool:
-        """Whether it runs on a mesh."""
+        """Whether the file runs on a node of a mesh."""
         return self.node is not None or self.folder is not None
 
     def node_folder(self) -> Path:
@@ -87,14 +87,14 @@ class Where(NamedTuple):
 def run_network(
     file: Path,
     modules: list[str] | None,
-    where: Where,
+    where: RunTarget,
     store: Path | None,
     *,
     for_s: float | None,
     once: bool,
     watch: bool,
 ) -> bool:
-    """Run a file that is no gateway. Returns as `_serve`."""
+    """Run a network file that is not a gateway. The result is that of `_serve`."""
     allowed = load_allow_settings(where.config, where.allowed)
     packs = Packs.open(where.config)
     effects = Effects(**msgspec.structs.asdict(allowed))
@@ -107,9 +107,9 @@ def run_network(
             return _serve(net, for_s=for_s, once=once, watch=watch, as_json=where.call.as_json)
         if store is not None or once:
             raise ConfigError(
-                "on a node, a network has its checkpoints in the folder of that node,"
-                " and waits for further events",
-                fix="leave out --store and --once, or --node",
+                "--store and --once cannot be used on a node, where a network checkpoints to the state"
+                " directory and keeps waiting for events",
+                fix="omit --store and --once, or omit --node",
                 item="--node",
             )
         # Mistakes in the file are found before the node connects.
@@ -124,25 +124,25 @@ def run_network(
 
 
 def run_gateway(
-    file: Path, modules: list[str] | None, where: Where, for_s: float | None, *, has_other_options: bool
+    file: Path, modules: list[str] | None, where: RunTarget, for_s: float | None, *, has_other_options: bool
 ) -> None:
-    """Run a gateway until a signal, or for some seconds."""
-    from meshfold_ops.cli.gateways import open_gateway, serve_gateway, surroundings_of
+    """Run a gateway until it receives a signal, or for `for_s` seconds."""
+    from meshfold_ops.cli.gateways import environment_of, open_gateway, serve_gateway
 
     if has_other_options or not where.has_node:
         raise ConfigError(
-            f"{file} is a gateway, which keeps its events and states in the folder of a node",
-            fix="name that with --node or --dir, and leave out --store, --once and --watch",
+            f"{file} is a gateway, which stores its events and state in the state directory of a node",
+            fix="select the node with --node or --dir, and omit --store, --once and --watch",
             item="--node",
         )
-    gateway = open_gateway(file, surroundings_of(where.config, modules, where.allowed), where.node_folder)
+    gateway = open_gateway(file, environment_of(where.config, modules, where.allowed), where.node_folder)
     with _naming_options():
         serve_gateway(gateway, where.open_node, for_s)
 
 
 @contextlib.contextmanager
 def _naming_options() -> Generator[None]:
-    """Let an effect that is denied name the option that allows it."""
+    """Rewrite an `EffectDenied` error so that it suggests the option that allows the effect."""
     try:
         yield
     except EffectDenied as error:
@@ -152,14 +152,15 @@ def _naming_options() -> Generator[None]:
 
 
 def _serve(net: Network, *, for_s: float | None, once: bool, watch: bool, as_json: bool) -> bool:
-    """Run a network, drain it and stop it. Return False if events are left,
-    or with `once` if a tick has failed.
+    """Run, drain and stop a network.
+
+    Return False if events remain unprocessed or, with `once`, if a tick failed.
     """
     output = _Output(net, as_json, shows_values=not watch)
     output.follow(net)
     with net:
         net.start()
-        _wait(output, for_s, lambda: once and (output.stuck or net.drain(LOOK_S)))
+        _wait(output, for_s, lambda: once and (output.stuck or net.drain(POLL_S)))
         net.close(drain=True)
     return output.finish() and not (once and net.graph.failures()[0])
 
@@ -186,8 +187,9 @@ def _serve_on_node(
 
 
 def _wait(output: _Output, for_s: float | None, is_done: Callable[[], bool]) -> None:
-    """Show what happens until a signal. A second signal ends the process,
-    because the handlers are removed.
+    """Print output until a signal arrives.
+
+    The signal handlers are removed on return, so a second signal terminates the process.
     """
     with contextlib.ExitStack() as held:
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
@@ -199,11 +201,11 @@ def _wait(output: _Output, for_s: float | None, is_done: Callable[[], bool]) -> 
             output.show_reports()
             if is_done():
                 break
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
 
 class _Output:
-    """Values go to stdout, and reports to stderr."""
+    """Prints values to stdout and reports to stderr."""
 
     def __init__(self, net: Network, as_json: bool, *, shows_values: bool) -> None:
         #: a consumer creates a new one for each run

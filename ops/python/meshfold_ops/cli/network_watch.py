@@ -1,5 +1,6 @@
-"""Rates, queue depths and failures of actors. They come from the ordinary queries of a graph,
-so grants apply.
+"""`meshfold network watch`: rates, queue depths and failures of actors.
+
+The metrics come from ordinary graph queries, so the user's grants apply.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ from meshfold_core.query.rows import EdgeRow, OperatorRow, Row
 from meshfold_mesh.protocol.call import Record, Responses
 from meshfold_mesh.protocol.node_queries import GRAPH
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
-from meshfold_ops.cli.ask_all import exit_code, unanswered
+from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation
-from meshfold_ops.lookup.answers import not_found, require_answer
 from meshfold_ops.lookup.graph_rows import WIRING, wiring_rows
+from meshfold_ops.lookup.responses import not_found, require_response
 from meshfold_ops.terminal import Column, Screen, reasons
 
 if TYPE_CHECKING:
@@ -66,7 +67,7 @@ class _Sample(Record, frozen=True):
 
 
 class NetworkWatch:
-    """Computes the figures of each actor from one sample to the next.
+    """Computes the metrics of each actor from consecutive samples.
 
     :param network: its name, or empty for all
     """
@@ -96,17 +97,17 @@ class NetworkWatch:
             )
 
         peers = await node.diagnostics.inspector.peers()
-        return self._sample(require_answer(await peers.each(rows_of)))
+        return self._sample(require_response(await peers.each(rows_of)))
 
-    def _sample(self, everyone: Responses[list[Row]]) -> _Sample:
+    def _sample(self, responses: Responses[list[Row]]) -> _Sample:
         now = time.monotonic()
         actors: list[_ActorMetrics] = []
-        silent = list(everyone.silent)
-        for node, rows in everyone.answers.items():
+        silent = list(responses.silent)
+        for node, rows in responses.answers.items():
             try:
                 actors += self._actors(node, rows, now - self._at)
             except msgspec.ValidationError as error:
-                silent.append(f"{node}: its answer is not valid: {error}")
+                silent.append(f"{node}: its response is not valid: {error}")
         self._received = {(metrics.node, metrics.actor): metrics.received for metrics in actors}
         self._at = now
         return _Sample(actors, sorted(silent))
@@ -165,7 +166,7 @@ def screen(sample: _Sample) -> Screen:
         ]
 
     rows = [cells(metrics) for metrics in sorted(sample.actors, key=lambda metrics: not metrics.failed)]
-    return Screen(_COLUMNS, rows, [Text(line, style="yellow") for line in unanswered(sample.silent)])
+    return Screen(_COLUMNS, rows, [Text(line, style="yellow") for line in no_response_lines(sample.silent)])
 
 
 def watch_mesh(call: Invocation, network: str, every_s: float, for_s: float | None) -> None:

@@ -13,23 +13,26 @@ from meshfold_ops.cli.support import emit, parse_duration
 
 __all__ = ("app",)
 
-app = typer.Typer(no_args_is_help=True, help="Networks of actors, from TOML or JSON files.")
+app = typer.Typer(
+    no_args_is_help=True, help="Run and inspect actor networks that are defined in TOML or JSON files."
+)
 
-File = Annotated[Path, typer.Argument(help="a network file")]
+File = Annotated[Path, typer.Argument(help="path of the network file")]
 Actors = Annotated[
     list[str] | None,
-    typer.Option("--actors", help="a Python file or module with your own actors; can be repeated"),
+    typer.Option("--actors", help="Python file or module that defines your own actors; can be repeated"),
 ]
 For = Annotated[str | None, typer.Option("--for", help="stop after this time, such as 15s")]
 AllowFiles = Annotated[
-    list[str] | None, typer.Option(help="a folder that templates and connectors may read and write")
+    list[str] | None, typer.Option(help="directory that templates and connectors may read and write")
 ]
 AllowConnect = Annotated[
-    list[str] | None, typer.Option(help="a host:port that may be reached by other protocols than HTTP")
+    list[str] | None, typer.Option(help="host:port that may be contacted with protocols other than HTTP")
 ]
-AllowDevices = Annotated[list[str] | None, typer.Option(help="a device or a bus that may be opened")]
+AllowDevices = Annotated[list[str] | None, typer.Option(help="device or bus that may be opened")]
 AllowSecrets = Annotated[
-    list[str] | None, typer.Option(help="a folder with secrets, or a variable as '$NAME'")
+    list[str] | None,
+    typer.Option(help="directory with secrets that may be read, or an environment variable as '$NAME'"),
 ]
 
 
@@ -41,43 +44,48 @@ def run(
     actors: Actors = None,
     node: Annotated[
         str | None,
-        typer.Option(help="join the mesh as this node, and run its part; default: run all, without a mesh"),
+        typer.Option(
+            help="connect as this node, and run only its actors; default: run all actors, without a mesh"
+        ),
     ] = None,
     folder: Annotated[
-        Path | None, typer.Option("--dir", help="the folder of that node, if it has joined")
+        Path | None, typer.Option("--dir", help="state directory of that node, if it has already joined")
     ] = None,
-    store: Annotated[Path | None, typer.Option(help="keep states and waiting events in this file")] = None,
+    store: Annotated[Path | None, typer.Option(help="persist state and pending events in this file")] = None,
     allow_files: AllowFiles = None,
-    allow_http: Annotated[list[str] | None, typer.Option(help="a host:port that templates may call")] = None,
+    allow_http: Annotated[
+        list[str] | None, typer.Option(help="host:port to which templates may send HTTP requests")
+    ] = None,
     allow_listen: Annotated[
-        list[str] | None, typer.Option(help="a host:port on which something may listen")
+        list[str] | None, typer.Option(help="host:port on which the network may listen")
     ] = None,
     allow_connect: AllowConnect = None,
     allow_devices: AllowDevices = None,
     allow_secrets: AllowSecrets = None,
-    allow_programs: Annotated[list[str] | None, typer.Option(help="a program that may be started")] = None,
+    allow_programs: Annotated[list[str] | None, typer.Option(help="program that may be started")] = None,
     for_: For = None,
     once: Annotated[bool, typer.Option("--once", help="stop when the initial events are processed")] = False,
     watch: Annotated[
-        bool, typer.Option("--watch", help="show the table of `network watch`, not the values")
+        bool, typer.Option("--watch", help="show the table of `meshfold network watch` instead of the values")
     ] = False,
     config: Config = None,
 ) -> None:
-    """Run a network until SIGTERM or Ctrl-C, then drain it.
-    Prints a line for each value of an exposed output.
+    """Run a network file.
 
-    Exit code 1 if it could not drain, or with --once if a tick failed.
-    A gateway needs --node or --dir, and follows the changes of its file.
+    The command prints a line for each value of an exposed output. On SIGTERM or Ctrl-C, it drains the network
+    and exits. It exits with 1 if the network could not drain or, with --once, if a tick failed.
+
+    A gateway requires --node or --dir, and reloads its file when the file changes.
 
     Example: meshfold network run desk.toml --once
     """
     from meshfold_connectors.gateway.document import is_gateway, may_be_gateway
-    from meshfold_ops.cli.network_run import Where, run_gateway, run_network
+    from meshfold_ops.cli.network_run import RunTarget, run_gateway, run_network
 
     for_s = None if for_ is None else parse_duration(for_, "--for")
     allowed = {"files": allow_files, "http": allow_http, "listen": allow_listen, "connect": allow_connect}
     allowed |= {"devices": allow_devices, "programs": allow_programs, "secrets": allow_secrets}
-    where = Where(call, node, folder, config, allowed)
+    where = RunTarget(call, node, folder, config, allowed)
     has_other_options = once or watch or store is not None
     if may_be_gateway(file) if where.has_node and not has_other_options else is_gateway(file):
         return run_gateway(file, actors, where, for_s, has_other_options=has_other_options)
@@ -89,15 +97,17 @@ def run(
 def check(
     file: File,
     actors: Actors = None,
-    strict: Annotated[bool, typer.Option("--strict", help="exit code 1 also for warnings")] = False,
+    strict: Annotated[bool, typer.Option("--strict", help="also exit with 1 if there are warnings")] = False,
     config: Config = None,
     as_json: AsJson = False,
 ) -> None:
-    """Find unknown names, type errors, cycles, orphans and unbounded state. Starts no actor.
-    Exit code 1 for errors.
+    """Validate a network file without starting any actor.
 
-    For a gateway it also lists what must be allowed and installed, and the rules of its node.
-    It reads no secret.
+    The command finds unknown names, type errors, cycles, orphans and unbounded state, and exits with 1 if
+    there are errors.
+
+    For a gateway, it also lists the effects to allow, the extras to install, and the rules that its node
+    needs. It does not read any secrets.
 
     Example: meshfold network check desk.toml
     """
@@ -139,10 +149,10 @@ def probe(
     config: Config = None,
     as_json: AsJson = False,
 ) -> None:
-    """Read each source of a gateway once, and print its values.
-    It needs no mesh, and disturbs no session of a running gateway.
+    """Read each source of a gateway once, and print the values.
 
-    Exit code 1 if a source gives nothing, or a reading is not good.
+    This needs no mesh, and does not disturb the sessions of a running gateway. Exits with 1 if a source
+    returns nothing or the quality of a reading is not good.
 
     Example: meshfold network probe gateway.toml --allow-connect press.local:502
     """
@@ -151,7 +161,7 @@ def probe(
     import msgspec
 
     from meshfold_connectors.gateway import probe as probing
-    from meshfold_ops.cli.gateways import checked_plan, probe_lines, surroundings_of
+    from meshfold_ops.cli.gateways import checked_plan, environment_of, probe_lines
 
     allowed = {
         "files": allow_files,
@@ -159,8 +169,8 @@ def probe(
         "devices": allow_devices,
         "secrets": allow_secrets,
     }
-    surroundings = surroundings_of(config, actors, allowed)
-    plan = checked_plan(file, surroundings, with_sinks=False)
+    environment = environment_of(config, actors, allowed)
+    plan = checked_plan(file, environment, with_sinks=False)
     probed = asyncio.run(probing.probe(plan, parse_duration(timeout, "--timeout")))
     emit({"sources": msgspec.to_builtins(probed)}, as_json=as_json, lines=lambda _: probe_lines(probed))
     is_good = all(own.readings and all(item.quality == "good" for item in own.readings) for own in probed)
@@ -171,12 +181,14 @@ def probe(
 def show(
     file: File,
     actors: Actors = None,
-    kind: Annotated[Literal["text", "mermaid"], typer.Option("--as", help="text or mermaid")] = "text",
+    kind: Annotated[
+        Literal["text", "mermaid"], typer.Option("--as", help="output format: text or mermaid")
+    ] = "text",
     expand: Annotated[bool, typer.Option("--expand", help="show the actors inside subgraphs")] = False,
     config: Config = None,
     as_json: AsJson = False,
 ) -> None:
-    """Draw a network. Starts no actor.
+    """Draw a network as text or as a Mermaid diagram, without starting any actor.
 
     Example: meshfold network show desk.toml --as mermaid
     """
@@ -202,12 +214,13 @@ def show(
 @on_mesh
 def watch(
     call: Invocation,
-    name: Annotated[str, typer.Argument(help="the name of a network; default: all")] = "",
-    every: Annotated[str, typer.Option(help="time between two samples")] = "1s",
+    name: Annotated[str, typer.Argument(help="name of a network; default: all")] = "",
+    every: Annotated[str, typer.Option(help="interval between samples")] = "1s",
     for_: For = None,
 ) -> None:
-    """Show rates, queue depths and failures of the actors on all nodes, live.
-    Without a terminal, show one sample.
+    """Show live rates, queue depths and failures of the actors on all nodes.
+
+    If the output is not a terminal, the command prints one sample and exits.
 
     Example: meshfold network watch desk
     """
@@ -224,7 +237,7 @@ def import_(
     file: Annotated[Path, typer.Argument(help="the network file to create")],
     actors: Actors = None,
     partial: Annotated[
-        bool, typer.Option("--partial", help="use placeholders for what has no equivalent")
+        bool, typer.Option("--partial", help="use placeholders for components that have no equivalent")
     ] = False,
     as_json: AsJson = False,
 ) -> None:
@@ -238,7 +251,7 @@ def import_(
     from meshfold_ops.cli.network_files import actors_of
 
     if file.exists():
-        raise ConfigError(f"{file} exists", fix="name a new file", item=str(file))
+        raise ConfigError(f"{file} exists", fix="choose a path that does not exist", item=str(file))
     net = Network.from_reflow(read_file(export), partial=partial, actors=actors_of(actors))
     net.save(file)
     changes = net.import_report

@@ -14,15 +14,15 @@ from meshfold_ops.cli.support import emit
 
 __all__ = ("app",)
 
-app = typer.Typer(no_args_is_help=True, help="Create a project.")
+app = typer.Typer(no_args_is_help=True, help="Create a project from a template.")
 
 
 @app.command("app")
 def new_app(
-    folder: Annotated[Path, typer.Argument(help="a new or empty folder")] = Path("app"),
+    folder: Annotated[Path, typer.Argument(help="new or empty directory")] = Path("app"),
     as_json: AsJson = False,
 ) -> None:
-    """Create a small application: two nodes, a schema, a window, rules and tests.
+    """Create a small application with two nodes, a schema, a window, rules and tests.
 
     Example: meshfold new app kilns
     """
@@ -36,15 +36,17 @@ def new_app(
 
 @app.command("gateway")
 def new_gateway(
-    folder: Annotated[Path, typer.Argument(help="a new or empty folder")] = Path("gateway"),
+    folder: Annotated[Path, typer.Argument(help="new or empty directory")] = Path("gateway"),
     as_json: AsJson = False,
 ) -> None:
-    """Create a gateway without Python: it polls a simulated press over Modbus, and shows means on a web page.
+    """Create a gateway that needs no Python code.
+
+    It polls a simulated press over Modbus, and shows the mean values on a web page.
 
     Example: meshfold new gateway line-7
     """
     steps = [
-        "meshfold network check gateway.toml       # says which extras it needs",
+        "meshfold network check gateway.toml       # lists the extras that it needs",
         "python -m meshfold.ops.demo.modbus_press  # in another terminal",
         "meshfold network probe gateway.toml --config meshfold.toml",
         "meshfold network run gateway.toml --config meshfold.toml --node gateway  # while `meshfold up` runs",
@@ -56,12 +58,14 @@ def new_gateway(
 def _create(kind: str, folder: Path, steps: list[str], as_json: bool) -> None:
     if folder.is_symlink():
         raise ConfigError(
-            f"{folder} is a symbolic link", fix=f"name a folder: meshfold new {kind} FOLDER", item=str(folder)
+            f"{folder} is a symbolic link",
+            fix=f"use a real directory: meshfold new {kind} FOLDER",
+            item=str(folder),
         )
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise ConfigError(
             f"{folder} exists and is not an empty folder",
-            fix=f"name another: meshfold new {kind} FOLDER",
+            fix=f"choose another directory: meshfold new {kind} FOLDER",
             item=str(folder),
         )
     template = Path(__file__).with_name(f"{kind}_template")

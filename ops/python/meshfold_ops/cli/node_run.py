@@ -47,10 +47,10 @@ def run_in_foreground(
     settings = load_settings(config, options=options)
     configure_logs(settings.log_level, settings.log_format)
     if settings.dir is None:
-        raise ConfigError("a node needs a folder for its state", fix="name one with --dir", item="dir")
+        raise ConfigError("a node needs a state directory", fix="set one with --dir", item="dir")
     gateway = _gateway_of(settings.app, config, options)
     app = _with_traceback(load_app(settings.app, settings.read) if gateway is None else gateway.run)
-    # At once, because the app may be upgraded on the disk while this process waits for the mesh.
+    # Read the version now, because the app may be upgraded on disk while this process waits for the mesh.
     options = options | {"app_version": settings.app_version or find_app_version(settings.app or "")}
     # Process 1 of a container ignores signals without a handler.
     # This one makes it stoppable while it joins and connects.
@@ -65,15 +65,17 @@ def _gateway_of(app: str | None, config: Path | None, options: dict[str, Any]) -
     """Return the gateway, if the app is a file."""
     if app is None or not app.endswith(GATEWAY_SUFFIXES):
         return None
-    from meshfold_ops.cli.gateways import open_gateway, surroundings_of
+    from meshfold_ops.cli.gateways import environment_of, open_gateway
 
     return open_gateway(
-        Path(app), surroundings_of(config, None, {}), lambda: find_node_folder(None, config, options)
+        Path(app), environment_of(config, None, {}), lambda: find_node_folder(None, config, options)
     )
 
 
 def _with_traceback(app: App) -> App:
-    """Keep an `OSError` of the app from being reported in one line, as if it were the command's own."""
+    """Wrap the app so that its `OSError` prints a traceback, instead of one line like an error of the
+    command.
+    """
 
     async def run(node: Node, stop: asyncio.Event) -> None:
         try:
@@ -134,7 +136,7 @@ async def _run(
 
 
 def find_node_folder(context: str | Path | None, config: Path | None, options: dict[str, Any]) -> Path:
-    """Return the folder of the node that the arguments of `find_mesh` name. Raises as that does."""
+    """Return the state directory of the node that the arguments select. Raises the errors of `find_mesh`."""
     mesh_context, settings = find_mesh(context, config, options)
     return _folder_of(mesh_context, _name_of(mesh_context, settings))
 
@@ -161,7 +163,7 @@ async def _join(settings: NodeSettings, folder: Path, wait_s: float) -> None:
     if not text:
         raise ConfigError(
             f"no node has joined a mesh in {folder}",
-            fix="set MESHFOLD_JOIN_TOKEN or name a --token-file; `meshfold invite` makes tokens",
+            fix="set MESHFOLD_JOIN_TOKEN or pass --token-file; `meshfold invite` creates tokens",
             item="dir",
         )
     login = configured_login(settings)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 __all__ = ("approve", "decide", "ls", "retire", "rm")
 
-Which = Annotated[str, typer.Argument(help="a member's name, or its id or the beginning of it")]
+MemberArgument = Annotated[str, typer.Argument(help="name, id or id prefix of a member")]
 
 
 def _state(row: RecordedMember) -> str:
@@ -41,93 +41,106 @@ def _state(row: RecordedMember) -> str:
 
 @on_mesh
 def ls(call: Invocation) -> None:
-    """List everyone who ever became a member, and whether they are online.
+    """List all members of the mesh, and whether they are online.
 
     Example: meshfold node ls
     """
 
-    def lines(answer: RecordedMembers) -> list[str]:
+    def lines(response: RecordedMembers) -> list[str]:
         return [
             f"{row.name:<16} {row.id}  {_state(row):<8}{' voter' if row.voter else ''}"
             f" identity until {time.strftime('%Y-%m-%d', time.gmtime(row.not_after_ms / 1000))}"
-            for row in answer.nodes
+            for row in response.nodes
         ]
 
     call.emit(call.run(lambda node: node.admin.query(MEMBER_LIST, NOTHING)), lines)
 
 
 @on_mesh
-def approve(call: Invocation, node: Which) -> None:
-    """Let a member come back that was away for longer than the `dormant_after` of its role.
+def approve(call: Invocation, node: MemberArgument) -> None:
+    """Readmit a dormant member.
+
+    A member becomes dormant when it is offline for longer than the `dormant_after` setting of its role.
 
     Example: meshfold node approve edge-1
     """
     call.emit(
-        call.run(lambda asking: asking.admin.query(MEMBER_APPROVE, MemberSelector(node))),
-        lambda answer: [f"{answer.name} {answer.id} may come back"],
+        call.run(lambda client: client.admin.query(MEMBER_APPROVE, MemberSelector(node))),
+        lambda response: [f"{response.name} {response.id} may reconnect"],
     )
 
 
 @on_mesh
-def retire(call: Invocation, node: Which) -> None:
-    """End a membership: its grants, leases and consumers end, and the keys it had are replaced.
-    There is no way back.
+def retire(call: Invocation, node: MemberArgument) -> None:
+    """Retire a member permanently.
 
-    Events that the node has recorded and not sent are never accepted.
-    If you need them, let it send them first.
+    Its grants, leases and consumers are terminated, and all keys that it held are rotated. This cannot be
+    undone.
+
+    Events that the node has recorded but not yet sent will never be accepted. If you need them, let the node
+    send them first.
 
     Example: meshfold node retire edge-1
     """
 
-    def done(answer: RetiredMember, policy: PolicyRecord) -> bool:
+    def done(response: RetiredMember, policy: PolicyRecord) -> bool:
         from meshfold_security import tag_of
 
-        meant = answer.name == node or answer.id.startswith(node)
-        return meant and any(tag_of(key).hex() == answer.id for key in policy.revoked)
+        meant = response.name == node or response.id.startswith(node)
+        return meant and any(tag_of(key).hex() == response.id for key in policy.revoked)
 
     call.emit(
-        call.run(lambda asking: asking.admin.change_policy(MEMBER_RETIRE, MemberSelector(node), done)),
-        lambda answer: [
-            f"{answer.name} {answer.id} is retired; policy epoch {answer.policy_epoch}",
+        call.run(lambda client: client.admin.change_policy(MEMBER_RETIRE, MemberSelector(node), done)),
+        lambda response: [
+            f"{response.name} {response.id} is retired; policy epoch {response.policy_epoch}",
             "events that it had recorded and not sent will not be accepted",
             *(
-                f"a token can admit it again; to end that: meshfold invite --withdraw {token[:16]}"
-                for token in answer.tokens
+                f"a token can admit it again; to prevent that: meshfold invite --withdraw {token[:16]}"
+                for token in response.tokens
             ),
         ],
     )
 
 
 @on_mesh
-def rm(call: Invocation, node: Which) -> None:
-    """Forget a retired member; its key stays revoked.
+def rm(call: Invocation, node: MemberArgument) -> None:
+    """Remove a retired member from the member list.
+
+    Its key stays revoked.
 
     Example: meshfold node rm edge-1
     """
     call.emit(
-        call.run(lambda asking: asking.admin.query(MEMBER_REMOVE, MemberSelector(node))),
-        lambda answer: [f"{answer.name} {answer.id} is forgotten"],
+        call.run(lambda client: client.admin.query(MEMBER_REMOVE, MemberSelector(node))),
+        lambda response: [f"{response.name} {response.id} is removed"],
     )
 
 
 @on_mesh
 def decide(
     call: Invocation,
-    node: Annotated[str, typer.Argument(help="name of the member of which several copies were seen")],
+    node: Annotated[str, typer.Argument(help="name of the member that runs as several copies")],
     incarnation: Annotated[
-        str, typer.Argument(help="the life that goes on: 16 hex digits, of `meshfold status --json`")
+        str,
+        typer.Argument(
+            help="run that continues: its `incarnation` (16 hex digits) in `meshfold status --json`"
+        ),
     ],
 ) -> None:
-    """Say which copy of a node goes on; the others are refused for good.
+    """Choose which copy of a cloned node continues.
+
+    All other copies are rejected permanently.
 
     Example: meshfold node decide edge-1 278cfb45d059129b
     """
 
-    def done(answer: RejectedCopies, policy: PolicyRecord) -> bool:
-        decided = {life.hex() for _, life in policy.decided} - {incarnation}
-        return bool(answer.refused) and decided.issuperset(answer.refused)
+    def done(response: RejectedCopies, policy: PolicyRecord) -> bool:
+        decided = {run_id.hex() for _, run_id in policy.decided} - {incarnation}
+        return bool(response.refused) and decided.issuperset(response.refused)
 
     call.emit(
-        call.run(lambda asking: asking.admin.change_policy(NODE_DECIDE, ChooseCopy(node, incarnation), done)),
-        lambda answer: [f"decided; refused: {', '.join(answer.refused)}; policy epoch {answer.policy_epoch}"],
+        call.run(lambda client: client.admin.change_policy(NODE_DECIDE, ChooseCopy(node, incarnation), done)),
+        lambda response: [
+            f"decided; rejected: {', '.join(response.refused)}; policy epoch {response.policy_epoch}"
+        ],
     )

@@ -19,31 +19,37 @@ from meshfold_ops.cli.support import configure_logs, emit
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("AsJson", "Chosen", "HealthListen", "Invocation", "LogFormat", "LogLevel", "on_mesh")
+__all__ = ("AsJson", "ContextOption", "HealthListen", "Invocation", "LogFormat", "LogLevel", "on_mesh")
 
 T = TypeVar("T")
 
-AsJson = Annotated[bool, typer.Option("--json", help="one JSON document on stdout")]
-Chosen = Annotated[
+AsJson = Annotated[bool, typer.Option("--json", help="print one JSON document on stdout")]
+ContextOption = Annotated[
     str | None,
     typer.Option(
         "--context",
-        help="a mesh's name, a context file, or a context of the nats command; default:"
+        help="mesh name, context file, or context of the nats CLI; default:"
         " the mesh that runs on this machine",
     ),
 ]
 Server = Annotated[
     str | None,
-    typer.Option("--nats", help="the server's URL, or several joined by commas, instead of the mesh's"),
+    typer.Option("--nats", help="NATS server URL, or a comma-separated list of URLs; overrides the context"),
 ]
 Creds = Annotated[
-    Path | None, typer.Option("--creds", help="creds file, for a server that knows no logins of the mesh")
+    Path | None,
+    typer.Option(
+        "--creds", help="credentials file, for a NATS server that does not accept the logins of the mesh"
+    ),
 ]
 LogLevel = Annotated[
     str | None, typer.Option("--log-level", help="debug, info, warning or error; default: warning")
 ]
 HealthListen = Annotated[
-    str | None, typer.Option("--health-listen", help="address of health and metrics, such as 127.0.0.1:8080")
+    str | None,
+    typer.Option(
+        "--health-listen", help="serve health checks and metrics at this address, such as 127.0.0.1:8080"
+    ),
 ]
 LogFormat = Annotated[str | None, typer.Option("--log-format", help="text or json; default: text")]
 
@@ -59,39 +65,43 @@ class Invocation:
 
     def run(
         self,
-        work: Callable[[Node], Awaitable[T]],
+        operation: Callable[[Node], Awaitable[T]],
         *,
         publishing: bool = False,
         needs_keys: bool = True,
     ) -> T:
-        """Run `work(node)` with a node of the chosen mesh.
-        It has the operator's grants if this machine holds them.
+        """Connect a node to the selected mesh, and return the result of `operation(node)`.
+
+        The node has the operator's grants if this machine holds them.
 
         :param publishing: whether the node publishes, and so must be a visible member;
             otherwise it only queries and reads
-        :param needs_keys: False if the work only sends queries, and should also run while no voter answers
+        :param needs_keys: False if `operation` only sends queries,
+            and should also run while no voter responds
         :raises ConfigError: if it publishes and another process already uses this identity
         :raises GrantDenied: if the node holds no grant
         :raises TransportClosed: if the mesh stops while the command runs
-        :raises MeshfoldError: if the mesh cannot be found or joined, or from `work`
+        :raises MeshfoldError: if the mesh cannot be found or joined, or from `operation`
         """
         with exit_on_interrupt():
             from meshfold_ops.cli.run_on_mesh import run_on_mesh
 
-        return run_on_mesh(self.context, self.options(), work, publishing=publishing, needs_keys=needs_keys)
+        return run_on_mesh(
+            self.context, self.options(), operation, publishing=publishing, needs_keys=needs_keys
+        )
 
     def options(self) -> dict[str, Any]:
         """Return the options that override settings."""
         return {"nats": self.nats, "creds": str(self.creds) if self.creds else None}
 
     def emit(self, document: T, lines: Callable[[T], list[str]]) -> None:
-        """Print the document as JSON, or the lines made from it."""
+        """Print the document as JSON with `--json`, and as `lines(document)` otherwise."""
         emit(document, as_json=self.as_json, lines=lines)
 
 
 def _shared() -> list[inspect.Parameter]:
     kinds: dict[str, tuple[Any, Any]] = {
-        "context": (Chosen, None),
+        "context": (ContextOption, None),
         "nats": (Server, None),
         "creds": (Creds, None),
         "as_json": (AsJson, False),
@@ -105,7 +115,7 @@ def _shared() -> list[inspect.Parameter]:
 
 
 def on_mesh(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the shared options to a command. Pass them as an `Invocation` in the first argument."""
+    """Add the shared options to a command, which receives them as an `Invocation` in its first argument."""
     hints = get_type_hints(command, include_extras=True)
     own = [
         parameter.replace(annotation=hints[parameter.name])

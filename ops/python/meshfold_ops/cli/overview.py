@@ -1,4 +1,4 @@
-"""The lists of commands in `--help`: grouped by task, and with whole sentences."""
+"""The command lists in `--help`, grouped by task and with summaries that are never truncated."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from typer.core import TyperGroup
 
 __all__ = ("TASKS", "ByTask", "summarize")
 
-#: Every command of the first level, in the order of the help.
+#: All top-level commands, in the order in which the help lists them.
 TASKS: Final = {
-    "Try it and develop": ("up", "new", "ui", "network", "pack"),
-    "Look at a running mesh": ("status", "top", "route", "query"),
-    "Find a fault": ("doctor", "exceptions", "why", "effects", "trace", "audit"),
-    "Handle stored events and consumers": ("consumer", "queue", "store", "leader", "control"),
-    "Set up machines and sites": ("init", "invite", "join", "node", "voter", "service", "link"),
-    "Say who may do what": ("plan", "apply", "export", "grant", "key", "expiry"),
-    "Back up and recover": ("backup", "restore", "recover"),
-    "About this program": ("version", "schema", "completion"),
+    "Development": ("up", "new", "ui", "network", "pack"),
+    "Monitoring": ("status", "top", "route", "query"),
+    "Troubleshooting": ("doctor", "exceptions", "why", "effects", "trace", "audit"),
+    "Consumers and storage": ("consumer", "queue", "store", "leader", "control"),
+    "Nodes and sites": ("init", "invite", "join", "node", "voter", "service", "link"),
+    "Access control": ("plan", "apply", "export", "grant", "key", "expiry"),
+    "Backup and recovery": ("backup", "restore", "recover"),
+    "Other commands": ("version", "schema", "completion"),
 }
 
 
 class ByTask(TyperGroup):
-    """The first level of commands."""
+    """The top-level command group, which lists its commands by task."""
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write a section for each task."""
@@ -34,11 +34,12 @@ class ByTask(TyperGroup):
 
 
 def summarize(group: Any) -> None:
-    """Give all commands below a group their first sentence as a summary.
-    Click would cut it at the end of the line.
+    """Set the summary of every command in a group to the first sentence of its help.
+
+    By default, Click truncates the summary to one line.
     """
     for command in group.commands.values():
         text = " ".join(command.help.split())
-        command.short_help = re.split(r"\.(?: |$)|; exit code", text, maxsplit=1)[0] + "."
+        command.short_help = re.split(r"\.(?: |$)", text, maxsplit=1)[0] + "."
         if hasattr(command, "commands"):
             summarize(command)

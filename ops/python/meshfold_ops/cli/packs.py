@@ -17,17 +17,21 @@ if TYPE_CHECKING:
 
 __all__ = ("Config", "app")
 
-app = typer.Typer(no_args_is_help=True, help="Templates for networks, in one signed file.")
+app = typer.Typer(no_args_is_help=True, help="Manage packs, which are signed archives of network templates.")
 
-Config = Annotated[Path | None, typer.Option("--config", help="a meshfold.toml; default: MESHFOLD_CONFIG")]
-File = Annotated[Path, typer.Argument(help="the file of a pack")]
+Config = Annotated[
+    Path | None, typer.Option("--config", help="path of meshfold.toml; default: MESHFOLD_CONFIG")
+]
+File = Annotated[Path, typer.Argument(help="path of the pack file")]
 
 
 @app.command()
 def key(
-    file: Annotated[Path, typer.Argument(help="the file of the private key")], as_json: AsJson = False
+    file: Annotated[Path, typer.Argument(help="path of the private key file")], as_json: AsJson = False
 ) -> None:
-    """Print the public key of a signing key. Creates the key if the file does not exist.
+    """Print the public key of a signing key.
+
+    The key is generated if the file does not exist.
 
     Example: meshfold pack key author.key
     """
@@ -40,14 +44,14 @@ def key(
 
 @app.command()
 def build(
-    folder: Annotated[Path, typer.Argument(help="a folder with pack.toml")],
+    folder: Annotated[Path, typer.Argument(help="directory that contains pack.toml")],
     keys: Annotated[
         list[Path] | None, typer.Option("--key", help="sign with this key; can be repeated")
     ] = None,
-    out: Annotated[Path, typer.Option(help="the file to write, or its folder")] = Path(),
+    out: Annotated[Path, typer.Option(help="output file or directory")] = Path(),
     as_json: AsJson = False,
 ) -> None:
-    """Build a pack, and sign it.
+    """Build and sign a pack.
 
     Example: meshfold pack build units --key author.key
     """
@@ -62,7 +66,9 @@ def build(
 
 @app.command()
 def inspect(file: File, config: Config = None, as_json: AsJson = False) -> None:
-    """Verify a pack, and show its templates and signers. Runs no code of it.
+    """Verify a pack, and show its templates and signers.
+
+    No code from the pack is run.
 
     Example: meshfold pack inspect units-1.0.0.mfpack
     """
@@ -78,12 +84,16 @@ def load(
     file: File,
     unsigned: Annotated[
         bool,
-        typer.Option("--unsigned", help="load it without a trusted signature; recorded in the audit log"),
+        typer.Option(
+            "--unsigned", help="load the pack without a trusted signature; this is recorded in the audit log"
+        ),
     ] = False,
     config: Config = None,
     as_json: AsJson = False,
 ) -> None:
-    """Load a pack that a key of packs.trust has signed, so that networks on this machine can use it.
+    """Load a pack, so that networks on this machine can use its templates.
+
+    The pack must be signed by a key that is listed in packs.trust.
 
     Example: meshfold pack load units-1.0.0.mfpack
     """
@@ -99,7 +109,9 @@ def load(
 
 @app.command()
 def ls(config: Config = None, as_json: AsJson = False) -> None:
-    """List and verify the loaded packs. Exit code 1 if one is damaged or no longer trusted.
+    """List and verify the loaded packs.
+
+    Exits with 1 if a pack is damaged or no longer trusted.
 
     Example: meshfold pack ls
     """
@@ -117,7 +129,7 @@ def ls(config: Config = None, as_json: AsJson = False) -> None:
 
 @app.command()
 def rm(
-    pack: Annotated[str, typer.Argument(help="name and version")],
+    pack: Annotated[str, typer.Argument(help="pack as NAME@VERSION")],
     config: Config = None,
     as_json: AsJson = False,
 ) -> None:

@@ -1,5 +1,6 @@
-"""The checks of `meshfold doctor` that show the problems of a mesh.
-Each problem is in exactly one of them.
+"""The checks of `meshfold doctor` that report the problems of a mesh.
+
+Each problem appears in exactly one check.
 """
 
 from __future__ import annotations
@@ -24,26 +25,27 @@ _CHECKS: Final[dict[str, str]] = {
     ProblemKind.LOAD: "load",
     ProblemKind.SPANS: "spans",
 }
-_MESH_FIX: Final = "check the process, the network and the log of each node that does not answer"
+_MESH_FIX: Final = "check the process, the network and the log of each node that does not respond"
 _VOTERS_FIX: Final = (
-    "start the voters that are away; if one is lost for good: meshfold voter replace OLD NEW --key-file FILE"
+    "start the voters that are offline; if one is permanently lost: meshfold voter replace OLD NEW"
+    " --key-file FILE"
 )
 _BACKLOG_FIX: Final = (
-    "run `meshfold top --sort lag`. A reader is too slow if it is behind, has a queue or has credit 0."
-    " Otherwise look at the producer and the broker"
+    "run `meshfold top --sort lag`. A reader is too slow if it lags, has queued events or has no credit."
+    " Otherwise check the producer and the broker"
 )
 
 
 def problem_checks(
     problems: Sequence[Problem], reports: Mapping[str, Report], voters: Collection[str]
 ) -> list[CheckResult]:
-    """Return the checks for the problems that were found in some reports."""
+    """Group the problems from the nodes' reports into check results."""
     of: dict[str, list[Problem]] = {name: [] for name in ("members", *_CHECKS.values())}
     for problem in problems:
         of[_CHECKS.get(problem.kind, "members")].append(problem)
     control = control_of(groups_of(reports, voters))
     leads = f"{control.leader} leads {', '.join(control.voters)} in term {control.term}"
-    answering = "; ".join((f"{len(reports)} nodes answer", *(problem.text for problem in of["mesh"])))
+    answering = "; ".join((f"{len(reports)} nodes respond", *(problem.text for problem in of["mesh"])))
     exported = sum(report.spans.get("exported", 0) for report in reports.values())
     members_ok = all(problem.severity == "warning" for problem in of["members"])
     return [

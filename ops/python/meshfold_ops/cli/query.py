@@ -15,7 +15,7 @@ from meshfold_core.query.rows import QueryResponse, Row
 from meshfold_mesh.protocol.call import Responses
 from meshfold_mesh.protocol.named_queries import named_query
 from meshfold_mesh.protocol.route_rows import Rows
-from meshfold_ops.cli.ask_all import exit_code, unanswered
+from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ TIMEOUT_S = 30.0
 
 
 def arguments(pairs: Iterable[str]) -> dict[str, int | str]:
-    """Parse `key=value` arguments. Integers become numbers, everything else stays text.
+    """Parse `key=value` arguments. Integer values become `int`, and all others stay strings.
 
     :raises WiringError: for an argument without `=`, or a repeated key
     """
@@ -49,56 +49,62 @@ def query(
     command: Annotated[str, typer.Argument(metavar="CMD", help=f"one of {', '.join(COMMANDS)}")],
     fields: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[KEY=VALUE]...", help="what it asks for, such as route=edge/host/cpu"),
+        typer.Argument(metavar="[KEY=VALUE]...", help="arguments of the query, such as route=edge/host/cpu"),
     ] = None,
-    node: Annotated[str | None, typer.Option("--node", help="ask this node; default: all")] = None,
-    limit: Annotated[int, typer.Option("--limit", help="rows of one page", min=1, max=1000)] = 100,
-    after: Annotated[str, typer.Option("--after", help="`next` of the page before, of one node")] = "",
+    node: Annotated[str | None, typer.Option("--node", help="query only this node; default: all")] = None,
+    limit: Annotated[int, typer.Option("--limit", help="number of rows per page", min=1, max=1000)] = 100,
+    after: Annotated[
+        str, typer.Option("--after", help="`next` cursor of the previous page; requires --node")
+    ] = "",
     task: Annotated[
-        str | None, typer.Option("--task", help="ask the graph of this CONSUMER/TASK on the node")
+        str | None, typer.Option("--task", help="query the graph of this CONSUMER/TASK; requires --node")
     ] = None,
 ) -> None:
-    """Ask any query of the query plane by its name; exit code 1 if a node did not answer.
+    """Send a graph query to one node or to all nodes.
+
+    Exits with 1 if a node does not respond.
 
     Example: meshfold query describe route=edge/host/cpu --node edge
     """
-    # Report an invalid query before any node is asked.
+    # Reject an invalid query before contacting any node.
     query, request = named_query(
         command, {"limit": limit, "after": after, "task": task, **arguments(fields or [])}
     )
     if after and node is None:
-        raise WiringError("a query to all nodes has no next page", fix="name one with --node", item="after")
+        raise WiringError(
+            "a query to all nodes has no next page", fix="select a node with --node", item="after"
+        )
     if task is not None and node is None:
-        raise WiringError("a task runs on one node", fix="name it with --node", item="task")
+        raise WiringError("a task runs on one node", fix="select that node with --node", item="task")
 
-    async def work(member: Node) -> Responses[object]:
+    async def operation(member: Node) -> Responses[object]:
         if node is None:
             return await member.admin.query_all(query, request, timeout=TIMEOUT_S)
         return Responses({node: await member.admin.query(query, request, node=node, timeout=TIMEOUT_S)})
 
-    everyone = call.run(work)
+    responses = call.run(operation)
     document = (
-        everyone.answers[node]
+        responses.answers[node]
         if node is not None
-        else {"answers": everyone.answers, "silent": everyone.silent}
+        else {"answers": responses.answers, "silent": responses.silent}
     )
-    call.emit(document, lambda _: rows_text(everyone))
-    raise typer.Exit(exit_code(everyone.silent, holds=bool(everyone.answers)))
+    call.emit(document, lambda _: rows_text(responses))
+    raise typer.Exit(exit_code(responses.silent, holds=bool(responses.answers)))
 
 
-def rows_text(everyone: Responses[object]) -> list[str]:
+def rows_text(responses: Responses[object]) -> list[str]:
     """Return the rows as lines, grouped by node."""
     lines: list[str] = []
-    for name, answer in everyone.answers.items():
+    for name, response in responses.answers.items():
         lines.append(f"{name}:")
-        if isinstance(answer, QueryResponse):
-            lines += [f"  {_row(row)}" for row in answer.rows]
-            lines += [f"  {answer.error}: {answer.message}"] if answer.error else []
+        if isinstance(response, QueryResponse):
+            lines += [f"  {_row(row)}" for row in response.rows]
+            lines += [f"  {response.error}: {response.message}"] if response.error else []
         else:
-            lines.append(f"  {_plain(answer)}")
-        if isinstance(answer, QueryResponse | Rows) and answer.next:
-            lines.append(f"  more: --node {name} --after {json.dumps(answer.next)}")
-    return lines + unanswered(everyone.silent)
+            lines.append(f"  {_plain(response)}")
+        if isinstance(response, QueryResponse | Rows) and response.next:
+            lines.append(f"  more: --node {name} --after {json.dumps(response.next)}")
+    return lines + no_response_lines(responses.silent)
 
 
 def _row(row: Row) -> str:

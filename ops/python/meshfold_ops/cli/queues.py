@@ -1,5 +1,6 @@
 """`meshfold queue`: remove jobs from a work queue.
-`meshfold consumer` shows queues, and handles their dead letters.
+
+Queues are consumers, so `meshfold consumer` lists them and manages their dead letters.
 """
 
 from __future__ import annotations
@@ -10,25 +11,28 @@ import typer
 
 from meshfold_ops.cli.confirmation import Yes, confirm
 from meshfold_ops.cli.options import Invocation, on_mesh
-from meshfold_ops.lookup.consumers import ASK_S
+from meshfold_ops.lookup.consumers import QUERY_TIMEOUT_S
 
 __all__ = ("app",)
 
 app = typer.Typer(no_args_is_help=True, help="Remove jobs from work queues.")
-Name = Annotated[str, typer.Argument(help="the name of the queue")]
+Name = Annotated[str, typer.Argument(help="name of the queue")]
 
 
 @app.command()
 @on_mesh
 def cancel(
-    call: Invocation, name: Name, job: Annotated[list[str], typer.Option("--job", help="the id of a job")]
+    call: Invocation,
+    name: Name,
+    job: Annotated[list[str], typer.Option("--job", help="id of a job; can be repeated")],
 ) -> None:
-    """Remove jobs that wait, run or are dead letters.
-    One that still waits in the route is removed when the queue reads it.
+    """Cancel jobs that are waiting, running or dead-lettered.
+
+    A job that the queue has not yet read from its route is removed when the queue reads it.
 
     Example: meshfold queue cancel thumbnails --job ID
     """
-    count = call.run(lambda node: node.admin.queue(name).cancel(job, ASK_S))
+    count = call.run(lambda node: node.admin.queue(name).cancel(job, QUERY_TIMEOUT_S))
     lines = [f"jobs removed from {name}: {count}"]
     if others := len(set(job)) - count:
         lines.append(f"not found: {others}. They are done, or will be removed when the queue reads them")
@@ -38,10 +42,12 @@ def cancel(
 @app.command()
 @on_mesh
 def purge(call: Invocation, name: Name, yes: Yes = False) -> None:
-    """Remove all jobs of a queue, with its dead letters and the jobs that wait in its route.
+    """Remove all jobs from a queue.
+
+    This includes its dead letters, and the jobs that it has not yet read from its route.
 
     Example: meshfold queue purge thumbnails --yes
     """
     confirm(f"this removes every job of {name}", yes=yes)
-    count = call.run(lambda node: node.admin.queue(name).purge(ASK_S))
+    count = call.run(lambda node: node.admin.queue(name).purge(QUERY_TIMEOUT_S))
     call.emit({"queue": name, "purged": count}, lambda _: [f"jobs removed from {name}: {count}"])

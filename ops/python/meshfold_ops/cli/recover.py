@@ -17,15 +17,20 @@ __all__ = ("recover",)
 
 def recover(
     folder: Annotated[
-        Path, typer.Argument(help="the folder of a mesh or of its log, while no voter runs there")
+        Path,
+        typer.Argument(
+            help="state directory of the mesh, or the directory of the log; the voter must be stopped"
+        ),
     ],
     recover_to: Annotated[
-        int, typer.Option("--recover-to", min=0, help="the byte that the damage was found at")
+        int, typer.Option("--recover-to", min=0, help="byte offset at which the damage was found")
     ],
     as_json: AsJson = False,
 ) -> None:
-    """Give up the damaged end of a control log. What stood there is lost, except the policy that the voter
-    has saved, with its revocations.
+    """Truncate a damaged control log.
+
+    All entries from the point of damage on are lost. The policy that the voter has saved separately,
+    including its revocations, is preserved.
 
     Example: meshfold recover ./mesh --recover-to 4891
     """
@@ -35,13 +40,13 @@ def recover(
     if not logs:
         raise ConfigError(
             f"there is no control log in {folder}",
-            fix="name the folder that `up --dir` or `node run --dir` was given",
+            fix="pass the directory that you gave to `meshfold up --dir` or `meshfold node run --dir`",
             item=str(folder),
         )
     if len(logs) > 1:
         raise ConfigError(
             f"{folder} has the logs of several voters",
-            fix="name the folder of the damaged log",
+            fix="pass the directory of the damaged log",
             item=str(folder),
         )
     Format.CONTROL_LOG.check_folder(logs[0].resolve().parent)
@@ -50,12 +55,12 @@ def recover(
     lines = [
         f"{logs[0]}: {len(state.values)} keys are left, the next entry is {state.applied + 1}",
         (
-            "at its next start the voter goes on from the policy that it has saved,"
+            "at its next start the voter resumes from the policy that it has saved,"
             " with its revocations and key epochs"
         ),
         (
             "later grants, members and uses of join tokens are gone: compare `meshfold grant ls` and"
-            " `meshfold node ls` with what you know"
+            " `meshfold node ls` with your own records"
         ),
     ]
     emit(document, as_json=as_json, lines=lambda _: lines)

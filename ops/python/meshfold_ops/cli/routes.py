@@ -1,4 +1,4 @@
-"""`meshfold route`: list and show routes, read and publish events, as far as the grants allow."""
+"""`meshfold route`: list and inspect routes, and read and publish events with the user's grants."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ from meshfold_mesh.protocol.store import (
     SetRetention,
     WantedRetention,
 )
-from meshfold_ops.cli.ask_all import exit_code, unanswered
 from meshfold_ops.cli.confirmation import Yes, confirm
 from meshfold_ops.cli.export import export
+from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
-from meshfold_ops.lookup.answers import require_answer
+from meshfold_ops.lookup.responses import require_response
 from meshfold_ops.lookup.routes import (
     LOAD_S,
     MeshRoute,
@@ -67,17 +67,17 @@ if TYPE_CHECKING:
 
 __all__ = ("app",)
 
-#: Schemas of a new route made by `route publish`. JSON has no bytes.
+#: The schemas that `route publish` can give a new route. `bytes` is missing because JSON cannot express it.
 SCHEMAS: dict[str, type] = {"float": float, "int": int, "bool": bool, "str": str, "json": dict}
-#: What `route show` adds to a line.
+#: Explanations that `route show` appends to some of its lines.
 NOTES = {
     "published": " (since its node started; for a task, on all nodes that have run it)",
     "live": " (whether its owner also sends its events live)",
-    "stored": " (of all runs; an outage can add repeats, which readers skip)",
+    "stored": " (of all runs; an outage can add duplicates, which readers skip)",
 }
 LINE_CHARS_MAX = 1024 * 1024
-RouteText = Annotated[str, typer.Argument(help="owner/family/stream, or all six tokens")]
-app = typer.Typer(no_args_is_help=True, help="Routes: list, show, read, write, export.")
+RouteText = Annotated[str, typer.Argument(help="route as OWNER/FAMILY/STREAM, or its full six-token address")]
+app = typer.Typer(no_args_is_help=True, help="List, inspect, read, write and export routes.")
 app.command()(export)
 
 
@@ -112,7 +112,7 @@ async def _show(node: Node, text: str) -> tuple[MeshRoute, _Shown]:
         route = msgspec.structs.replace(route, direction=None, live=None, published=None, node=None)
     stored = await stored_if_known(node, text)
     audit = audit_of(
-        require_answer(await node.diagnostics.inspector.rows(RowsQuery(ACCOUNTING, [route.route])))
+        require_response(await node.diagnostics.inspector.rows(RowsQuery(ACCOUNTING, [route.route])))
     )
     flow = [row for row in audit.routes if row.route == route.route]
     queues = [row for row in audit.local if row.route == route.route]
@@ -149,33 +149,33 @@ def _route_lines(route: MeshRoute, shown: _Shown) -> list[str]:
         ),
         *(readers or ["no reader reports events"]),
         *(backlog.text for backlog in shown.outboxes),
-        *unanswered(shown.silent),
+        *no_response_lines(shown.silent),
     ]
 
 
 async def _latest_event(node: Node, route: MeshRoute) -> QueriedEvent | None:
-    """The latest event at the owners; if they have none, in the store,
-    or else at a node that reads the route.
+    """Return the latest event from the owners, or else from the store, or else from a node that reads the
+    route.
     """
 
-    async def ask(*names: str) -> QueriedEvent | None:
+    async def fetch(*names: str) -> QueriedEvent | None:
         answers = await all_of(
             node.admin.query(LATEST, LatestQuery(route.address), node=name) for name in names
         )
-        events = (answer.event for answer in answers if answer.event is not None)
+        events = (response.event for response in answers if response.event is not None)
         return max(events, key=lambda event: (event.time, event.seq), default=None)
 
-    if event := await ask(*route.owners):
+    if event := await fetch(*route.owners):
         return event
     try:
         stored = await stored_state(node, route.address)
     except MeshfoldError:
-        # Without the voters, nobody can say that there is no event.
-        if route.node and (event := await ask(route.node)):
+        # Without the voters it is unknown whether the store has an event, so "no event" would be wrong.
+        if route.node and (event := await fetch(route.node)):
             return event
         raise
     if stored is None:
-        return await ask(route.node) if route.node else None
+        return await fetch(route.node) if route.node else None
     r = stored.declare(route.as_route())
     node.diagnostics.inspector.require(Action.PAYLOAD_OPEN, r)
     await node.read(r, **read_arguments(stored)).ready(LOAD_S)
@@ -186,7 +186,7 @@ async def _latest_event(node: Node, route: MeshRoute) -> QueriedEvent | None:
 
 
 def _catalog_line(route: MeshRoute) -> str:
-    owners = ", ".join(route.owners) or "(no owner answers)"
+    owners = ", ".join(route.owners) or "(no owner responds)"
     if route.direction == "local":
         owners = f"{', '.join(route.local)} (not shared)"
     if Address.parse(route.address).placeholders:
@@ -198,22 +198,24 @@ def _catalog_line(route: MeshRoute) -> str:
 @app.command("ls")
 @on_mesh
 def ls(call: Invocation) -> None:
-    """List routes, also the stored ones of owners that are off; exit code 1 if a node did not answer.
+    """List routes.
+
+    Durable routes are included even if their owners are offline. Exits with 1 if a node does not respond.
 
     Example: meshfold route ls
     """
     catalog = call.run(whole_catalog)
-    call.emit(catalog, lambda _: [*map(_catalog_line, catalog.routes), *unanswered(catalog.silent)])
+    call.emit(catalog, lambda _: [*map(_catalog_line, catalog.routes), *no_response_lines(catalog.silent)])
     raise typer.Exit(exit_code(catalog.silent))
 
 
 @app.command()
 @on_mesh
 def show(call: Invocation, route: RouteText) -> None:
-    """Show a route's address, schema, owner and readers;
-    of a durable route also its retention and what is stored.
+    """Show the address, schema, owner and readers of a route.
 
-    Exit code 1 if a node did not answer.
+    For a durable route, the output also includes its retention and stored size. Exits with 1 if a node does
+    not respond.
 
     Example: meshfold route show edge/host/cpu
     """
@@ -231,17 +233,21 @@ def set_retention(
     call: Invocation,
     route: RouteText,
     age: Annotated[
-        str | None, typer.Option("--for", help="the age of events, such as 2d, or `forever`")
+        str | None, typer.Option("--for", help="maximum age of events, such as 2d, or `forever`")
     ] = None,
-    size: Annotated[str | None, typer.Option("--bytes", help="their size, such as 64MiB")] = None,
-    events: Annotated[int | None, typer.Option("--events", min=0, help="their number; 0 is no limit")] = None,
-    unpin: Annotated[bool, typer.Option("--unpin", help="let `share` lengthen the retention again")] = False,
+    size: Annotated[str | None, typer.Option("--bytes", help="maximum total size, such as 64MiB")] = None,
+    events: Annotated[
+        int | None, typer.Option("--events", min=0, help="maximum number of events; 0 means no limit")
+    ] = None,
+    unpin: Annotated[
+        bool, typer.Option("--unpin", help="allow `share` to extend the retention again")
+    ] = False,
     yes: Yes = False,
 ) -> None:
-    """Set the retention of a durable route, and pin it, so that no `share` changes it.
-    Limits that you leave out stay.
+    """Set the retention of a durable route.
 
-    This is the only way to shorten a retention.
+    The new retention is pinned, so that `share` cannot change it. Limits that you omit keep their values.
+    This command is the only way to shorten a retention.
 
     Example: meshfold route retention edge/line/counts --for 2d --yes
     """
@@ -255,7 +261,9 @@ def set_retention(
         limits["events"] = events or None
     if unpin == bool(limits):
         raise ConfigError(
-            "what should be kept?", fix="give --for, --bytes or --events, or only --unpin", item=route
+            "either a retention limit or --unpin is required, but not both",
+            fix="pass --for, --bytes or --events, or only --unpin",
+            item=route,
         )
 
     async def change(node: Node) -> Retention:
@@ -265,7 +273,7 @@ def set_retention(
         try:
             retention = msgspec.convert(msgspec.structs.asdict(state.retention) | limits, WantedRetention)
         except msgspec.ValidationError as error:
-            raise ConfigError(f"this is no retention: {error}", item=route) from None
+            raise ConfigError(f"the retention is not valid: {error}", item=route) from None
         is_shorter = msgspec.structs.astuple(retention.longest(state.retention)) != msgspec.structs.astuple(
             retention
         )
@@ -283,7 +291,9 @@ def purge(
     route: RouteText,
     yes: Yes = False,
 ) -> None:
-    """Remove all stored events of a durable route, and free its space. Stop its producers first.
+    """Delete all stored events of a durable route.
+
+    This frees the route's space in the store. Stop its producers first.
 
     Example: meshfold route purge edge/line/counts --yes
     """
@@ -298,29 +308,29 @@ def purge(
 @app.command()
 @on_mesh
 def latest(call: Invocation, route: RouteText) -> None:
-    """The latest event of a route, by its time if several nodes publish.
-    It is one event, also if the route has many keys.
+    """Print the latest event of a route.
 
-    Of a value of more than 64 KiB it shows only the size.
+    The command prints a single event, even if the route has many keys. If several nodes publish, it chooses
+    by event time. For a value larger than 64 KiB, it prints only the size.
 
-    Exit code 1 if there is none, or if its owner may be among the nodes that did not answer.
+    Exits with 1 if there is no event, or if the owner may be one of the nodes that did not respond.
 
     Example: meshfold route latest edge/host/memory --json
     """
     Address.parse(route)
 
-    async def work(node: Node) -> tuple[QueriedEvent | None, tuple[str, ...]]:
+    async def operation(node: Node) -> tuple[QueriedEvent | None, tuple[str, ...]]:
         described, silent = await describe_route(node, route)
         return await _latest_event(node, described), () if described.owners else silent
 
-    event, silent = call.run(work)
-    nothing = "the nodes that answered have no event" if silent else "no event is retained or stored"
-    call.emit(event, lambda _: [_line(event) + _age(event) if event else nothing, *unanswered(silent)])
+    event, silent = call.run(operation)
+    nothing = "the nodes that responded have no event" if silent else "no event is retained or stored"
+    call.emit(event, lambda _: [_line(event) + _age(event) if event else nothing, *no_response_lines(silent)])
     raise typer.Exit(exit_code(silent, holds=event is not None))
 
 
 def _age(event: QueriedEvent) -> str:
-    """By the event's own time. Its `ingest_time` may be when this command read it from the store."""
+    """Format the age by event time, because `ingest_time` may be when this command read the event."""
     return f"  ({round((time.time_ns() - event.time) / 1e9)} s old)"
 
 
@@ -337,15 +347,15 @@ def _line(event: QueriedEvent) -> str:
 def watch(
     call: Invocation,
     route: RouteText,
-    count: Annotated[int, typer.Option(help="stop after so many events; 0: never", min=0)] = 0,
+    count: Annotated[int, typer.Option(help="stop after this number of events; 0 means never", min=0)] = 0,
 ) -> None:
-    """Print events as they arrive, one a line.
+    """Print the events of a route as they arrive, one per line.
 
     Example: meshfold route watch edge/host/cpu --count 5
     """
     Address.parse(route)
 
-    async def work(node: Node) -> None:
+    async def operation(node: Node) -> None:
         r, options = await find_route(node, route)
         stream = node.graph.stream(r)
         bridge = node.read(r, **options)
@@ -362,7 +372,7 @@ def watch(
             if seen == count:
                 return
 
-    call.run(work)
+    call.run(operation)
 
 
 @app.command()
@@ -370,33 +380,36 @@ def watch(
 def publish(
     call: Invocation,
     route: RouteText,
-    value: Annotated[str, typer.Argument(help="JSON, or - for one value a line from stdin")],
+    value: Annotated[str, typer.Argument(help="JSON value, or - to read one value per line from stdin")],
     schema: Annotated[
         str | None,
         typer.Option(
-            "--schema", help=f"{', '.join(SCHEMAS)}; default: the route's, or what the first value is"
+            "--schema",
+            help=f"schema of a new route: {', '.join(SCHEMAS)}; default: inferred from the first value",
         ),
     ] = None,
     key: Annotated[
-        str | None, typer.Option("--key", help="the key of each value, such as the tag of a setpoint")
+        str | None, typer.Option("--key", help="key for all values, such as the tag of a setpoint")
     ] = None,
 ) -> None:
-    """Publish values on a route that this login owns, or ask the owner of a request route to write them.
+    """Publish values to a route that you own, or send write requests to the owner of a request route.
 
-    Lines of stdin go out as they come; an invalid line stops the command, and the error names it.
-    Durable routes are refused. Exit code 1 if a device refused a request, or did not answer it in time.
+    Lines from stdin are published as they arrive. An invalid line stops the command, and the error gives its
+    number. Durable routes are not supported.
+
+    Exits with 1 if a device rejects a request or does not respond in time.
 
     Example: meshfold route publish operator/notes/line '"all well"'
     """
     address = Address.parse(route)
     if schema is not None and schema not in SCHEMAS:
         raise ConfigError(
-            f"unknown schema type {schema!r}", fix=f"one of {', '.join(SCHEMAS)}", item="--schema"
+            f"unknown schema type {schema!r}", fix=f"use one of {', '.join(SCHEMAS)}", item="--schema"
         )
     if value != "-":
         _value(value, "the value")
 
-    async def work(node: Node) -> _Published:
+    async def operation(node: Node) -> _Published:
         rows: list[dict[str, str]] = []
         r: Route[Any] | None = None
         async with contextlib.AsyncExitStack() as stack:
@@ -416,7 +429,7 @@ def publish(
         writes = rows if (address if r is None else r.addr).variant == "request" else None
         return _Published(address.short, [row["event"] for row in rows], writes)
 
-    published = call.run(work, publishing=True)
+    published = call.run(operation, publishing=True)
     call.emit(published, lambda _: [])
     applied = all(row["state"] in ("acknowledged", "reported") for row in published.writes or ())
     raise typer.Exit(exit_code((), holds=applied))
@@ -426,9 +439,9 @@ async def _put(node: Node, r: Route[Any], item: Any, key: str | None) -> dict[st
     """Publish `item`, or send it to the owner of a request route. Return what the command prints about it."""
     if r.addr.variant != "request":
         return {"event": (await node.graph.apublish(r, item, key=key)).id}
-    answer = await node.request(r, item, key=key)
-    said = {"event": answer.write, "state": answer.state, "owner": answer.owner}
-    return said | ({"value": json.dumps(answer.value, default=str)} if answer.value is not None else {})
+    response = await node.request(r, item, key=key)
+    said = {"event": response.write, "state": response.state, "owner": response.owner}
+    return said | ({"value": json.dumps(response.value, default=str)} if response.value is not None else {})
 
 
 async def _texts(value: str) -> AsyncIterator[tuple[str, str]]:
@@ -455,7 +468,7 @@ def _value(text: str, where: str) -> Any:
         return json.loads(text, parse_constant=constant)
     except (ValueError, RecursionError) as error:
         raise ConfigError(
-            f"{where} is not JSON: {error}", fix="quote text: '\"hello\"'", item=where
+            f"{where} is not JSON: {error}", fix="put strings in double quotes: '\"hello\"'", item=where
         ) from None
 
 

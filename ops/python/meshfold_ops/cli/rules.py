@@ -1,4 +1,4 @@
-"""`meshfold plan`, `apply` and `export`: the rules of a mesh, from a file."""
+"""`meshfold plan`, `apply` and `export`: manage the rules of a mesh as a file."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from meshfold_ops.cli.options import Invocation, on_mesh
 
 __all__ = ("apply", "export", "plan")
 
-RulesFile = Annotated[Path, typer.Argument(help="the file with the rules")]
+RulesFile = Annotated[Path, typer.Argument(help="path of the rules file")]
 
 
 def _read(path: Path) -> RulesText:
-    """Check the file here, so that its errors need no mesh."""
+    """Read and validate the file locally, so that errors are reported without a running mesh."""
     from meshfold_mesh.rules.parser import RULES_BYTES_MAX, parse_rules
 
     text = read_named_text(path, RULES_BYTES_MAX, "FILE")
@@ -50,7 +50,9 @@ def _describe(plan: RulesPlan) -> Iterator[str]:
 
 @on_mesh
 def plan(call: Invocation, file: RulesFile = Path("rules.toml")) -> None:
-    """Show who would gain and lose what under the rules of a file, and which keys would rotate.
+    """Preview the changes that a rules file would make.
+
+    The plan shows which members would gain or lose permissions, and which keys would be rotated.
 
     Example: meshfold plan rules.toml
     """
@@ -65,7 +67,9 @@ def plan(call: Invocation, file: RulesFile = Path("rules.toml")) -> None:
 
 @on_mesh
 def apply(call: Invocation, file: RulesFile = Path("rules.toml")) -> None:
-    """Put the rules of a file in force. After `meshfold plan`, it fails if the mesh has changed since.
+    """Apply a rules file to the mesh.
+
+    After `meshfold plan`, the command fails if the mesh has changed since the plan was made.
 
     Example: meshfold apply rules.toml
     """
@@ -81,10 +85,13 @@ def apply(call: Invocation, file: RulesFile = Path("rules.toml")) -> None:
 def export(
     call: Invocation,
     revision: Annotated[
-        int | None, typer.Option(min=0, max=2**53, help="one of the 20 before the one in force")
+        int | None,
+        typer.Option(min=0, max=2**53, help="earlier revision to print; the 20 previous revisions are kept"),
     ] = None,
 ) -> None:
-    """Print the rules in force, or an earlier revision. To go back to that, apply it.
+    """Print the current rules, or an earlier revision.
+
+    To roll back, apply the exported revision.
 
     Example: meshfold export
     """

@@ -1,4 +1,4 @@
-"""Runs the work of a command with a node of the mesh."""
+"""Connects a short-lived node to the mesh, and runs the operation of a command with it."""
 
 from __future__ import annotations
 
@@ -29,35 +29,37 @@ ALIVE_S = 0.5
 def run_on_mesh(
     context: str | None,
     options: Mapping[str, Any],
-    work: Callable[[Node], Awaitable[T]],
+    operation: Callable[[Node], Awaitable[T]],
     *,
     publishing: bool,
     needs_keys: bool = True,
 ) -> T:
-    """Run `work(node)` in the mesh of `context`. Raises as `Invocation.run` does."""
+    """Run `operation(node)` in the mesh of `context`. Raises as `Invocation.run` does."""
     mesh_context, _ = find_mesh(context, None, options)
     with contextlib.ExitStack() as held:
         if publishing and mesh_context.member:
             # Two processes with the same identity would be reported as a cloned node.
             fix = (
-                "let a further node join with `meshfold invite` and `meshfold join`,"
+                "join another node with `meshfold invite` and `meshfold join`,"
                 " and pass its context.json as --context"
             )
             held.enter_context(
                 FolderLock(mesh_context.state_dir, "process that publishes with this identity", fix=fix)
             )
-        return asyncio.run(_run(mesh_context, work, quiet=not publishing, needs_keys=needs_keys))
+        return asyncio.run(_run(mesh_context, operation, quiet=not publishing, needs_keys=needs_keys))
 
 
-async def _run(context: Context, work: Callable[[Node], Awaitable[T]], *, quiet: bool, needs_keys: bool) -> T:
+async def _run(
+    context: Context, operation: Callable[[Node], Awaitable[T]], *, quiet: bool, needs_keys: bool
+) -> T:
     name = context.member or OPERATOR
     if quiet and context.member and context.authority_dir is not None:
         name = operator_of(AuthorityFolder.open(context.authority_dir).issuer.certificate.identity_pub)
-    # Traces of short commands are of no use.
+    # Telemetry is disabled, because traces of short commands are not useful.
     node = Node(name, context, quiet=quiet, stays=False, needs_keys=needs_keys, telemetry=TelemetrySettings())
     async with node:
         node.admin.require_any_grant()
-        return await first_of(work(node), _end_of(context))
+        return await first_of(operation(node), _end_of(context))
 
 
 async def _end_of(context: Context) -> NoReturn:
@@ -69,5 +71,5 @@ async def _end_of(context: Context) -> NoReturn:
                 with contextlib.suppress(PermissionError):
                     os.kill(context.pid, 0)
     raise TransportClosed(
-        f"the mesh {context.mesh} has ended", fix="start it again", address=context.url, because="ended"
+        f"the mesh {context.mesh} has stopped", fix="start it again", address=context.url, because="ended"
     )

@@ -27,35 +27,43 @@ FILE_BYTES_MAX: Final = 1024 * 1024
 @app.command()
 def install(
     options: Annotated[
-        list[str] | None, typer.Argument(help="after `--`: options of `meshfold node run`")
+        list[str] | None, typer.Argument(help="options for `meshfold node run`, after `--`")
     ] = None,
     name: Annotated[str, typer.Option("--unit", help="name of the node's unit")] = "meshfold",
     invite: Annotated[
-        bool, typer.Option("--invite", help="the voter of this host lets the node in, under the unit's name")
+        bool,
+        typer.Option(
+            "--invite", help="get a join token from the voter on this host; the node is named after the unit"
+        ),
     ] = False,
     token_file: Annotated[
-        Path | None, typer.Option("--token-file", help="the node joins with this token")
+        Path | None, typer.Option("--token-file", help="join with the token in this file")
     ] = None,
     nats_config: Annotated[
         Path | None, typer.Option("--nats-config", help="also run a NATS server, with a copy of this file")
     ] = None,
     nats_name: Annotated[
         str | None,
-        typer.Option("--nats-name", help="name of that server; by default its present name, or its address"),
+        typer.Option(
+            "--nats-name", help="name of that NATS server; default: its current name, or its address"
+        ),
     ] = None,
     user: Annotated[
-        str | None, typer.Option("--user", help="who runs the node; default: meshfold, or meshfold-UNIT")
+        str | None,
+        typer.Option("--user", help="user that runs the node; default: meshfold, or meshfold-UNIT"),
     ] = None,
     folder: Annotated[
-        Path | None, typer.Option("--dir", help="folder of its state; default: /var/lib/USER/node")
+        Path | None, typer.Option("--dir", help="state directory of the node; default: /var/lib/USER/node")
     ] = None,
     out: Annotated[
-        Path | None, typer.Option("--out", help="only write the files into this folder, and start nothing")
+        Path | None,
+        typer.Option("--out", help="only write the files to this directory, without starting anything"),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Install and start systemd units. Each gets a user of its own, who cannot read the folders of the
-    others. Run it as root.
+    """Install and start systemd units for a node and, optionally, a NATS server.
+
+    Each unit runs as its own user, who cannot read the directories of the others. Run this command as root.
 
     Example: meshfold service install --unit sensor --invite -- --app sampler
     """
@@ -98,7 +106,7 @@ def _check_options(name: str, user: str | None, nats_name: str | None, *, two_to
             f"{name!r} cannot be the name of a unit", fix="use a-z, 0-9 and -, and not nats", item="--unit"
         )
     if user is not None and (not re.fullmatch(r"\w[\w.-]*", user, re.ASCII) or user == NATS_UNIT):
-        raise ConfigError(f"{user!r} cannot be the user of a node", fix="leave it out", item="--user")
+        raise ConfigError(f"{user!r} cannot be the user of a node", fix="omit --user", item="--user")
     if nats_name is not None and not re.fullmatch(r"[\w.:-]+", nats_name, re.ASCII):
         raise ConfigError(
             f"{nats_name!r} cannot be the name of a server",
@@ -106,7 +114,7 @@ def _check_options(name: str, user: str | None, nats_name: str | None, *, two_to
             item="--nats-name",
         )
     if two_tokens:
-        raise ConfigError("give --invite or --token-file, and not both", item="--invite")
+        raise ConfigError("--invite and --token-file cannot be used together", item="--invite")
 
 
 def _install(units: list[Unit], folder: Path) -> None:
@@ -114,7 +122,7 @@ def _install(units: list[Unit], folder: Path) -> None:
     from meshfold_ops.deploy import host, systemd
 
     accounts = [host.ensure_user(unit.user) for unit in units]
-    host.hand_over(folder, accounts[0])
+    host.transfer_ownership(folder, accounts[0])
     for unit, account in zip(units, accounts, strict=True):
         for path, content in unit.files.items():
             host.share_file(path, content, account)

@@ -13,11 +13,11 @@ import typer
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.leaders import GroupState, control_of, groups_of
 from meshfold_mesh.protocol.problem import Problem, lines_of
-from meshfold_ops.cli.ask_all import exit_code, unanswered
+from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
-from meshfold_ops.lookup.answers import require_answer
 from meshfold_ops.lookup.consumer_warnings import consumer_warnings
 from meshfold_ops.lookup.problems import problem_lines, problems_of
+from meshfold_ops.lookup.responses import require_response
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
@@ -26,7 +26,7 @@ __all__ = ("NodeLine", "Status", "screen_of", "status", "status_of")
 
 
 class NodeLine(Record, frozen=True):
-    """A node that has answered."""
+    """A node that responded."""
 
     name: str
     id: str
@@ -34,14 +34,14 @@ class NodeLine(Record, frozen=True):
     pid: int
     rejected: dict[str, int]
     server: str
-    #: of Meshfold. These three are empty if they are not known
+    #: the version of Meshfold. This field and the next two are empty if they are unknown
     version: str = ""
     app: str = ""
     app_version: str = ""
 
 
 class Status(Record, frozen=True, kw_only=True):
-    """What `meshfold status` prints."""
+    """The output of `meshfold status`."""
 
     mesh: str
     nodes: list[NodeLine]
@@ -56,10 +56,10 @@ class Status(Record, frozen=True, kw_only=True):
 
 @on_mesh
 def status(call: Invocation) -> None:
-    """Who is here, who leads, and the problems that somebody has to solve;
-    exit code 1 if there is one, a node did not answer, or no voter leads.
+    """Show the nodes, leaders and open problems of the mesh.
 
-    Warnings are printed too, but do not change the exit code.
+    Exits with 1 if there is a problem, a node does not respond, or the voters have no leader. Warnings are
+    printed too, but do not affect the exit code.
 
     Example: meshfold status
     """
@@ -70,14 +70,14 @@ def status(call: Invocation) -> None:
 
 
 async def status_of(node: Node) -> Status:
-    """Ask all nodes.
+    """Query all nodes for their status.
 
-    :raises TransportTimeout: if none answers
+    :raises TransportTimeout: if no node responds
     """
     inspector = node.diagnostics.inspector
-    everyone, _ = await asyncio.gather(inspector.reports(), inspector.compare_clocks())
-    reports = require_answer(everyone).answers
-    problems = problems_of(node, everyone)
+    responses, _ = await asyncio.gather(inspector.reports(), inspector.compare_clocks())
+    reports = require_response(responses).answers
+    problems = problems_of(node, responses)
     groups = groups_of(reports, inspector.voters)
     if control_of(groups).leader is not None:
         problems += await consumer_warnings(node, {report.name for report in reports.values()})
@@ -102,13 +102,15 @@ async def status_of(node: Node) -> Status:
         problems=lines_of(problems, "error"),
         warnings=lines_of(problems, "warning"),
         findings=problems,
-        silent=everyone.silent,
+        silent=responses.silent,
     )
 
 
 def screen_of(state: Status, width: int, height: int) -> list[str]:
-    """Return the lines for a terminal, broken between words.
-    If they are too many, nodes get only their names. Problems are last.
+    """Return the output wrapped to the width of a terminal.
+
+    If it does not fit the height, the nodes are reduced to a list of names. Problems come last, so that they
+    stay visible.
     """
     wrapper = textwrap.TextWrapper(width, subsequent_indent="  ", break_on_hyphens=False)
     lines = _lines(state)
@@ -138,17 +140,17 @@ def _lines(state: Status) -> list[str]:
         ),
         *(_group(group, answering) for group in state.groups),
         *problem_lines(state.problems, state.warnings),
-        *unanswered(state.silent),
+        *no_response_lines(state.silent),
     ]
 
 
 def _group(group: GroupState, answering: set[str]) -> str:
-    # A member chooses the name, and other lines begin with these words.
+    # A member chooses the election's name, so it must not be able to imitate a problem or warning line.
     name = f"election {group.group}" if group.group in ("problem", "warning") else group.group
     if group.candidates:
         return f"{name}: leader unknown, waiting to lead: {', '.join(group.candidates)}"
     leader = f"leader {group.leader}" if group.leader is not None else "leader unknown"
     if group.kind == "election" and group.leader not in (None, *answering):
-        leader += " (does not answer; it leads until its lease ends)"
+        leader += " (does not respond; it leads until its lease expires)"
     voters = f", voters {', '.join(group.voters)}" if len(group.voters) > 1 else ""
     return f"{name}: {leader}, term {group.term}{voters}"

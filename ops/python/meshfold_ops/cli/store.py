@@ -1,4 +1,4 @@
-"""`meshfold store`: who uses the store of durable routes, and the quotas of nodes."""
+"""`meshfold store`: show the storage usage of nodes, and set their quotas."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 __all__ = ("app",)
 
-app = typer.Typer(no_args_is_help=True, help="The store of durable routes: who uses it, and quotas.")
+app = typer.Typer(no_args_is_help=True, help="Show the storage usage of durable routes, and set quotas.")
 
 
 def _mib(size_bytes: int) -> str:
@@ -32,8 +32,9 @@ def _node_line(usage: NodeUsage) -> str:
 @app.command()
 @on_mesh
 def usage(call: Invocation) -> None:
-    """How much each node has in the store, and its quota.
-    It lists the 1,024 that use most, and all with a fixed quota.
+    """Show the storage usage and quota of each node.
+
+    The list has the 1,024 nodes that use the most space, and all nodes with a fixed quota.
 
     Example: meshfold store usage
     """
@@ -49,13 +50,13 @@ def usage(call: Invocation) -> None:
 @on_mesh
 def quota(
     call: Invocation,
-    name: Annotated[str, typer.Argument(metavar="NODE", help="the name of a node")],
-    size: Annotated[str, typer.Argument(help="such as 20GB; `shared` returns to the default")],
+    name: Annotated[str, typer.Argument(metavar="NODE", help="name of the node")],
+    size: Annotated[str, typer.Argument(help="quota, such as 20GB; `shared` restores the default")],
 ) -> None:
-    """Fix the quota of a node, and keep that space free for it.
-    By default it may use half of what the others leave.
+    """Set a fixed storage quota for a node, and reserve that space for it.
 
-    A lower quota removes no events.
+    By default, a node may use half of the space that the other nodes leave free. Lowering a quota does not
+    delete events.
 
     Example: meshfold store quota edge 100MiB
     """

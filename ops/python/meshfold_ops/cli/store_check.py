@@ -1,4 +1,4 @@
-"""The check of `meshfold doctor` on JetStream: which failures the stored events survive."""
+"""The JetStream check of `meshfold doctor`, which reports the failures that stored events survive."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.store import StoreSummary
 from meshfold_mesh.transport import NatsTransport
 
-__all__ = ("StoreState", "inspect_store", "judge_store")
+__all__ = ("StoreState", "assess_store", "inspect_store")
 
-ASK_S: Final = 3.0
-#: Earlier servers go on after an error of the disk, and can lose what they acknowledge then.
+QUERY_TIMEOUT_S: Final = 3.0
+#: Older servers keep running after a disk error, and can then lose events that they have acknowledged.
 VERSION_MIN: Final = (2, 14, 3)
 #: A longer `sync_interval` gets a warning.
 SYNC_S_MAX: Final = 10.0
@@ -39,17 +39,17 @@ class _JetStreamInfo(msgspec.Struct):
     config: _ServerConfig
 
 
-class _ServerAnswer(msgspec.Struct):
+class _ServerResponse(msgspec.Struct):
     data: _JetStreamInfo
 
 
 @dataclass(frozen=True, slots=True)
 class StoreState:
-    """What is known of the store."""
+    """What is known about the store."""
 
-    #: from a voter, or the error that it answered with
+    #: the summary from a voter, or the error of that query
     summary: StoreSummary | MeshfoldError
-    #: None unless this machine may ask the server for it
+    #: None unless this machine has permission to query the server for it
     config: _ServerConfig | None = None
 
     def with_config(self, monitored: object) -> StoreState:
@@ -61,7 +61,7 @@ class StoreState:
 
 
 async def inspect_store(node: Node) -> StoreState:
-    """Ask a voter about the stream, and the server about its settings."""
+    """Query a voter for the state of the stream, and the server for its settings."""
     try:
         summary = await node.admin.store()
     except MeshfoldError as error:
@@ -82,15 +82,16 @@ async def _server_config(context: Context) -> _ServerConfig | None:
     transport = NatsTransport(context.url, name="doctor", login=login.over(context.tls), inbox_prefix=inbox)
     try:
         await transport.connect()
-        answer = await transport.request(SETTINGS, b"", timeout_s=ASK_S)
-        return msgspec.json.decode(answer.data, type=_ServerAnswer).data.config
+        response = await transport.request(SETTINGS, b"", timeout_s=QUERY_TIMEOUT_S)
+        return msgspec.json.decode(response.data, type=_ServerResponse).data.config
     finally:
         await transport.close()
 
 
-def judge_store(server: Mapping[str, object], state: StoreState) -> tuple[str, str]:
-    """Return what the store survives, and what should be changed,
-    which is empty while no route is durable.
+def assess_store(server: Mapping[str, object], state: StoreState) -> tuple[str, str]:
+    """Return a description of the failures that the store survives, and the recommended changes.
+
+    There are no recommendations while the mesh has no durable routes.
     """
     store = state.summary
     if isinstance(store, MeshfoldError):
@@ -101,7 +102,7 @@ def judge_store(server: Mapping[str, object], state: StoreState) -> tuple[str, s
     config = state.config or _ServerConfig()
     fixes = list[str]()
     replicas = store.replicas or (3 if server.get("cluster") else 1)
-    parts = [f"{store.routes} durable routes and states of tasks survive a crash of the server"]
+    parts = [f"{store.routes} durable routes and task states survive a crash of the server"]
     if offline := store.offline:
         parts.append(f"only {replicas - len(offline)} of {replicas} replicas are left")
         # For a server that it has not seen since its own start, NATS gives a sentence in place of the name.
@@ -131,7 +132,7 @@ def judge_store(server: Mapping[str, object], state: StoreState) -> tuple[str, s
             " a power failure loses up to 2 minutes"
         )
     if tuple(map(int, re.findall(r"\d+", str(server.get("version")))[:3])) < VERSION_MIN:
-        parts.append(f"version {server.get('version')} may lose events after an error of the disk")
+        parts.append(f"version {server.get('version')} may lose events after a disk error")
         fixes.append(f"use nats-server {'.'.join(map(str, VERSION_MIN))} or newer")
     if state.config is not None and not config.strict:
         parts.append("strict is false: the owner of any route can purge the whole store")

@@ -1,4 +1,4 @@
-"""`--to`: the time in the store at which a consumer is to read on."""
+"""Parses `--to`, the storage time to which a consumer seeks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ("time_ns",)
 def time_ns(text: str) -> int:
     """Return a time in ns since 1970.
 
-    :raises ConfigError: if the text is not a time with a zone, or in the future
+    :raises ConfigError: if `text` is not a timestamp with a time zone, or is in the future
     """
     try:
         time = datetime.fromisoformat(text)

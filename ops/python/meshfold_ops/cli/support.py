@@ -79,7 +79,7 @@ def drop_unwritable_output() -> None:
 
 
 def emit(document: DocumentT, *, as_json: bool, lines: Callable[[DocumentT], list[str]]) -> None:
-    """Print the document as JSON, or the lines made from it, with control characters escaped."""
+    """Print the document as JSON, or as `lines(document)` with control characters escaped."""
     put(
         json.dumps(document, default=_plain) + "\n"
         if as_json
@@ -92,9 +92,7 @@ def _plain(value: object) -> object:
 
 
 def exit_code_of(error: MeshfoldError) -> ExitCode:
-    """Return the exit code of an error: 3 for a missing grant, 1 if a retry may help,
-    2 for unusable input.
-    """
+    """Return the exit code for an error: 3 for a missing grant, 1 if it is retryable, and 2 otherwise."""
     if isinstance(error, (GrantDenied, GrantExpired, GrantRevoked)):
         return ExitCode.REFUSED
     return ExitCode.DOES_NOT_HOLD if error.retryable else ExitCode.UNUSABLE_INPUT
@@ -117,15 +115,19 @@ class _JsonLines(logging.Formatter):
 
 
 def configure_logs(level: str | None, form: str | None) -> None:
-    """Send logs to stderr: `debug` to `error`, default `warning`; as `text`, the default, or `json` lines.
+    """Send logs to stderr.
+
+    `level` is one of `LEVELS` and defaults to `warning`. `form` is `text`, the default, or `json`.
 
     :raises ConfigError: for another level or format
     """
     for option, value, known in (("--log-level", level, LEVELS), ("--log-format", form, FORMATS)):
         if value is not None and value not in known:
-            raise ConfigError(f"{option} {value!r} is unknown", fix=f"one of {', '.join(known)}", item=option)
+            raise ConfigError(
+                f"{option} {value!r} is unknown", fix=f"use one of {', '.join(known)}", item=option
+            )
     handler = logging.StreamHandler(sys.stderr)
-    # Also for the records of apps and libraries, which can quote other nodes too.
+    # Escape the records of apps and libraries too, because they can quote other nodes.
     handler.addFilter(escape_record)
     text = logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
     handler.setFormatter(_JsonLines() if form == "json" else text)

@@ -26,7 +26,7 @@ from meshfold_mesh.protocol.flow_totals import (
 from meshfold_mesh.protocol.problem import lines_of
 from meshfold_mesh.protocol.report import ReportQuery
 from meshfold_mesh.protocol.route_rows import Rows, RowsQuery
-from meshfold_ops.cli.ask_all import exit_code, unanswered
+from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.cli.support import parse_duration
 from meshfold_ops.lookup.problems import problem_lines, problems_of
@@ -49,7 +49,7 @@ class _NodeState(Record, frozen=True):
 
 
 class TopSample(Record, frozen=True, kw_only=True):
-    """What `meshfold top` shows at one time."""
+    """One sample of `meshfold top`."""
 
     routes: list[ReaderTotals]
     nodes: list[_NodeState]
@@ -85,8 +85,9 @@ def unread_routes(
 
 
 def _sent(rows: Rows) -> dict[str, tuple[int, int]]:
-    """The events that a node has sent and those that wait, by route.
-    An output of a consumer has an outbox, but no bridge.
+    """Return the numbers of sent and pending events of a node, by route.
+
+    Outboxes are included because the output of a consumer has an outbox but no bridge.
     """
     stored = {row.route: (row.events, 0) for row in rows.outboxes}
     return stored | {row.route: (row.events, row.pending) for row in rows.bridges if row.direction == "out"}
@@ -110,47 +111,52 @@ class TopSampler:
         self._at = 0.0
 
     async def sample(self) -> TopSample:
-        """Ask all nodes."""
+        """Query all nodes for a new sample."""
         peers = await self._node.diagnostics.inspector.peers(follow=True)
-        everyone = await peers.each(
+        responses = await peers.each(
             lambda peer: peer.report(ReportQuery(), RowsQuery((*ACCOUNTING, "bridges")))
         )
         now = time.monotonic()
-        rows = {name: report.rows for name, report in everyone.answers.items()}
+        rows = {name: report.rows for name, report in responses.answers.items()}
         audit = audit_of(Responses(rows))
         routes = readings_of(audit.routes, audit.local)
         routes += unread_routes({row.route for row in routes}, self._rows, rows, max(1e-3, now - self._at))
         self._rows = rows
         self._at = now
-        problems = problems_of(self._node, everyone)
+        problems = problems_of(self._node, responses)
         return TopSample(
             routes=sorted(routes, key=lambda row: (self._order(row), row.route, row.reader or "")),
             nodes=[
                 _NodeState(name, report.connected, report.rejected, report.spans)
-                for name, report in everyone.answers.items()
+                for name, report in responses.answers.items()
             ],
             outboxes=audit.outboxes,
             unexplained=audit.unexplained,
             problems=lines_of(problems, "error"),
             warnings=lines_of(problems, "warning"),
-            silent=everyone.silent,
+            silent=responses.silent,
         )
 
 
 @on_mesh
 def top(
     call: Invocation,
-    every: Annotated[str, typer.Option("--every", help="time between two looks, such as 1s")] = "1s",
+    every: Annotated[str, typer.Option("--every", help="refresh interval, such as 1s")] = "1s",
     for_: Annotated[str | None, typer.Option("--for", help="stop after this time, such as 1m")] = None,
-    by: Annotated[Sort, typer.Option("--sort", help="what comes first")] = "rate",
+    by: Annotated[Sort, typer.Option("--sort", help="column to sort by")] = "rate",
 ) -> None:
-    """Live routes: rate, credit, lag, drops. On a terminal until Ctrl-C, elsewhere and with --json once.
+    """Show the live rate, credit, lag and drops of each route.
+
+    On a terminal, the view refreshes until you press Ctrl-C. Otherwise, and with --json, the command prints
+    one sample and exits.
 
     Example: meshfold top --sort lag
     """
     every_s = parse_duration(every, "--every")
     if every_s < EVERY_S_MIN:
-        raise ConfigError(f"--every {every} is too often", fix=f"at least {EVERY_S_MIN:g} s", item="--every")
+        raise ConfigError(
+            f"--every {every} is too short", fix=f"use at least {EVERY_S_MIN:g} s", item="--every"
+        )
     for_s = None if for_ is None else parse_duration(for_, "--for")
     if call.as_json or not sys.stdout.isatty():
 
@@ -206,8 +212,8 @@ def _lines(sample: TopSample) -> list[str]:
     return [
         *lines,
         *problem_lines(sample.problems, sample.warnings),
-        f"{sample.unexplained} unexplained" + (" at the nodes that answered" if sample.silent else ""),
-        *unanswered(sample.silent),
+        f"{sample.unexplained} unexplained" + (" at the nodes that responded" if sample.silent else ""),
+        *no_response_lines(sample.silent),
     ]
 
 
@@ -225,7 +231,7 @@ def screen_of(sample: TopSample) -> Screen:
         Column("lag", 1),
         Column("p99 ms", 3),
         Column("dropped", 1),
-        Column("because", 4, 12, "left", "yellow"),
+        Column("reasons", 4, 12, "left", "yellow"),
     )
     rows: list[tuple[str, ...]] = []
     for row in sample.routes:
@@ -238,5 +244,5 @@ def screen_of(sample: TopSample) -> Screen:
     notes = [Text(f"{sample.unexplained} unexplained", style="red" if sample.unexplained else "green")]
     notes += problem_notes(sample.problems, sample.warnings)
     if silent := [node.partition(":")[0] for node in sample.silent]:
-        notes.append(Text(f"no answer from {', '.join(silent)}", style="yellow"))
+        notes.append(Text(f"no response from {', '.join(silent)}", style="yellow"))
     return Screen(columns, rows, notes)

@@ -1,4 +1,4 @@
-"""`meshfold trace`: the spans of a trace, as kept by the nodes. It needs no collector."""
+"""`meshfold trace`: show a trace from the spans that the nodes retain, without a collector."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from meshfold_core.errors import WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.ids import parse_event_id
 from meshfold_mesh.protocol.traces import Span, Trace, TraceQuery
-from meshfold_ops.cli.ask_all import exit_code, unanswered
+from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.lookup.traces import find_spans
 
@@ -21,7 +21,7 @@ __all__ = ("trace", "trace_query", "tree")
 def trace_query(text: str) -> TraceQuery:
     """Return the request for a trace id, an event id or a route.
 
-    :raises WiringError: if the text is none of these
+    :raises WiringError: if `text` is none of these
     """
     if re.fullmatch("[0-9a-f]{32}", text):
         return TraceQuery(trace=text)
@@ -35,18 +35,21 @@ def trace_query(text: str) -> TraceQuery:
 @on_mesh
 def trace(
     call: Invocation,
-    what: Annotated[str, typer.Argument(help="an event id, a trace id, or a route: its newest traced event")],
+    what: Annotated[
+        str, typer.Argument(help="event id, trace id, or a route to show its newest traced event")
+    ],
 ) -> None:
-    """The spans of a trace over all nodes, as a tree;
-    exit code 1 if no node remembers one, or one did not answer.
+    """Show the spans of a trace from all nodes as a tree.
+
+    Exits with 1 if no node retains the trace, or if a node does not respond.
 
     Example: meshfold trace hub/host/pressure
     """
-    asked = trace_query(what)
-    document = call.run(lambda node: find_spans(node, asked))
+    request = trace_query(what)
+    document = call.run(lambda node: find_spans(node, request))
     silent = document.silent
-    nobody = f"no node {'that answered ' if silent else ''}remembers a trace of {what}"
-    call.emit(document, lambda _: [*(tree(document) or [nobody]), *unanswered(silent)])
+    nobody = f"no node {'that responded ' if silent else ''}retains a trace of {what}"
+    call.emit(document, lambda _: [*(tree(document) or [nobody]), *no_response_lines(silent)])
     raise typer.Exit(exit_code(silent, holds=bool(document.spans)))
 
 
@@ -61,7 +64,7 @@ def tree(document: Trace) -> list[str]:
         children.setdefault(span.parent if span.parent in known else None, []).append(span)
     lines: list[str] = []
     while children:
-        # The spans of a cycle name each other as parents. Take one of them as a root.
+        # Spans can form a cycle of parents. In that case, treat one of them as a root.
         waiting = [
             (span, 0) for span in reversed(children.pop(None if None in children else next(iter(children))))
         ]

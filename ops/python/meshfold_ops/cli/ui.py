@@ -30,15 +30,21 @@ ANY_PORT: Final = "127.0.0.1:0"
 @on_mesh
 def ui(
     call: Invocation,
-    listen: Annotated[str, typer.Option(help="an address on loopback; port 0 takes a free port")] = ANY_PORT,
-    browser: Annotated[bool, typer.Option(help="open the link, if this is a terminal on a desktop")] = True,
+    listen: Annotated[
+        str, typer.Option(help="loopback address to listen on; port 0 selects a free port")
+    ] = ANY_PORT,
+    browser: Annotated[
+        bool, typer.Option(help="open the link in a browser, when run from a desktop terminal")
+    ] = True,
 ) -> None:
-    """Show the mesh in a browser, as far as your grants allow, until Ctrl-C. Prints a link that works once.
+    """Serve the web console until Ctrl-C.
+
+    The command prints a one-time login link. The console shows only what your grants allow.
 
     Example: meshfold ui --listen 127.0.0.1:7400
     """
 
-    async def work(node: Node) -> None:
+    async def operation(node: Node) -> None:
         from meshfold_ops.console.server import serve
 
         stop = asyncio.Event()
@@ -50,7 +56,7 @@ def ui(
                 await stop.wait()
 
     with listen_on(listen) as listener:
-        call.run(work)
+        call.run(operation)
 
 
 @contextlib.asynccontextmanager
@@ -72,8 +78,9 @@ def _next_link(url: str) -> None:
 
 @contextlib.asynccontextmanager
 async def _opened(url: str, *, wanted: bool) -> AsyncGenerator[None]:
-    """Open a browser on a private file that leads to the link.
-    Other users could read a link on the browser's command line.
+    """Open the link in a browser through a private redirect file.
+
+    Passing the link directly would expose it to other users on the browser's command line.
     """
     desktop = sys.platform == "darwin" or os.environ.keys() & {"DISPLAY", "WAYLAND_DISPLAY"}
     if not (wanted and desktop and sys.stderr.isatty()):

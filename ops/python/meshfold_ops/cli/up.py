@@ -1,4 +1,4 @@
-"""`meshfold up`: a whole mesh on this machine. The package `demo` runs it."""
+"""`meshfold up`: run a complete mesh on this machine. The implementation is in the `demo` package."""
 
 from __future__ import annotations
 
@@ -29,15 +29,11 @@ _NOT_READY = "stopped before it was ready"
 
 Nodes = Annotated[
     int | None,
-    typer.Option(
-        help="members of the demonstration: edge, hub and further readers; default 2", min=2, max=16
-    ),
+    typer.Option(help="number of demo nodes: edge, hub and additional readers; default: 2", min=2, max=16),
 ]
 Voters = Annotated[
     int | None,
-    typer.Option(
-        help="members that keep the control log: 1, 3, 5 or 7; default 3 where there are so many, else 1"
-    ),
+    typer.Option(help="number of voters: 1, 3, 5 or 7; default: 3 if there are enough nodes, otherwise 1"),
 ]
 
 
@@ -46,11 +42,14 @@ def up(
     voters: Voters = None,
     for_: Annotated[str | None, typer.Option("--for", help="stop after this time, such as 15s")] = None,
     as_json: AsJson = False,
-    folder: Annotated[Path | None, typer.Option("--dir", help="keep the state here for the next run")] = None,
+    folder: Annotated[
+        Path | None, typer.Option("--dir", help="persist the state in this directory for the next run")
+    ] = None,
     log_level: LogLevel = None,
     log_format: LogFormat = None,
     otlp: Annotated[
-        str | None, typer.Option("--otlp", help="post traces to this receiver, such as http://127.0.0.1:4318")
+        str | None,
+        typer.Option("--otlp", help="export traces to this OTLP endpoint, such as http://127.0.0.1:4318"),
     ] = None,
     health_listen: HealthListen = None,
     with_ui: Annotated[bool, typer.Option("--ui", help="also serve the web console")] = False,
@@ -60,12 +59,15 @@ def up(
     sync_interval: Annotated[
         str,
         typer.Option(
-            "--sync-interval", help="when the server syncs stored events to its disk: always, or a duration"
+            "--sync-interval",
+            help="how often the NATS server syncs stored events to disk: always, or a duration",
         ),
     ] = "always",
 ) -> None:
-    """Run a whole mesh on this machine, with a demonstration or empty. It is open, for development:
-    every node may read everything.
+    """Run a complete development mesh on this machine.
+
+    The mesh runs a demo unless you pass --empty. It is open, which means that every node may read every
+    route.
 
     Example: meshfold up --for 15s --json
     """
@@ -78,7 +80,7 @@ def up(
 
     configure_logs(log_level, log_format)
     if empty and nodes is not None:
-        raise ConfigError("an empty mesh has only voters", fix="leave out --nodes or --empty", item="--nodes")
+        raise ConfigError("an empty mesh has only voters", fix="omit --nodes or --empty", item="--nodes")
     members = empty_members(voters) if empty else demo_members(nodes or 2, voters)
     for_s = None if for_ is None else parse_duration(for_, "--for")
     live: Live | None = None
@@ -122,7 +124,10 @@ def _lines(summary: Summary) -> list[str]:
     ]
     if broker is not None:
         lines += [
-            f"{len(summary.refused)} refusals; leader {summary.leader.node} in term {summary.leader.term}",
+            (
+                f"{len(summary.refused)} denied actions; leader {summary.leader.node} in term"
+                f" {summary.leader.term}"
+            ),
             (
                 f"{broker.frames_seen} frames seen by the tap, plaintext found {broker.plaintext_found},"
                 f" control found {broker.control_found}"

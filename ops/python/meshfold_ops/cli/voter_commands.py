@@ -1,6 +1,4 @@
-"""`meshfold voter`: list, add, remove and replace voters, rebuild a lost majority,
-and set the grace period.
-"""
+"""`meshfold voter`: change the set of voters, recover from a lost majority, and set the grace period."""
 
 from __future__ import annotations
 
@@ -12,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from meshfold_mesh.protocol.voters import VOTER_GRACE, GracePeriod, SetGrace, VoterListing
-from meshfold_ops.cli.ask_all import exit_code
 from meshfold_ops.cli.members import PassphraseFile, root_lock
+from meshfold_ops.cli.missing_responses import exit_code
 from meshfold_ops.cli.options import AsJson, Invocation, on_mesh
 from meshfold_ops.cli.support import emit, parse_duration, say
 
@@ -25,16 +23,18 @@ from meshfold_mesh.base.files import read_named
 
 __all__ = ("PolicyFile", "app", "read_policy")
 
-app = typer.Typer(no_args_is_help=True, help="The voters, which keep the control log.")
+app = typer.Typer(no_args_is_help=True, help="Manage the voters, which replicate the control log.")
 
 Member = Annotated[str, typer.Argument(help="name of a running member")]
 Voter = Annotated[str, typer.Argument(help="name of a voter")]
-Wait = Annotated[str, typer.Option("--wait", help="how long a change may take")]
-KeyFile = Annotated[Path | None, typer.Option("--key-file", help="the key file of the root key")]
+Wait = Annotated[str, typer.Option("--wait", help="timeout for the change")]
+KeyFile = Annotated[Path | None, typer.Option("--key-file", help="key file that decrypts the root key")]
 
 
 def _lock(folder: Path, passphrase_file: Path | None, key_file: Path | None) -> RootLock:
-    """The lock of the root key. The mesh of `meshfold up` has its key file in its folder."""
+    """Return the secret that decrypts the root key.
+    `meshfold up` keeps its key file in the state directory.
+    """
     if passphrase_file is None and key_file is None and (folder / "root.key").exists():
         key_file = folder / "root.key"
     return root_lock(passphrase_file, key_file, new=False)
@@ -51,7 +51,7 @@ def _lines(listing: VoterListing) -> list[str]:
             for row in listing.voters
         ),
         f"{responding} of {len(voters)} voters respond; "
-        + (f"{spare} more may fail" if spare >= 0 else "that is no majority"),
+        + (f"{spare} more may fail" if spare >= 0 else "there is no quorum"),
     ]
 
 
@@ -70,17 +70,19 @@ def _change(
     assert chosen.authority_dir is not None
     root = AuthorityFolder.open(chosen.authority_dir).root(_lock(chosen.state_dir, passphrase_file, key_file))
 
-    async def work(node: Node) -> VoterListing:
+    async def operation(node: Node) -> VoterListing:
         await change(node.admin.voters(root, wait_s=wait_s, progress=say))
         return await node.admin.list_voters()
 
-    call.emit(dataclasses.replace(call, context=str(chosen.path)).run(work), _lines)
+    call.emit(dataclasses.replace(call, context=str(chosen.path)).run(operation), _lines)
 
 
 @app.command()
 @on_mesh
 def ls(call: Invocation) -> None:
-    """List the voters, and how many more may fail; exit code 1 if none leads.
+    """List the voters, and how many more failures the mesh tolerates.
+
+    Exits with 1 if there is no leader.
 
     Example: meshfold voter ls
     """
@@ -98,8 +100,9 @@ def add(
     key_file: KeyFile = None,
     wait: Wait = "60s",
 ) -> None:
-    """Make a running member a voter. It gets every key of the mesh, and an issuer.
-    Run it again to continue after a failure.
+    """Promote a running member to a voter.
+
+    The new voter receives all keys of the mesh, and an issuer. If the command fails, run it again to resume.
 
     Example: meshfold voter add hub-2 --key-file ./root.key
     """
@@ -115,7 +118,9 @@ def remove(
     key_file: KeyFile = None,
     wait: Wait = "60s",
 ) -> None:
-    """Make a voter an ordinary member. Every key is replaced, and its issuer is revoked a minute later.
+    """Demote a voter to an ordinary member.
+
+    All keys are rotated, and the voter's issuer is revoked a minute later.
 
     Example: meshfold voter remove hub-2 --key-file ./root.key
     """
@@ -132,7 +137,9 @@ def replace(
     key_file: KeyFile = None,
     wait: Wait = "60s",
 ) -> None:
-    """Add NEW as a voter, then remove OLD and retire it. This is for a voter whose machine or disk is lost.
+    """Replace a voter whose machine or disk is lost.
+
+    The command adds NEW as a voter, and then removes and retires OLD.
 
     Example: meshfold voter replace hub-2 hub-4 --key-file ./root.key
     """
@@ -141,11 +148,14 @@ def replace(
 
 @app.command()
 @on_mesh
-def grace(call: Invocation, period: Annotated[str | None, typer.Argument(help="15s to 30d")] = None) -> None:
+def grace(
+    call: Invocation,
+    period: Annotated[str | None, typer.Argument(help="new grace period, from 15s to 30d")] = None,
+) -> None:
     """Show or set how long routes keep working without a voter.
 
-    For that long a producer that hears no voter does not learn of revocations, so a revoked reader can still
-    read its events. A hostile server can cause this.
+    During this grace period, a producer that cannot reach a voter does not learn about revocations, so a
+    revoked reader can still read its events. A malicious NATS server can cause this situation.
 
     Example: meshfold voter grace 12h
     """
@@ -155,7 +165,7 @@ def grace(call: Invocation, period: Annotated[str | None, typer.Argument(help="1
     seconds = None if period is None else parse_duration(period, "PERIOD")
     grace_ms = None if seconds is None else check_grace(seconds)
 
-    async def work(node: Node) -> GracePeriod:
+    async def operation(node: Node) -> GracePeriod:
         if seconds is None:
             return GracePeriod(node.admin.policy.grace_ms / 1000)
         return await node.admin.change_policy(
@@ -163,7 +173,7 @@ def grace(call: Invocation, period: Annotated[str | None, typer.Argument(help="1
         )
 
     call.emit(
-        call.run(work),
+        call.run(operation),
         lambda grace: [f"routes keep working for {duration_text(int(grace.grace_s * 1000))} without a voter"],
     )
 
@@ -171,13 +181,13 @@ def grace(call: Invocation, period: Annotated[str | None, typer.Argument(help="1
 PolicyFile = Annotated[
     Path | None,
     typer.Option(
-        "--policy", help="the file `policy` of a trusted node that has seen more; keeps later revocations"
+        "--policy", help="`policy` file of a trusted node with a newer policy, to preserve later revocations"
     ),
 ]
 
 
 def read_policy(path: Path | None) -> bytes:
-    """The content of the file that `--policy` names; empty without the option."""
+    """Return the content of the `--policy` file, or empty bytes if the option is not given."""
     from meshfold_security.policy_record import RECORD_BYTES_MAX
 
     return b"" if path is None else read_named(path, RECORD_BYTES_MAX, "--policy")
@@ -185,19 +195,27 @@ def read_policy(path: Path | None) -> bytes:
 
 @app.command()
 def rebuild(
-    folder: Annotated[Path, typer.Option("--dir", help="folder of the stopped voter, or of its backup")],
+    folder: Annotated[
+        Path, typer.Option("--dir", help="state directory of the stopped voter, or a backup of it")
+    ],
     name: Annotated[
-        str | None, typer.Option("--name", help="the voter, if several run from the folder")
+        str | None, typer.Option("--name", help="name of the voter, if several run from the directory")
     ] = None,
     passphrase_file: PassphraseFile = None,
     key_file: KeyFile = None,
     policy: PolicyFile = None,
     yes: Annotated[
-        bool, typer.Option("--yes", help="do it; otherwise only say what may be lost, with exit code 1")
+        bool,
+        typer.Option(
+            "--yes",
+            help="perform the rebuild; without this option, only show what may be lost, and exit with 1",
+        ),
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """After a majority of the voters is lost for good: make this one the only voter, and retire the others.
+    """Recover from the permanent loss of a majority of the voters.
+
+    The given voter becomes the only voter, and all others are retired.
 
     Example: meshfold voter rebuild --dir ./hub-2 --key-file ./root.key --yes
     """
@@ -224,7 +242,7 @@ def rebuild(
                 f"{name} {'is' if yes else 'would be'} the only voter; retired:"
                 f" {', '.join(rebuilt.retired) or 'nobody'}"
             ),
-            f"its log ends at entry {rebuilt.last_index}. What was decided later may be lost:",
+            f"its log ends at entry {rebuilt.last_index}. Later changes may be lost:",
             *(f"- {line}" for line in rebuilding.MAY_BE_LOST),
             f"start it: meshfold node run --dir {folder}"
             if yes

@@ -1,4 +1,4 @@
-"""`meshfold why`: the causes of an event, as a tree of lines."""
+"""`meshfold why`: print the upstream lineage of an event as a tree."""
 
 from __future__ import annotations
 
@@ -13,44 +13,51 @@ import typer
 from meshfold_core.errors import ConfigError
 from meshfold_mesh.protocol.event_search import Effect, FoundLineage
 from meshfold_mesh.protocol.lineage import EVENTS_MAX, Cause
-from meshfold_ops.cli.ask_all import exit_code, unanswered
+from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
 
 __all__ = ("RETENTION_HINT", "cause_lines", "event_line", "silent_in", "why")
 
-#: Of more causes of the same kind in a row, only the first and the last are printed.
+#: If more consecutive causes than this are of the same kind, only the first and the last are printed.
 SAME_MAX: Final = 5
 RETENTION_HINT: Final = (
-    "a producer forgets all causes at a restart or takeover. By default it keeps those of its last 8"
-    " events; for more, call graph.flow.retain(route, history=1000)"
+    "a producer loses all causes when it restarts or fails over. By default it retains those of its last 8"
+    " events; to retain more, call graph.flow.retain(route, history=1000)"
 )
 
 
 @on_mesh
 def why(
     call: Invocation,
-    event: Annotated[str | None, typer.Argument(help="an event's id")] = None,
+    event: Annotated[str | None, typer.Argument(help="event id")] = None,
     route: Annotated[
-        str | None, typer.Option("--route", help="instead: the newest events of a route")
+        str | None, typer.Option("--route", help="instead of an id, select the newest events of this route")
     ] = None,
-    trace: Annotated[str | None, typer.Option("--trace", help="instead: those with this trace id")] = None,
+    trace: Annotated[
+        str | None, typer.Option("--trace", help="instead of an id, select the events with this trace id")
+    ] = None,
     correlation: Annotated[
-        str | None, typer.Option("--correlation", help="instead: those with this correlation id")
+        str | None,
+        typer.Option("--correlation", help="instead of an id, select the events with this correlation id"),
     ] = None,
-    limit: Annotated[int, typer.Option("--limit", min=1, max=EVENTS_MAX, help="how many of those")] = 20,
+    limit: Annotated[
+        int, typer.Option("--limit", min=1, max=EVENTS_MAX, help="maximum number of events to select")
+    ] = 20,
     jaeger: Annotated[
         str | None,
         typer.Option("--jaeger", envvar="MESHFOLD_JAEGER", help="URL of Jaeger, for a link to the trace"),
     ] = None,
 ) -> None:
-    """The causes of an event, across nodes; exit code 1 if it is unknown, or a node did not answer.
+    """Show the events that caused an event, across all nodes.
+
+    Exits with 1 if the event is unknown or a node does not respond.
 
     Example: meshfold why $(meshfold route latest hub/host/pressure --json | jq -r .id)
     """
     if (event is None) == (route is None and trace is None and correlation is None):
         raise ConfigError(
-            "which event is meant?",
-            fix="give either its id, or --route, --trace or --correlation",
+            "either an event id or a search option is required, but not both",
+            fix="pass an event id, or use --route, --trace or --correlation",
             item="event",
         )
     if event is None:
@@ -68,7 +75,7 @@ def why(
     link = [f"trace, if it was sampled: {url}"] if url else []
     call.emit(
         msgspec.to_builtins(tree) | {"trace_url": url},
-        lambda _: [*cause_lines(tree), *_retention_hint(tree), *unanswered(silent), *link],
+        lambda _: [*cause_lines(tree), *_retention_hint(tree), *no_response_lines(silent), *link],
     )
     raise typer.Exit(exit_code(silent, holds=tree.known))
 
@@ -79,11 +86,11 @@ def _show_search(call: Invocation, lineage: FoundLineage) -> NoReturn:
     trees = [tree for tree in lineage.events if tree.event not in causes]
     lines = [line for tree in trees for line in cause_lines(tree)]
     if lineage.more:
-        lines.insert(0, "(older events are left out; see --limit)")
+        lines.insert(0, "(older events are omitted; see --limit)")
     if not lineage.events:
         lines.append(f"no such event is retained, or it is not granted: {RETENTION_HINT}")
     silent = sorted(set(lineage.silent).union(*map(silent_in, lineage.events)))
-    call.emit(lineage, lambda _: [*lines, *unanswered(silent)])
+    call.emit(lineage, lambda _: [*lines, *no_response_lines(silent)])
     raise typer.Exit(exit_code(silent, holds=bool(lineage.events)))
 
 
@@ -105,7 +112,7 @@ def event_line(tree: Cause | Effect) -> str:
 
 
 def cause_lines(tree: Cause, indent: str = "") -> Iterator[str]:
-    """Yield a line for each event. Whatever is left out or unknown is named."""
+    """Yield a line for each event, and a remark wherever causes are omitted or unknown."""
     yield indent + event_line(tree)
     indent += "  "
     if not tree.known:
@@ -125,24 +132,24 @@ def cause_lines(tree: Cause, indent: str = "") -> Iterator[str]:
 
 def _why_unknown(tree: Cause) -> str:
     if tree.silent:
-        return "no answer"
+        return "no response"
     if tree.truncated:
         return "too deep; run `meshfold why` for this event"
-    # A node names no route to those who may not read it, and does not say whether it knows the event.
-    return "no node that could be asked retains it" + ("" if tree.route else ", or it is not granted")
+    # A node does not reveal the route, or whether it knows the event, to a user who may not read it.
+    return "no reachable node retains it" + ("" if tree.route else ", or it is not granted")
 
 
 def _retention_hint(tree: Cause) -> list[str]:
-    """Return a line that says how to keep more causes, if some may have been forgotten."""
-    return [RETENTION_HINT] if _has_forgotten(tree) else []
+    """Return advice on retaining more causes, if some may have been evicted."""
+    return [RETENTION_HINT] if _has_evicted_causes(tree) else []
 
 
-def _has_forgotten(tree: Cause) -> bool:
-    return not (tree.known or tree.silent or tree.truncated) or any(map(_has_forgotten, tree.causes))
+def _has_evicted_causes(tree: Cause) -> bool:
+    return not (tree.known or tree.silent or tree.truncated) or any(map(_has_evicted_causes, tree.causes))
 
 
 def silent_in(tree: Cause) -> set[str]:
-    """Return the nodes, with their errors, for lack of whose answers a part of the tree is unknown."""
+    """Return the nodes, with their errors, whose missing responses leave part of the tree unknown."""
     own: set[str] = set() if tree.known else set(tree.silent)
     return own.union(*map(silent_in, tree.causes))
 

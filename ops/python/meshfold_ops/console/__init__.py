@@ -1,3 +1,3 @@
-"""The web console of `meshfold ui`. The README of this folder explains its parts."""
+"""The web console that `meshfold ui` serves. The README in this directory explains its design."""
 
 __all__ = ()

@@ -1,7 +1,7 @@
-"""The HTTP interface: the files of the page for everybody, feeds and actions for sessions only.
+"""The HTTP API of the console.
 
-The session key travels in the Authorization header.
-A cookie would also be sent to every other server on this machine.
+Static files are public, while feeds and actions require a session. The session key is sent in the
+Authorization header, because a browser would also send a cookie to every other server on this machine.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Api:
                 Route("/api/actions/{name}", self._act, methods=["POST"]),
                 Mount("/", StaticFiles(directory=STATIC, html=True)),
             ],
-            middleware=[Middleware(_OwnPagesOnly)],
+            middleware=[Middleware(_SameOriginOnly)],
         )
 
     async def _login(self, request: Request) -> Response:
@@ -77,7 +77,7 @@ class Api:
         return JSONResponse({"key": key})
 
     def _admit(self, request: Request, known: Container[str]) -> tuple[str, str]:
-        """Return the name and the subject of a request of a session."""
+        """Authenticate a request, and return the name of its feed or action and its subject."""
         if not self._logins.knows(_bearer(request)):
             raise HTTPException(HTTPStatus.UNAUTHORIZED)
         if request.path_params["name"] not in known:
@@ -97,10 +97,8 @@ class Api:
             return JSONResponse({"error": str(error)}, status)
 
 
-class _OwnPagesOnly:
-    """Refuses requests that a page of another site has caused,
-    also if the name of that site leads to this machine.
-    """
+class _SameOriginOnly:
+    """Rejects cross-origin requests, including those that use DNS rebinding."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -116,7 +114,7 @@ class _OwnPagesOnly:
 
 
 def _is_loopback(url: str) -> bool:
-    """Any port counts, because a tunnel may have another one."""
+    """Return whether the host is a loopback address. The port is ignored, because a tunnel may change it."""
     try:
         host = urlsplit(url).hostname or ""
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
@@ -129,7 +127,7 @@ def _bearer(request: Request) -> str:
 
 
 async def _changes(documents: AsyncGenerator[Document]) -> AsyncGenerator[bytes]:
-    """Yield a line for each document, with the fields that changed or are gone. An error is the last line."""
+    """Yield a JSON line with the changed and removed fields of each document. An error ends the stream."""
     sent: dict[str, Any] = {}
     try:
         async with contextlib.aclosing(documents):

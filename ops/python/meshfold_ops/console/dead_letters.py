@@ -1,6 +1,6 @@
-"""The dead letters of consumers.
+"""The feeds and the action for dead letters.
 
-They are listed and redriven as the commands do it, so their nodes check the user's rights.
+They use the same queries as `meshfold consumer`, so the consumer's node checks the user's permissions.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from meshfold_core.model.address import Address
 from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.consumers import ConsumerKind, DeadLetterRow, ListedTask
+from meshfold_ops.console.poller import MeshPoller
 from meshfold_ops.console.subjects import parse_subject
-from meshfold_ops.console.survey import Survey
 from meshfold_ops.lookup.consumers import change_letters, find_consumer, listed_tasks, show_task
 
-__all__ = ("letter_feed", "letters_feed", "redrive")
+__all__ = ("dead_letter_feed", "dead_letters_feed", "redrive")
 
 PERIOD_S: Final = 2.0
-#: Tasks that are asked in one period.
+#: The maximum number of tasks to query in one period.
 HOLDERS_MAX: Final = 16
 
 
-class _Holder(Record, frozen=True):
+class _TaskRef(Record, frozen=True):
     """A task of a consumer."""
 
     kind: ConsumerKind
@@ -38,19 +38,19 @@ class _Holder(Record, frozen=True):
     route: str
 
     @classmethod
-    def of(cls, task: ListedTask) -> _Holder:
+    def of(cls, task: ListedTask) -> _TaskRef:
         route = next((Address.parse(read.route).short for read in task.progress.inputs), "")
         return cls(task.kind, task.node, task.name, task.task, task.failover, route)
 
 
 class _Choice(Record, frozen=True):
-    holder: _Holder
+    holder: _TaskRef
     #: None for all
     event: str | None
 
 
-class _Held(Record, frozen=True):
-    holder: _Holder
+class _TaskDeadLetters(Record, frozen=True):
+    holder: _TaskRef
     dead: int
     #: the newest first
     letters: list[DeadLetterRow]
@@ -58,8 +58,8 @@ class _Held(Record, frozen=True):
 
 
 class _Listing(Record, frozen=True):
-    holders: list[_Held]
-    #: further ones that have dead letters
+    holders: list[_TaskDeadLetters]
+    #: the number of additional tasks that have dead letters
     more: int
 
 
@@ -67,42 +67,44 @@ class _Count(Record, frozen=True):
     events: int
 
 
-async def letters_feed(node: Node, survey: Survey) -> AsyncGenerator[_Listing]:
+async def dead_letters_feed(node: Node, poller: MeshPoller) -> AsyncGenerator[_Listing]:
     """Yield the tasks that have dead letters, each with its newest ones. Raises as `NodeAdmin.query`."""
-    #: Asking again would only fill the audit log of the node.
-    refusals: dict[_Holder, str] = {}
+    #: Denied queries are not retried, because that would only fill the audit log of the node.
+    denials: dict[_TaskRef, str] = {}
 
-    async def ask(task: ListedTask, dead: int) -> _Held:
-        holder = _Holder.of(task)
-        if holder in refusals:
-            return _Held(holder, dead, [], refusals[holder])
-        if holder.node not in survey.reports():
-            return _Held(holder, dead, [], f"It has run on {holder.node}, which does not answer.")
+    async def fetch(task: ListedTask, dead: int) -> _TaskDeadLetters:
+        holder = _TaskRef.of(task)
+        if holder in denials:
+            return _TaskDeadLetters(holder, dead, [], denials[holder])
+        if holder.node not in poller.reports():
+            return _TaskDeadLetters(
+                holder, dead, [], f"The consumer last ran on {holder.node}, which does not respond."
+            )
         try:
             return await _held(node, task, dead)
         except MeshfoldError as error:
             if isinstance(error, GrantDenied):
-                refusals[holder] = str(error)
-            return _Held(holder, dead, [], str(error))
+                denials[holder] = str(error)
+            return _TaskDeadLetters(holder, dead, [], str(error))
 
     while True:
-        candidates = await _candidates(node, survey)
-        asked = await all_of(ask(*candidate) for candidate in candidates[:HOLDERS_MAX])
+        candidates = await _candidates(node, poller)
+        request = await all_of(fetch(*candidate) for candidate in candidates[:HOLDERS_MAX])
         holders = sorted(
-            (held for held in asked if held.dead), key=lambda held: (held.holder.node, held.holder.name)
+            (held for held in request if held.dead), key=lambda held: (held.holder.node, held.holder.name)
         )
         yield _Listing(holders, len(candidates[HOLDERS_MAX:]))
         await asyncio.sleep(PERIOD_S)
 
 
-async def _candidates(node: Node, survey: Survey) -> list[tuple[ListedTask, int]]:
-    """Return the tasks with dead letters, and their last known number, the highest first.
+async def _candidates(node: Node, poller: MeshPoller) -> list[tuple[ListedTask, int]]:
+    """Return the tasks that have dead letters, with their last known counts, highest first.
 
-    The voters learn that number late.
+    Counts from the nodes' reports take precedence, because the voters receive them late.
     """
     reported = {
         (name, row.consumer, row.task, row.failover): row.gauges.get("dead_letters", 0)
-        for name, report in survey.reports().items()
+        for name, report in poller.reports().items()
         for row in report.tasks
     }
     counts = [
@@ -112,20 +114,22 @@ async def _candidates(node: Node, survey: Survey) -> list[tuple[ListedTask, int]
     return sorted((count for count in counts if count[1]), key=lambda count: -count[1])
 
 
-async def _held(node: Node, task: ListedTask, dead: int, event: str = "") -> _Held:
+async def _held(node: Node, task: ListedTask, dead: int, event: str = "") -> _TaskDeadLetters:
     if (running := await show_task(node, task, event)) is None:
-        return _Held(_Holder.of(task), dead, [], "It does not run. Start it to see them.")
-    return _Held(_Holder.of(task), running.progress.dead, running.letters[::-1])
+        return _TaskDeadLetters(
+            _TaskRef.of(task), dead, [], "The consumer is not running. Start it to see its dead letters."
+        )
+    return _TaskDeadLetters(_TaskRef.of(task), running.progress.dead, running.letters[::-1])
 
 
-async def _find(node: Node, holder: _Holder) -> list[ListedTask]:
+async def _find(node: Node, holder: _TaskRef) -> list[ListedTask]:
     tasks = await find_consumer(node, holder.name, "" if holder.failover else holder.node)
     if not (tasks := [task for task in tasks if task.task == holder.task]):
         raise ConfigError(f"{holder.name} has no task {holder.task:.20}", item=holder.name)
     return tasks
 
 
-async def letter_feed(node: Node, subject: str) -> AsyncGenerator[_Held]:
+async def dead_letter_feed(node: Node, subject: str) -> AsyncGenerator[_TaskDeadLetters]:
     """Yield one dead letter with its value. Raises as `NodeAdmin.query`."""
     choice = parse_subject(subject, _Choice)
     (task,) = await _find(node, choice.holder)
@@ -133,9 +137,9 @@ async def letter_feed(node: Node, subject: str) -> AsyncGenerator[_Held]:
 
 
 async def redrive(node: Node, subject: str) -> _Count:
-    """Deliver one dead letter again, or all of a task. Raises as `NodeAdmin.query`.
+    """Redrive one dead letter, or all dead letters of a task. Raises the errors of `NodeAdmin.query`.
 
-    :raises ConfigError: if none was
+    :raises ConfigError: if no dead letter was redriven
     """
     choice = parse_subject(subject, _Choice)
     events = None if choice.event is None else [choice.event]

@@ -1,6 +1,6 @@
-"""`Envelope`: the chart of any number of events, in bounded memory.
+"""Downsamples any number of events for a chart, in bounded memory.
 
-It keeps extremes, so that no spike gets lost.
+Each time bucket keeps its minimum and maximum, so that spikes stay visible.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from meshfold_ops.console.event_rows import FIELDS_MAX, Point
 
 __all__ = ("ALL_KEYS", "Envelope")
 
-#: Spans of time with events. With one more, all become twice as long.
+#: The maximum number of time buckets. When it is exceeded, the bucket width doubles.
 SPANS_MAX: Final = 256
-#: Keys that get a line of their own. With one more, all share the line `ALL_KEYS`.
+#: The maximum number of keys with their own series. Beyond it, all keys share the series `ALL_KEYS`.
 LINES_MAX: Final = 6
 ALL_KEYS: Final = "all keys"
 
@@ -23,9 +23,9 @@ _Sample = tuple[float, float]
 
 
 class Envelope:
-    """The lowest and the highest number of each key and field, in each span of time.
+    """The minimum and maximum of each key and field, per time bucket.
 
-    Events may come in any order.
+    Events can be added in any order.
     """
 
     def __init__(self) -> None:
@@ -35,7 +35,7 @@ class Envelope:
         self._fields: dict[str, None] = {}
 
     def add(self, point: Point) -> None:
-        """Take the numbers of an event."""
+        """Add the numeric fields of an event."""
         time_ms, key, numbers = point
         if not numbers:
             return

@@ -1,4 +1,4 @@
-"""Events as pages show them: as rows of a table with a cell for each field, and as points of a chart."""
+"""Converts events to table rows, with one cell per field, and to chart points."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Point = tuple[float, str | None, dict[str, float]]
 FIELDS_MAX: Final = 24
 VALUE_BYTES_MAX: Final = 16 * 1024
 CELL_CHARS_MAX: Final = 400
-#: The first rows of a table that get a picture.
+#: The number of rows at the top of a table that get an image preview.
 PICTURES_MAX: Final = 4
 
 
@@ -31,8 +31,8 @@ class EventRow(Record, frozen=True):
     id: str
     key: str | None
     time_ms: float
-    #: the name and the text of each field. Nested ones have dotted names,
-    #: and a value that is no record is `value`
+    #: the name and formatted value of each field. Nested fields have dotted names, and a scalar is named
+    #: `value`
     cells: list[tuple[str, str]]
     #: fields beyond `FIELDS_MAX`
     more_fields: int
@@ -54,7 +54,7 @@ def point_of(event: Event[Any]) -> Point:
 
 
 def _short(name: str) -> str:
-    """The end of a dotted name is what tells it from its neighbours."""
+    """Truncate a dotted name at its start, because the end distinguishes it from its siblings."""
     return name if len(name) <= CELL_CHARS_MAX else "…" + name[-CELL_CHARS_MAX:]
 
 
@@ -80,7 +80,10 @@ def _fields(value: Any, path: str) -> Iterator[tuple[str, Any]]:
 
 
 def _cell(item: object) -> str:
-    """Numbers are text, too, because a browser would round integers beyond 53 bits."""
+    """Format a value as a string.
+
+    This includes numbers, because JavaScript rounds integers beyond 53 bits.
+    """
     text = (
         item if isinstance(item, str) else msgspec.json.format(msgspec.json.encode(item), indent=0).decode()
     )

@@ -1,4 +1,7 @@
-"""The exceptions of all nodes. A node is asked for them only when its report counts new ones."""
+"""The feed of exceptions from all nodes.
+
+A node is queried only when the counters in its report show new exceptions.
+"""
 
 from __future__ import annotations
 
@@ -12,42 +15,42 @@ from meshfold_core.errors import GrantDenied, MeshfoldError
 from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.call import NOTHING, Record
 from meshfold_mesh.protocol.node_queries import EXCEPTIONS, ExceptionRow
-from meshfold_ops.console.survey import SLOW_S, Survey
+from meshfold_ops.console.poller import SLOW_S, MeshPoller
 
 __all__ = ("exceptions_feed",)
 
-ASKED_AT_ONCE: Final = 8
+CONCURRENT_QUERIES: Final = 8
 
 
-class _OfNode(Record, frozen=True):
-    #: the counters of the report that the answer belongs to. Empty if the node has to be asked again
+class _NodeExceptions(Record, frozen=True):
+    #: the counters of the report that this response belongs to; empty if the query must be retried
     counted: tuple[object, ...]
     at: float
     rows: Sequence[ExceptionRow] = ()
     error: str = ""
-    #: whether the user may not see them. Asking again would only fill the node's audit log
+    #: whether access was denied. The query is not retried, because that would only fill the audit log
     withheld: bool = False
 
 
-async def exceptions_feed(node: Node, survey: Survey) -> AsyncGenerator[dict[str, Record | float]]:
+async def exceptions_feed(node: Node, poller: MeshPoller) -> AsyncGenerator[dict[str, Record | float]]:
     """Yield the part `node/NAME` for each node with exceptions, and in `unasked` how many more there are."""
-    known: dict[str, _OfNode] = {}
+    known: dict[str, _NodeExceptions] = {}
 
-    async def ask(name: str, counted: tuple[object, ...]) -> None:
+    async def fetch(name: str, counted: tuple[object, ...]) -> None:
         at = time.monotonic()
         try:
-            known[name] = _OfNode(
+            known[name] = _NodeExceptions(
                 counted, at, (await node.admin.query(EXCEPTIONS, NOTHING, node=name)).exceptions
             )
         except GrantDenied:
-            known[name] = _OfNode(counted, at, withheld=True)
+            known[name] = _NodeExceptions(counted, at, withheld=True)
         except MeshfoldError as error:
-            known[name] = _OfNode((), at, error=str(error))
+            known[name] = _NodeExceptions((), at, error=str(error))
 
     while True:
         counters = {
             name: (report.incarnation, report.exceptions, report.failures)
-            for name, report in survey.reports().items()
+            for name, report in poller.reports().items()
             if report.exceptions or report.failures
         }
         known = {name: part for name, part in known.items() if name in counters}
@@ -58,7 +61,7 @@ async def exceptions_feed(node: Node, survey: Survey) -> AsyncGenerator[dict[str
             *(name for name in counters if name not in known),
             *sorted(changed, key=lambda name: known[name].at),
         ]
-        await all_of(ask(name, counters[name]) for name in due[:ASKED_AT_ONCE])
+        await all_of(fetch(name, counters[name]) for name in due[:CONCURRENT_QUERIES])
         yield {
             **{f"node/{name}": part for name, part in known.items()},
             "unasked": len(counters) - len(known),

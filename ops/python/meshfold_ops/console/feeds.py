@@ -1,6 +1,6 @@
-"""What pages can ask for and do.
+"""The feeds that pages can subscribe to, and the actions that they can trigger.
 
-All of it is a query of the mesh, which the answering node checks against the user's grants.
+Each one is a query to the mesh, which the responding node checks against the user's grants.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from meshfold_mesh.protocol.links import LINK_SHOW, SiteQuery
 from meshfold_mesh.protocol.node_queries import GRAPH, REFUSALS, GraphQueryRequest, RecentDenials
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.protocol.traces import TraceQuery
-from meshfold_ops.console.dead_letters import letter_feed, letters_feed, redrive
+from meshfold_ops.console.dead_letters import dead_letter_feed, dead_letters_feed, redrive
 from meshfold_ops.console.exceptions_feed import exceptions_feed
 from meshfold_ops.console.history_feed import history_feed
+from meshfold_ops.console.poller import MeshPoller
 from meshfold_ops.console.route_feed import RouteFeed
 from meshfold_ops.console.rules_feed import rules_feed
-from meshfold_ops.console.schedule import STEP_S, next_step, pause_after
-from meshfold_ops.console.survey import Survey
+from meshfold_ops.console.schedule import STEP_S, interval_after, next_step
 from meshfold_ops.lookup.grants import revoke_grant
 from meshfold_ops.lookup.graph_rows import wiring_rows
 from meshfold_ops.lookup.links import list_links
@@ -54,51 +54,53 @@ class _WhyWithTrace(_Why, frozen=True):
     trace: MeshTrace
 
 
-class _Refusals(Record, frozen=True):
+class _Denials(Record, frozen=True):
     answers: dict[str, RecentDenials]
     silent: tuple[str, ...]
 
 
-def feeds_of(node: Node, survey: Survey) -> dict[str, Feed]:
+def feeds_of(node: Node, poller: MeshPoller) -> dict[str, Feed]:
     """Return the feeds by name."""
     return {
-        "mesh": lambda _: _mesh(survey),
-        "watch": partial(_watch, survey),
+        "mesh": lambda _: _mesh(poller),
+        "watch": partial(_watch, poller),
         "route": RouteFeed(node),
         "history": partial(history_feed, node),
-        "exceptions": lambda _: exceptions_feed(node, survey),
-        "letters": lambda _: letters_feed(node, survey),
-        "letter": partial(letter_feed, node),
+        "exceptions": lambda _: exceptions_feed(node, poller),
+        "letters": lambda _: dead_letters_feed(node, poller),
+        "letter": partial(dead_letter_feed, node),
         "rules": lambda _: rules_feed(node),
         "sites": lambda _: _every(2.0, partial(list_links, node)),
         "link": lambda subject: _every(2.0, partial(_link, node, subject)),
         "credit": lambda subject: _every(1.0, partial(_credit, node, subject)),
         "why": partial(_why, node),
         "grants": lambda _: _every(3.0, lambda: node.admin.query(GRANT_LIST, NOTHING)),
-        "refusals": lambda _: _every(5.0, partial(_refusals, node)),
+        "denials": lambda _: _every(5.0, partial(_denials, node)),
         "graph": lambda name: _every(STEP_S, partial(_graph, node, name)),
     }
 
 
-async def _every(seconds: float, ask: Callable[[], Awaitable[msgspec.Struct]]) -> AsyncGenerator[Document]:
+async def _every(seconds: float, fetch: Callable[[], Awaitable[msgspec.Struct]]) -> AsyncGenerator[Document]:
     while True:
-        document = await ask()
+        document = await fetch()
         yield document
         await asyncio.sleep(
-            max(seconds, pause_after(len(document.rows) if isinstance(document, QueryResponse) else 0))
+            max(seconds, interval_after(len(document.rows) if isinstance(document, QueryResponse) else 0))
         )
 
 
-async def _mesh(survey: Survey) -> AsyncGenerator[Document]:
+async def _mesh(poller: MeshPoller) -> AsyncGenerator[Document]:
     while True:
-        survey.step()
-        yield {**survey.parts, "now": time.monotonic()}
+        poller.step()
+        yield {**poller.parts, "now": time.monotonic()}
         await next_step()
 
 
-async def _watch(survey: Survey, subjects: str) -> AsyncGenerator[Document]:
-    """This feed ends at once, because a browser opens only six connections to a server."""
-    survey.watch(subjects.split())
+async def _watch(poller: MeshPoller, subjects: str) -> AsyncGenerator[Document]:
+    """Record what a page shows, and end immediately,
+    because browsers allow only six connections per server.
+    """
+    poller.watch(subjects.split())
     yield NOTHING
 
 
@@ -114,9 +116,9 @@ async def _link(node: Node, subject: str) -> LinkReport:
     return await node.admin.query(LINK_SHOW, SiteQuery(site), node=runner)
 
 
-async def _refusals(node: Node) -> _Refusals:
-    everyone = await node.admin.query_all(REFUSALS, NOTHING)
-    return _Refusals(everyone.answers, everyone.silent)
+async def _denials(node: Node) -> _Denials:
+    responses = await node.admin.query_all(REFUSALS, NOTHING)
+    return _Denials(responses.answers, responses.silent)
 
 
 async def _why(node: Node, event: str) -> AsyncGenerator[Document]:
@@ -127,10 +129,12 @@ async def _why(node: Node, event: str) -> AsyncGenerator[Document]:
 
 async def _graph(node: Node, name: str) -> QueryResponse:
     report = await node.admin.query(REPORT, ReportQuery(elections=False), node=name)
-    return QueryResponse(await wiring_rows(lambda asked: node.admin.query(GRAPH, asked, node=name), report))
+    return QueryResponse(
+        await wiring_rows(lambda request: node.admin.query(GRAPH, request, node=name), report)
+    )
 
 
-#: The changes that a page can ask for. The node that makes one refuses it to a user without the right.
+#: The actions that a page can trigger. The node that performs one checks the user's permission.
 ACTIONS: Final[dict[str, Callable[[Node, str], Awaitable[Record]]]] = {
     "redrive": redrive,
     "revoke": revoke_grant,

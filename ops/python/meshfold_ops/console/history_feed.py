@@ -1,6 +1,6 @@
-"""The history of a stored route.
+"""The feed for the history of a durable route.
 
-All of it is read, but only the newest events and the envelope of the numbers are kept.
+It reads the whole time range, but keeps only the newest events and a downsampled chart, so memory is bounded.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class _Span(Record, frozen=True):
 
 
 class _Progress(Record, frozen=True):
-    #: the events of the span so far, and the share of the store that is read
+    #: the number of events in the range so far, and the fraction of the store that has been read
     events: int
     share: float
 
@@ -61,7 +61,7 @@ class _Digest:
             push = heapq.heappush if len(self.newest) < ROWS_MAX else heapq.heappushpop
             push(self.newest, (event.time, place, event))
         self.progress = _Progress(self.progress.events + len(events), share)
-        # The other pages go on meanwhile.
+        # Yield to the event loop, so that the other feeds keep updating.
         await asyncio.sleep(0)
 
 

@@ -1,4 +1,7 @@
-"""The socket of the console. It is opened first, so that a command fails before it joins or starts a mesh."""
+"""The listening socket of the console.
+
+Commands open it first, so that an unusable address fails before they join or start a mesh.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ __all__ = ("listen_on",)
 
 
 def listen_on(address: str) -> socket.socket:
-    """Listen on `host:port`. Port 0 takes a free port.
+    """Listen on `host:port`. Port 0 selects a free port.
 
     :raises ConfigError: if the address cannot be used or is not on loopback,
         or the web server is not installed

@@ -1,4 +1,4 @@
-"""One-time links, and the sessions that browsers get for them."""
+"""One-time login links, and the browser sessions that they create."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 
 __all__ = ("Logins",)
 
-#: One more login ends the oldest session.
+#: The maximum number of sessions. Another login evicts the oldest one.
 SESSIONS_MAX: Final = 64
 
 
@@ -38,5 +38,5 @@ class Logins:
 
 
 def _digest(secret: str) -> bytes:
-    """Secrets are compared by their digests, so that the time of a comparison says nothing about them."""
+    """Hash a secret before it is compared, so that timing reveals nothing about it."""
     return hashlib.sha256(secret.encode()).digest()

@@ -1,6 +1,6 @@
-"""What the survey sends to the pages.
+"""The structs that the poller sends to the pages.
 
-`at` is when a node was asked, in seconds of the console's monotonic clock.
+Each `at` field is the time at which the node was queried, in seconds on the console's monotonic clock.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ __all__ = (
     "FlowPart",
     "LinksPart",
     "MeshPart",
+    "PolledPart",
     "SitePart",
     "StatusPart",
     "StoredPart",
-    "SurveyPart",
     "TotalsPart",
     "site_of",
 )
 
-#: A link reports counts, and they rise in steps. Rates are averages over this many answers.
+#: The counters of a link rise in steps, so rates are averaged over this many samples.
 SAMPLES_MAX: Final = 10
 
 
@@ -63,7 +63,7 @@ class StatusPart(Record, frozen=True, kw_only=True):
 
 
 class TotalsPart(FlowTotals, frozen=True, kw_only=True):
-    """The sums of a node, the number of routes that it shares, and the first routes with a backlog."""
+    """The totals of a node, the number of routes that it shares, and the first routes with a backlog."""
 
     shared: int
     waiting: list[str]
@@ -87,7 +87,7 @@ class CatalogPart(Record, frozen=True):
 
 
 class StoredPart(Record, frozen=True):
-    """The durable routes, each with its secrecy. The voters know them, also while their owners are off."""
+    """The durable routes with their secrecy. The voters know them even while their owners are offline."""
 
     routes: dict[str, str]
 
@@ -96,25 +96,25 @@ class SitePart(Record, frozen=True, kw_only=True):
     """Another site, as the node that runs the links reports it."""
 
     link: LinkSummary
-    #: the last counts of both directions with their times, and the events per second that follow.
-    #: The first answer has none
+    #: the recent counts of both directions with their times, and the resulting events per second. There are
+    #: no rates after the first sample
     samples: list[tuple[float, dict[str, int]]]
     rates: dict[str, float]
 
 
 class LinksPart(Record, frozen=True):
-    """The other sites, and routes that leave for them."""
+    """The other sites, and the routes that are sent to them."""
 
     sites: list[SitePart]
     leaving: list[str]
     at: float
 
 
-SurveyPart: TypeAlias = MeshPart | StatusPart | TotalsPart | FlowPart | CatalogPart | StoredPart | LinksPart
+PolledPart: TypeAlias = MeshPart | StatusPart | TotalsPart | FlowPart | CatalogPart | StoredPart | LinksPart
 
 
 def site_of(link: LinkSummary, before: SitePart | None, now: float) -> SitePart:
-    """Return the part for a link whose node has answered `now`."""
+    """Return the part for a link whose node responded at `now`."""
     counts = {"in": link.incoming.delivered, "out": link.outgoing.delivered}
     samples = [*(before.samples if before else ()), (now, counts)][-SAMPLES_MAX:]
     begun, first = samples[0]

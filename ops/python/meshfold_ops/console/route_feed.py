@@ -1,4 +1,7 @@
-"""The values of a route. The console reads a route like any node, but only while a page shows it."""
+"""The feed for the live values of a route.
+
+The console reads a route like any other node, but only while a page shows it.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +25,9 @@ from meshfold_ops.lookup.routes import LOAD_S, ReadArguments, find_route
 __all__ = ("RouteFeed",)
 
 KEYS_MAX: Final = 100
-#: Events in one update. The chart of a faster route shows the newest, and says how many it left out.
+#: The maximum number of chart points per update. A faster route shows the newest, and counts the rest.
 POINTS_MAX: Final = 200
-#: Events that are kept, so that their causes are still known when somebody asks.
+#: The number of events to retain, so that their causes are still known when the user opens them.
 RETAINED_EVENTS: Final = 2000
 RETAINED_BYTES: Final = 4 * 1024 * 1024
 #: Rows of the table of recent events.
@@ -51,8 +54,7 @@ class RouteFeed:
         self._options: dict[str, tuple[Route[Any], ReadArguments]] = {}
 
     async def __call__(self, text: str) -> AsyncGenerator[_Values]:
-        """Yield the last events, the latest value of each key,
-        and the numbers in the events since the last update.
+        """Yield the recent events, the latest value of each key, and the chart points since the last update.
 
         :raises GrantDenied: as soon as no grant opens the route
         :raises ConfigError: if there is no such route

@@ -1,4 +1,4 @@
-"""The rules in force and the revisions before them, each with what it has changed."""
+"""The feed for the current rules and their earlier revisions, each with its diff."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Chooses the queries of each update: a few for what pages show, and one for everything else.
+"""Schedules the queries of the poller.
 
-So the cost does not grow with the mesh. If more is due, all periods stretch by the same factor.
+Each update sends a few queries for what pages currently show, and one for everything else, so the load does
+not grow with the mesh. If more queries are due, all intervals stretch by the same factor.
 """
 
 from __future__ import annotations
@@ -11,15 +12,15 @@ import time
 from collections.abc import Collection, Mapping
 from typing import Final
 
-__all__ = ("PERIODS_S", "STEP_S", "Part", "Schedule", "next_step", "pause_after")
+__all__ = ("PERIODS_S", "STEP_S", "Part", "Schedule", "interval_after", "next_step")
 
-#: The kind of an answer, and the node that gives it.
+#: The kind of a query, and the node to which it is sent.
 Part = tuple[str, str]
 
 STEP_S: Final = 0.2
 WATCHED_PER_STEP: Final = 2
-#: Seconds between the queries for a part that no page shows.
-#: `flow` and `catalog` are also asked for when the totals show new routes.
+#: Seconds between queries for a part that no page shows. `flow` and `catalog` are also queried when the
+#: totals show new routes.
 PERIODS_S: Final = {"totals": 2.0, "status": 3.0, "flow": 10.0, "catalog": 10.0, "link": 2.0}
 #: Rows that one node computes for a page in a second, at most.
 ROWS_PER_S: Final = 1000
@@ -30,27 +31,27 @@ async def next_step() -> None:
     await asyncio.sleep(STEP_S - time.monotonic() % STEP_S)
 
 
-def pause_after(rows: int) -> float:
-    """Return the seconds until a node is asked again, after it has computed so many rows."""
+def interval_after(rows: int) -> float:
+    """Return the seconds to wait before querying a node again, after it computed this many rows."""
     return max(STEP_S, rows / ROWS_PER_S)
 
 
 class Schedule:
-    """Knows when each part was asked for. Times are seconds of the monotonic clock."""
+    """Tracks when each part was last queried, in seconds on the monotonic clock."""
 
     def __init__(self) -> None:
         self.asked: dict[Part, float] = {}
 
     def expire(self, part: Part) -> None:
-        """Ask for a part soon, because it has changed.
+        """Query a part sooner, because it has changed.
 
-        A node that always changes cannot keep the others from their turn.
+        Its priority rises by a bounded amount, so a node that changes constantly cannot starve the others.
         """
         if part in self.asked:
             self.asked[part] -= 4 * PERIODS_S[part[0]]
 
     def due(self, now: float, watched: Mapping[Part, float], busy: Collection[Part]) -> list[Part]:
-        """Return the parts to ask for in this update.
+        """Return the parts to query in this update.
 
         :param watched: the parts that pages show, with their periods
         :param busy: the parts whose last query is still open

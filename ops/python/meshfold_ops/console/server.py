@@ -13,7 +13,7 @@ from meshfold_mesh.node import Node
 from meshfold_ops.console.api import HEADERS, Api
 from meshfold_ops.console.feeds import feeds_of
 from meshfold_ops.console.logins import Logins
-from meshfold_ops.console.survey import Survey
+from meshfold_ops.console.poller import MeshPoller
 
 __all__ = ("serve",)
 
@@ -30,10 +30,10 @@ async def serve(node: Node, listener: socket.socket, on_link: Callable[[str], No
     """
     logins = Logins()
     scope = Scope("console")
-    survey = Survey(node, scope.child("survey"))
+    poller = MeshPoller(node, scope.child("poller"))
     host, port = listener.getsockname()[:2]
     prefix = f"http://{f'[{host}]' if ':' in host else host}:{port}/#/login/"
-    api = Api(node, feeds_of(node, survey), logins, lambda: on_link(prefix + logins.token))
+    api = Api(node, feeds_of(node, poller), logins, lambda: on_link(prefix + logins.token))
     async with scope:
         # No grace period: the feeds of the pages never end.
         serve_asgi(

@@ -1,4 +1,4 @@
-"""The subject of a feed or an action, if it has several parts."""
+"""Parses the JSON subject of a feed or an action that takes several arguments."""
 
 from __future__ import annotations
 
@@ -21,4 +21,4 @@ def parse_subject(subject: str, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(subject, type=kind)
     except msgspec.DecodeError as error:
-        raise ConfigError(f"the request is invalid: {error}", fix="load the page again", item="of") from None
+        raise ConfigError(f"the request is invalid: {error}", fix="reload the page", item="of") from None

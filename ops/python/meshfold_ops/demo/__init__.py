@@ -1,3 +1,3 @@
-"""`meshfold up`: a whole mesh on this machine, as a demonstration."""
+"""The implementation of `meshfold up`, which runs a complete demo mesh on this machine."""
 
 __all__ = ()

@@ -1,7 +1,7 @@
-"""`DemoMesh`: the processes of `meshfold up`. Each is restarted once.
+"""Starts, restarts and stops the processes of `meshfold up`.
 
-Start: server, wire tap, context, the voters (the hub is one), further members, outsider.
-An empty mesh has no wire tap.
+The start order is the NATS server, the wire tap, the context, the voters (including the hub), the other
+members, and the outsider. An empty mesh has no wire tap. Each process is restarted at most once.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_ops.demo.members import UpMembers
 from meshfold_ops.demo.node_process import NodeProcess
 from meshfold_ops.demo.stale_state import PREFIX, remove_stale
-from meshfold_ops.demo.summary import Refused
+from meshfold_ops.demo.summary import DeniedAction
 from meshfold_ops.demo.wire_tap import WireTap
 
 __all__ = ("DemoMesh", "Stopped")
 
 
 class Stopped(Exception):
-    """Stopped before every node was ready."""
+    """The mesh was stopped before all nodes were ready."""
 
 
 class DemoMesh:
-    """A server, the wire tap before it, and a process for each node.
+    """A NATS server, the wire tap in front of it, and one process per node.
 
-    :param folder: for their state; None makes a temporary one
+    :param folder: the state directory; None creates a temporary one
     :param sync_interval: as for `LocalMesh`
     :param say: prints a message
     :param stop: once it is set, nothing is started any more
@@ -70,8 +70,8 @@ class DemoMesh:
         self.tap = WireTap(sealed, self._marks["heartbeat"]) if members.is_demo else None
         self._mesh = LocalMesh(self._folder, voters=self._voters, sync_interval=sync_interval)
         self.children: dict[str, NodeProcess] = {}
-        #: what the outsider was refused
-        self.refused: list[Refused] = []
+        #: the actions of the outsider that were denied
+        self.refused: list[DeniedAction] = []
         self._died: set[str] = set()
         #: whether a process has died twice
         self.failed = False
@@ -111,35 +111,37 @@ class DemoMesh:
         for child in self.children.values():
             await self._or_stop(child.wait_ready())
 
-    async def _or_stop(self, work: Awaitable[None]) -> None:
-        """Wait for the work. Raise `Stopped` if `up` is stopped before."""
-        await first_of(self._stop.wait(), work)
+    async def _or_stop(self, operation: Awaitable[None]) -> None:
+        """Wait for an operation, and raise `Stopped` if the mesh is stopped first."""
+        await first_of(self._stop.wait(), operation)
         if self._stop.is_set():
             raise Stopped
 
     def _on_message(self, message: dict[str, Any]) -> None:
         if message["event"] == "refused":
-            self.refused.append(msgspec.convert(message, Refused))
+            self.refused.append(msgspec.convert(message, DeniedAction))
 
     async def repair(self) -> None:
-        """Restart processes that have ended, once each."""
+        """Restart processes that have exited, at most once each."""
         if self._mesh.server is not None and not self._mesh.server.alive and self._may_restart("the server"):
             try:
                 port = self._mesh.restart_server()
                 if self.tap is not None:
                     self.tap.target_port = port
             except MeshfoldError as error:
-                self._say(f"the server died a second time, while it was restarted: giving up ({error})")
+                self._say(f"the server died a second time, while it was restarted: shutting down ({error})")
                 self.failed = True
         for child in self.children.values():
             if not (child.alive or self.failed or self._stop.is_set()) and self._may_restart(child.name):
                 await child.start()
 
     def _may_restart(self, name: str) -> bool:
-        """Report that a process died. Its second death ends the run."""
+        """Report that a process died, and return whether to restart it. A second crash fails the run."""
         self.failed = name in self._died
         self._died.add(name)
-        self._say(f"{name} died a second time: giving up" if self.failed else f"{name} died: restarting it")
+        self._say(
+            f"{name} died a second time: shutting down" if self.failed else f"{name} died: restarting it"
+        )
         return not self.failed
 
     async def close(self) -> None:

@@ -17,14 +17,15 @@ class UpMembers(NamedTuple):
 
     names: tuple[str, ...]
     voters: tuple[str, ...]
-    #: whether they show the demonstration. Otherwise they only vote
+    #: whether the nodes run the demo. Otherwise they are only voters
     is_demo: bool
 
 
 def demo_members(nodes: int, voters: int | None) -> UpMembers:
-    """Return the nodes of the demonstration.
+    """Return the nodes of the demo.
 
-    By default three vote, or one of two members: the hub first, and the edge last.
+    By default there are three voters, or one if there are only two nodes. The hub becomes a voter first, and
+    the edge last.
 
     :raises ConfigError: if more voters are wanted than there are members
     """
@@ -32,7 +33,7 @@ def demo_members(nodes: int, voters: int | None) -> UpMembers:
     if count > nodes:
         raise ConfigError(
             f"{count} voters of {nodes} nodes",
-            fix=f"add --nodes {count}, or take fewer voters",
+            fix=f"add --nodes {count}, or use fewer voters",
             item="--voters",
         )
     readers = [f"node-{number}" for number in range(3, nodes + 1)]
@@ -45,6 +46,6 @@ def empty_members(voters: int | None) -> UpMembers:
     :raises ConfigError: for another number than 1, 3, 5 or 7
     """
     if voters not in (None, 1, 3, 5, 7):
-        raise ConfigError(f"a mesh cannot have {voters} voters", fix="take 1, 3, 5 or 7", item="--voters")
+        raise ConfigError(f"a mesh cannot have {voters} voters", fix="use 1, 3, 5 or 7", item="--voters")
     names = ("hub", *(f"hub-{number}" for number in range(2, (voters or 1) + 1)))
     return UpMembers(names, names, is_demo=False)

@@ -22,7 +22,7 @@ def _registers() -> bytes:
     return load[2:] + load[:2] + struct.pack(">h", round(615 + 20 * math.sin(time.time() / 30)))
 
 
-def _answer(request: bytes) -> bytes:
+def _response(request: bytes) -> bytes:
     if len(request) != 5 or request[0] != _READ_HOLDING:
         return bytes((request[0] | 0x80, 1))
     first, count = struct.unpack(">HH", request[1:])
@@ -34,19 +34,19 @@ async def _serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> 
     with contextlib.suppress(EOFError, OSError), contextlib.closing(writer):
         while True:
             number, _, size, unit = struct.unpack(">HHHB", await reader.readexactly(7))
-            answer = _answer(await reader.readexactly(max(size - 1, 1)))
-            writer.write(struct.pack(">HHHB", number, 0, len(answer) + 1, unit) + answer)
+            response = _response(await reader.readexactly(max(size - 1, 1)))
+            writer.write(struct.pack(">HHHB", number, 0, len(response) + 1, unit) + response)
             await writer.drain()
 
 
 async def _main(port: int) -> None:
     async with await asyncio.start_server(_serve, "127.0.0.1", port) as server:
-        sys.stdout.write(f"a press answers on 127.0.0.1:{port}\n")
+        sys.stdout.write(f"a press listens on 127.0.0.1:{port}\n")
         sys.stdout.flush()
         await server.serve_forever()
 
 
 def main() -> None:
-    """Serve on the port that the command line names, until Ctrl-C."""
+    """Serve on the port that is given on the command line, until Ctrl-C."""
     with contextlib.suppress(KeyboardInterrupt):
         asyncio.run(_main(int(sys.argv[1]) if sys.argv[1:] else PORT))

@@ -1,7 +1,7 @@
-"""The program of the node processes of `up`: `python -m meshfold_ops.demo.node_main NAME CONTEXT [MARKS]`.
+"""The program that each node process of `meshfold up` runs.
 
-Without marks, it takes no part in the demonstration.
-It writes messages to its parent as JSON lines on stdout, and stops cleanly on SIGTERM.
+Its usage is `python -m meshfold_ops.demo.node_main NAME CONTEXT [MARKS]`. Without MARKS, the node does not
+take part in the demo. It sends messages to its parent as JSON lines on stdout, and stops cleanly on SIGTERM.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ PRESSURE: Route[Sample] = route("hub", "host", "pressure", schema=SCHEMA)
 WRITER = "pressure"
 
 
-def tell(event: str, **fields: Any) -> None:
+def notify_parent(event: str, **fields: Any) -> None:
     """Send a message to the parent."""
     sys.stdout.write(json.dumps({"event": event, **fields}) + "\n")
     sys.stdout.flush()
@@ -49,13 +49,14 @@ async def edge(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
         node.graph.flow.retain(r, history=HISTORY)
         await node.share(r).ready(READY_S)
     node.read(PRESSURE)
-    tell("ready")
+    notify_parent("ready")
     await Sampler(node.graph, routes_of(), marks).run(stop)
 
 
 async def hub(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
-    """Read everything, and derive one route from two while leading its election,
-    so that only one hub derives it.
+    """Read all routes, and derive one route from two of them.
+
+    Only the leader of an election derives the route, so that it is published once.
     """
     for r in (*routes_of().values(), PRESSURE):
         node.graph.flow.retain(r, history=HISTORY)
@@ -84,33 +85,33 @@ async def hub(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
     for r in routes.values():
         node.read(r)
     await node.share(PRESSURE).ready(READY_S)
-    tell("ready")
+    notify_parent("ready")
     await first_of(derive_while_leading(), stop.wait())
 
 
-def _refusal(node: Node, route: str, action: str, error: MeshfoldError) -> dict[str, str]:
+def _denial(node: Node, route: str, action: str, error: MeshfoldError) -> dict[str, str]:
     return {"node": node.name, "route": route, "action": action, "code": error.code, "error": str(error)}
 
 
 async def outsider(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
-    """Try to read without a grant, and report the refusals of the node and of the broker."""
+    """Try to read without a grant, and report that both the node and the broker deny it."""
     target = routes_of()["cpu"]
     try:
         node.read(target)
     except GrantDenied as error:
-        tell("refused", **_refusal(node, target.text, "META_READ", error))
+        notify_parent("refused", **_denial(node, target.text, "META_READ", error))
     subjects = Subjects(node.admin.context.cluster, node.admin.context.site)
     try:
         await node.diagnostics.transport.subscribe(
             subjects.route_any_site("d", target.addr), lambda message: None
         )
     except GrantDenied as error:
-        tell("refused", **_refusal(node, target.text, "subscribe", error))
+        notify_parent("refused", **_denial(node, target.text, "subscribe", error))
     try:
         await node.admin.query(KEYS, FetchKeys([]), timeout=READY_S)
     except MeshfoldError as error:
-        tell("refused", **_refusal(node, "", "keys", error))
-    tell("ready")
+        notify_parent("refused", **_denial(node, "", "keys", error))
+    notify_parent("ready")
     await stop.wait()
 
 
@@ -125,21 +126,21 @@ async def run(name: str, context: Path, marks: dict[str, str] | None) -> None:
     # `up` shows a trace, so spans are recorded without a receiver, too. Each node is its own service.
     telemetry = replace(TelemetrySettings.from_environ(os.environ), on=True, service=None)
     async with Node(name, Context.load(context), telemetry=telemetry) as node:
-        tell("identity", name=name, id=node.id, incarnation=node.incarnation)
+        notify_parent("identity", name=name, id=node.id, incarnation=node.incarnation)
         if marks is None:
-            tell("ready")
+            notify_parent("ready")
             await stop.wait()
         else:
             # Members with other names are readers.
             await ROLES.get(name, reader)(node, marks, stop)
-    tell("drained")
+    notify_parent("drained")
 
 
 async def reader(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
     """Read everything."""
     for r in routes_of().values():
         node.read(r)
-    tell("ready")
+    notify_parent("ready")
     await stop.wait()
 
 

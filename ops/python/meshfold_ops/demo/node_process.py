@@ -103,7 +103,7 @@ class NodeProcess:
         raise ConfigError(": ".join([f"node {self.name} {what}", *last]), item=self.name)
 
     async def stop(self) -> None:
-        """Send SIGTERM, and SIGKILL after 10 s. Return when the process has ended. Idempotent."""
+        """Send SIGTERM, and SIGKILL after 10 s. Return when the process has exited. Idempotent."""
         process = self._process
         if process is None:
             return

@@ -7,11 +7,11 @@ from meshfold_mesh.protocol.lineage import Cause
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.traces import NO_TRACE, Trace
 
-__all__ = ("BrokerView", "ControlLeader", "NoCause", "ProcessSummary", "Refused", "Summary")
+__all__ = ("BrokerView", "ControlLeader", "DeniedAction", "NoCause", "ProcessSummary", "Summary")
 
 
 class ProcessSummary(Record, frozen=True):
-    """The process of a node. The other fields are empty until it has told them."""
+    """The process of a node. All fields except `pid` are empty until the node has reported them."""
 
     pid: int | None
     name: str = ""
@@ -19,8 +19,8 @@ class ProcessSummary(Record, frozen=True):
     incarnation: str = ""
 
 
-class Refused(Record, frozen=True):
-    """Something that the outsider has tried, and that was refused."""
+class DeniedAction(Record, frozen=True):
+    """An action that the outsider attempted and that was denied."""
 
     node: str
     route: str
@@ -30,7 +30,7 @@ class Refused(Record, frozen=True):
 
 
 class ControlLeader(Record, frozen=True):
-    """Who leads the control log."""
+    """The leader of the control log."""
 
     group: str
     node: str | None
@@ -40,8 +40,8 @@ class ControlLeader(Record, frozen=True):
 
 
 class BrokerView(Record, frozen=True):
-    """What the wire tap has seen: frames, values that should have been sealed,
-    and values of the plaintext route.
+    """The counts of the wire tap: frames, leaked values of encrypted routes, and values of the plaintext
+    route.
     """
 
     version: str
@@ -51,7 +51,7 @@ class BrokerView(Record, frozen=True):
 
 
 class NoCause(Record, frozen=True, kw_only=True):
-    """Stands for a tree of causes that could not be fetched."""
+    """A placeholder for a tree of causes that could not be fetched."""
 
     event: None = None
     causes: tuple[()] = ()
@@ -65,7 +65,7 @@ class Summary(Record, frozen=True, kw_only=True):
     nodes: list[ProcessSummary]
     routes: list[FlowRow]
     unexplained: int
-    refused: list[Refused]
+    refused: list[DeniedAction]
     leader: ControlLeader
     #: None for an empty mesh, which has no wire tap
     broker: BrokerView | None

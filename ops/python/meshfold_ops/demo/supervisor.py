@@ -1,6 +1,7 @@
-"""`Supervisor`: runs the mesh of `meshfold up`. It watches the mesh, and makes the summary.
+"""Supervises the mesh of `meshfold up`, and produces its summary.
 
-Stop: the edge first, so that the hub counts its last events; then the summary is made; then the rest.
+On shutdown the edge stops first, so that the hub can account for its last events. The summary is taken next,
+and then the other processes stop.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class Supervisor:
 
     :param say: prints a message
     :param show: updates the live view
-    :param beside: makes a service that runs while the mesh is ready
+    :param beside: creates a service that runs while the mesh is ready
     """
 
     def __init__(
@@ -96,7 +97,7 @@ class Supervisor:
         self._show = show
         self._stop = asyncio.Event()
         self._demo = DemoMesh(members, folder, sync_interval, environment, say, self._stop)
-        #: The node that asks the others, once they are ready.
+        #: The node that queries the others, once they are ready.
         self._operator: Node | None = None
         self._health: HealthServer | None = None
         self._ready_s = 0.0
@@ -126,7 +127,7 @@ class Supervisor:
             )
             if not self._members.is_demo:
                 self._say(
-                    "programs on this machine find this mesh by themselves; `meshfold new app` writes one"
+                    "programs on this machine find this mesh automatically; `meshfold new app` creates one"
                 )
             async with Node.open("operator", context=self._demo.context.path) as operator:
                 self._operator = operator
@@ -141,11 +142,13 @@ class Supervisor:
             await self._close()
 
     async def _reports(self, sections: tuple[str, ...]) -> dict[str, Report | None]:
-        """Return the report of each member for the health pages: None for one that does not answer."""
+        """Return each member's report for the health endpoints,
+        or None for a member that does not respond.
+        """
         if self._operator is None:
             return {}
-        asked = ReportQuery(elections=False, members=True)
-        reports = (await _ask_all(self._operator, asked, RowsQuery(sections), REPORT_S)).answers
+        request = ReportQuery(elections=False, members=True)
+        reports = (await _query_all(self._operator, request, RowsQuery(sections), REPORT_S)).answers
         return {
             name: reports.get(name) if self._demo.children[name].alive else None
             for name in self._members.names
@@ -217,10 +220,10 @@ class Supervisor:
             await asyncio.sleep(WATCH_S)
 
     async def _summary(self, operator: Node) -> Summary:
-        everyone = await _ask_all(operator, ReportQuery(), RowsQuery(("flow",), values=True))
-        audit = audit_of(Responses({name: report.rows for name, report in everyone.answers.items()}))
-        control = control_of(groups_of(everyone.answers, operator.diagnostics.inspector.voters))
-        problems = problems_of(operator, everyone)
+        responses = await _query_all(operator, ReportQuery(), RowsQuery(("flow",), values=True))
+        audit = audit_of(Responses({name: report.rows for name, report in responses.answers.items()}))
+        control = control_of(groups_of(responses.answers, operator.diagnostics.inspector.voters))
+        problems = problems_of(operator, responses)
         tap = self._demo.tap
         broker = None
         if tap is not None:
@@ -233,7 +236,10 @@ class Supervisor:
             refused=list(self._demo.refused),
             leader=ControlLeader(control.group, control.leader, control.term, control.token, control.voters),
             broker=broker,
-            problems=[*lines_of(problems, "error"), *(f"no answer from {node}" for node in everyone.silent)],
+            problems=[
+                *lines_of(problems, "error"),
+                *(f"no response from {node}" for node in responses.silent),
+            ],
             warnings=lines_of(problems, "warning"),
         )
 
@@ -243,14 +249,14 @@ class Supervisor:
         await self._demo.close()
 
 
-async def _ask_all(
-    operator: Node, asked: ReportQuery, rows: RowsQuery, timeout_s: float | None = None
+async def _query_all(
+    operator: Node, request: ReportQuery, rows: RowsQuery, timeout_s: float | None = None
 ) -> Responses[Report]:
     """Return the reports of all nodes with their rows. There are none while the members cannot be listed."""
 
     try:
         return await (await operator.diagnostics.inspector.peers()).each(
-            lambda peer: peer.report(asked, rows, timeout_s)
+            lambda peer: peer.report(request, rows, timeout_s)
         )
     except MeshfoldError as error:
         return Responses({}, (f"the voters: {error}",))

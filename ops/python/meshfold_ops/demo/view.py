@@ -20,12 +20,12 @@ _COLUMNS: Final = (
     Column("delivered", 7),
     Column("pending", 3),
     Column("dropped", 1),
-    Column("because", 5, 12, "left", "yellow"),
+    Column("reasons", 5, 12, "left", "yellow"),
     Column("p50 ms", 8),
     Column("p99 ms", 4),
     Column("latest", 6, 12, "left"),
 )
-#: The last field of the demonstration's values, which the wire tap looks for. It may be cut anywhere.
+#: The last field of the demonstration's values, which the wire tap looks for. It may be truncated anywhere.
 _MARK: Final = re.compile(r",( (m|ma|mar|mark( [0-9a-f]*)?)?)?$")
 
 
@@ -40,7 +40,7 @@ def render(summary: Summary) -> Screen:
         Text(f"account  {unexplained} unexplained", style="red" if unexplained else "green"),
         *(
             Text(
-                f"refused  {refusal.node}: {refusal.action} on {refusal.route or 'the mesh'}", style="yellow"
+                f"denied   {refusal.node}: {refusal.action} on {refusal.route or 'the mesh'}", style="yellow"
             )
             for refusal in summary.refused[:3]
         ),

@@ -1,7 +1,7 @@
-"""`WireTap`: a TCP proxy between the nodes of `up` and the server, which looks for payloads in plaintext.
+"""A TCP proxy between the nodes of `meshfold up` and the NATS server, which looks for plaintext payloads.
 
-Each route has a random mark in its payloads. The mark of a sealed route must never appear.
-The mark of the one plaintext route must, which proves that the tap works.
+The payloads of each route contain a random marker. The marker of an encrypted route must never appear. The
+marker of the one plaintext route must appear, which proves that the tap works.
 """
 
 from __future__ import annotations
@@ -56,8 +56,8 @@ class MessageCounter:
 class WireTap:
     """The proxy.
 
-    :param marks: marks of sealed routes
-    :param control: mark of the plaintext route
+    :param marks: the markers of the encrypted routes
+    :param control: the marker of the plaintext route
     """
 
     def __init__(self, marks: Iterable[str], control: str) -> None:

@@ -1,3 +1,3 @@
-"""Running a mesh in production: systemd units, backups, and the controller of the Helm chart."""
+"""Production deployment: systemd units, backups, and the controller of the Helm chart."""
 
 __all__ = ()

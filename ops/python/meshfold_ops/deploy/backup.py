@@ -21,7 +21,7 @@ __all__ = ("restore_backup",)
 def restore_backup(
     backup: Backup, folder: Path, lock: RootLock, *, newer_policy: bytes = b"", dry_run: bool = False
 ) -> RebuildResult:
-    """Create a state folder in which the saved voter is the only voter. It appears completely or not at all.
+    """Atomically create a state directory in which the saved voter is the only voter.
 
     :param newer_policy: as for `rebuild`
     :param dry_run: check the backup, and create nothing

@@ -1,7 +1,7 @@
-"""Installs units on a host: their users, folders and files. Everything here needs root, and can be repeated.
+"""Installs systemd units on a host, with their users, directories and files.
 
-Each unit runs as a user of its own, and only that user can open its folder.
-A file that a unit only reads belongs to root and to the group of its user.
+All functions require root and are idempotent. Each unit runs as its own user, and only that user can access
+its directory. A file that a unit only reads is owned by root and by the group of the unit's user.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from meshfold_core.errors import ConfigError
 from meshfold_mesh.base.files import write_private
 from meshfold_ops.deploy.systemd import MAIN_UNIT, folder_of, home_of
 
-__all__ = ("ensure_user", "hand_over", "invite_at_voter", "share_file", "start_units")
+__all__ = ("ensure_user", "invite_at_voter", "share_file", "start_units", "transfer_ownership")
 
 COMMAND_S: Final = 180.0
 
 
 def ensure_user(name: str) -> pwd.struct_passwd:
-    """Return a user. One that does not exist is created, without a login and with a group of its own.
+    """Return a user, and create it if needed as a system user with its own group and no login shell.
 
     :raises ConfigError: if it cannot be created
     :raises OSError: if its home folder cannot be created
@@ -40,8 +40,8 @@ def ensure_user(name: str) -> pwd.struct_passwd:
     return account
 
 
-def hand_over(folder: Path, account: pwd.struct_passwd) -> None:
-    """Give a state folder to a user, and close it to all others. It is created if it is missing.
+def transfer_ownership(folder: Path, account: pwd.struct_passwd) -> None:
+    """Make a user the owner of a state directory, and deny access to all others. Create it if needed.
 
     :raises ConfigError: if it belongs to somebody else than this user or root, or is a symbolic link
     :raises OSError: if it cannot be changed
@@ -50,14 +50,14 @@ def hand_over(folder: Path, account: pwd.struct_passwd) -> None:
     owner = folder.lstat().st_uid
     if folder.is_symlink() or owner not in (0, account.pw_uid):
         raise ConfigError(
-            f"{folder} is a symbolic link, or belongs to another user than {account.pw_name}",
-            fix=f"name the folder itself, and give it away: chown -R {account.pw_name}: FOLDER",
+            f"{folder} is a symbolic link, or belongs to a user other than {account.pw_name}",
+            fix=f"pass the real directory, and change its owner: chown -R {account.pw_name}: FOLDER",
             item="--dir",
         )
     folder.chmod(0o700)
     if owner == account.pw_uid:
         return
-    # The folder itself comes last. Until then the user cannot exchange anything in it.
+    # Change the directory itself last, so that the user cannot swap files in it during the walk.
     for _, folders, files, parent in os.fwalk(folder, topdown=False):
         for name in (*folders, *files):
             os.chown(name, account.pw_uid, account.pw_gid, dir_fd=parent, follow_symlinks=False)
@@ -77,17 +77,17 @@ def share_file(path: Path, content: bytes, reader: pwd.struct_passwd) -> None:
 
 
 def invite_at_voter(name: str) -> bytes:
-    """Return a join token from the voter of this host.
+    """Return a join token from the voter on this host.
 
-    The voter's own user makes it, so that its files stay its own.
+    The command runs as the voter's user, so that the files it writes do not become owned by root.
 
-    :raises ConfigError: if this host has no voter, or the token is refused
+    :raises ConfigError: if this host has no voter, or the token cannot be created
     """
     folder = folder_of(MAIN_UNIT)
     if not (folder / "authority").is_dir():
         raise ConfigError(
             f"there is no voter in {folder}",
-            fix="run `meshfold invite` at a voter, and name the token with --token-file",
+            fix="run `meshfold invite` at a voter, and pass the token with --token-file",
             item="--invite",
         )
     command = (sys.executable, "-P", "-m", "meshfold", "invite", name, f"--context={folder}/context.json")
@@ -95,9 +95,9 @@ def invite_at_voter(name: str) -> bytes:
 
 
 def start_units(names: Sequence[str]) -> None:
-    """Start units now and at every boot. Those that run are not restarted.
+    """Start units now and at every boot. Units that are already running are not restarted.
 
-    :raises ConfigError: if systemd refuses it
+    :raises ConfigError: if `systemctl` fails
     """
     _run("systemctl", "daemon-reload")
     _run("systemctl", "enable", "--now", *names)

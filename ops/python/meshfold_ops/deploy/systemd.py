@@ -1,4 +1,4 @@
-"""The texts of the systemd units of a host, and the configuration of a cluster of NATS servers."""
+"""Generates the systemd units of a host, and the configuration of a NATS cluster."""
 
 from __future__ import annotations
 
@@ -172,11 +172,10 @@ def units_of_user(units: Path, user: str) -> list[str]:
 
 
 def server_name(config: str, units: Path) -> str:
-    """Return the name for the NATS server of this host:
-    its address, or the host name if the configuration lists none.
+    """Return the name for this host's NATS server: its address, or the host name if `config` lists none.
 
-    JetStream assigns replicas to names. So a host with the address of a lost one gets its replicas, and a
-    server whose unit is in the folder `units` keeps its name.
+    JetStream assigns replicas by server name, so a host that takes over the address of a lost host also
+    receives its replicas. A server whose unit is already installed in `units` keeps its name.
 
     :raises ConfigError: unless this host has exactly one of the addresses
     :raises OSError: if the unit cannot be read
@@ -191,7 +190,7 @@ def server_name(config: str, units: Path) -> str:
     if len(own) != 1:
         raise ConfigError(
             f"this host has {len(own)} of the addresses of the servers ({listed[1]})",
-            fix="give it one of them, or say with --nats-name which one leads to it",
+            fix="assign one of these addresses to this host, or pass the one that reaches it as --nats-name",
             item="--nats-config",
         )
     return own[0]
@@ -218,11 +217,9 @@ def nats_unit(config: str, name: str) -> Unit:
 
 
 def cluster_config(accounts: BrokerAccounts, urls: str, sync_interval: str | None = None) -> str | None:
-    """Return one configuration for all servers of `urls`.
+    """Return one configuration for all servers in `urls`, with a new password for their cluster routes.
 
-    It contains a new password with which they log in to each other.
-
-    Return None if there is only one server, or their ports differ.
+    Return None if there is only one server, or if their ports differ.
 
     :param sync_interval: see `sync_setting`. None is one second, because the other servers have a copy
     """
@@ -242,22 +239,21 @@ def cluster_config(accounts: BrokerAccounts, urls: str, sync_interval: str | Non
     ) + accounts.config()
 
 
-def write_cluster_config(made: NewMesh, sync_interval: str | None = None) -> Path | None:
-    """Write the configuration for the servers of a mesh into the folder of each voter,
-    and return the first one's file.
+def write_cluster_config(created: NewMesh, sync_interval: str | None = None) -> Path | None:
+    """Write the cluster configuration to the directory of each voter, and return the path of the first copy.
 
-    A configuration that is there is kept, with its password. Return None where `cluster_config` does.
+    An existing configuration is kept, with its password. Return None if `cluster_config` does.
 
     :raises OSError: if it cannot be written
     """
-    folder = made.context.state_dir
+    folder = created.context.state_dir
     first = folder / CLUSTER_CONF
     text = cluster_config(
-        AuthorityFolder.open(folder / "authority").accounts, made.context.url, sync_interval
+        AuthorityFolder.open(folder / "authority").accounts, created.context.url, sync_interval
     )
     if text is None:
         return None
     content = first.read_bytes() if first.exists() else text.encode()
-    for voter_folder in (folder, *made.voter_folders):
+    for voter_folder in (folder, *created.voter_folders):
         write_private(voter_folder / CLUSTER_CONF, content)
     return first

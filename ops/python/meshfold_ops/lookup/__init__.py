@@ -1,3 +1,3 @@
-"""What the commands, the console and `meshfold up` all do with a running mesh."""
+"""Queries to a running mesh that the commands, the console and `meshfold up` share."""
 
 __all__ = ()

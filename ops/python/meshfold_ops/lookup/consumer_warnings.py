@@ -20,20 +20,20 @@ __all__ = ("consumer_warnings",)
 #: A consumer that runs should have applied a command after this time.
 OVERDUE_MS: Final = 60_000
 #: Seconds for all queries together.
-ASK_S: Final = 3.0
+QUERY_TIMEOUT_S: Final = 3.0
 #: Nodes that a warning names.
 NAMED_MAX: Final = 5
 
 
 async def consumer_warnings(node: Node, answering: Collection[str]) -> list[Problem]:
-    """Return overdue commands, and results that are computed twice.
+    """Return warnings about overdue commands, and about results that are computed twice.
 
-    There are none if the voters do not answer.
+    The list is empty if the voters do not respond.
 
     :param answering: the names of the nodes that run
     """
     try:
-        async with asyncio.timeout(ASK_S):
+        async with asyncio.timeout(QUERY_TIMEOUT_S):
             tasks = [task for task in await listed_tasks(node) if task.node in answering]
             doubled = [task for group in _with_same_results(tasks) for task in group]
             suspects = doubled + [task for task in tasks if _is_overdue(task)]
@@ -71,7 +71,7 @@ def _overdue(task: ListedTask) -> Problem:
             " for more than a minute"
         ),
         (
-            f"it can take effect at any time; to withdraw it, run `meshfold consumer cancel {task.name}"
+            f"it can take effect at any time; to cancel it, run `meshfold consumer cancel {task.name}"
             f" --node {task.node}`"
         ),
         "warning",

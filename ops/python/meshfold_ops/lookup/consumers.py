@@ -1,4 +1,4 @@
-"""The consumers of a mesh, of all kinds: their tasks, their lag and their dead letters."""
+"""Queries for the consumers of a mesh: their tasks, lag and dead letters."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
 __all__ = (
-    "ASK_S",
+    "QUERY_TIMEOUT_S",
     "ConsumerRow",
     "change_letters",
     "consumer_of",
@@ -54,31 +54,31 @@ __all__ = (
 )
 
 #: Long enough for a takeover.
-ASK_S = 8.0
-#: Pages of tasks that are read, and nodes that are asked at once.
+QUERY_TIMEOUT_S = 8.0
+#: The maximum numbers of pages of tasks to read, and of nodes to query concurrently.
 PAGES_MAX = 1024
-AT_ONCE = 64
-#: What a node answers, or causes, if it does not run a task.
+CONCURRENT_QUERIES = 64
+#: The errors that a query raises if the node is not running the task.
 _NOT_RUNNING = (TransportTimeout, ConfigError, NotLeader)
 
 
 class ConsumerRow(msgspec.Struct, kw_only=True):
     """A task as the commands show it.
 
-    If it does not run, the numbers are those that it has last reported to the voters.
+    For a stopped task, the metrics are the last ones that it reported to the voters.
     """
 
     name: str
     task: str
     kind: ConsumerKind
-    #: that runs it, or has run it last
+    #: the node that runs the task, or ran it last
     node: str
     failover: bool
     routes: list[str]
     running: bool
-    #: False if its node does not answer. It may be down, or cut off and still running the task
+    #: False if its node does not respond. The node may be down, or disconnected and still running the task
     reachable: bool
-    #: stored events that it has not finished, in a partition of whichever key; None if that is not known
+    #: the number of unprocessed stored events, or None if unknown. A partition counts the events of all keys
     lag: int | None
     dead: int
     missed: int
@@ -96,9 +96,9 @@ def consumer_of(task: ListedTask) -> ConsumerName:
 
 
 async def listed_tasks(node: Node, name: str = "") -> list[ListedTask]:
-    """Return the tasks that the voters know, of the consumers with a name or with "" of all.
+    """Return the tasks that the voters know, for the consumers called `name`, or for all if it is empty.
 
-    Raises as `NodeAdmin.query`.
+    Raises the errors of `NodeAdmin.query`.
     """
     tasks: list[ListedTask] = []
     after = ""
@@ -122,7 +122,7 @@ async def listed_tasks(node: Node, name: str = "") -> list[ListedTask]:
 async def find_consumer(node: Node, name: str, of_node: str = "") -> list[ListedTask]:
     """Return the tasks of one consumer.
 
-    One with failover is meant, unless the node has one of that name on its disk.
+    A consumer with failover is preferred, unless `of_node` has a local consumer with the same name.
 
     :raises ConfigError: if there is none, or several
     """
@@ -151,12 +151,12 @@ async def show_task(node: Node, task: ListedTask, event: str = "") -> RunningTas
 async def _show_task(node: Node, task: ListedTask, event: str, silent: set[str]) -> RunningTask | None:
     query = ShowTasks([(task.name, task.task)], LETTERS_SHOWN_MAX, event)
     try:
-        answer = await node.admin.query(CONSUMER_SHOW, query, node=task.node)
+        response = await node.admin.query(CONSUMER_SHOW, query, node=task.node)
     except _NOT_RUNNING as error:
         if _is_silence(error):
             silent.add(task.node)
         return None
-    return next((shown for shown in answer.tasks if shown.failover == task.failover), None)
+    return next((shown for shown in response.tasks if shown.failover == task.failover), None)
 
 
 def _is_silence(error: MeshfoldError) -> bool:
@@ -164,14 +164,14 @@ def _is_silence(error: MeshfoldError) -> bool:
 
 
 async def _running(node: Node, tasks: Sequence[ListedTask], silent: set[str]) -> list[RunningTask | None]:
-    """Ask each node for its tasks. Add those that do not answer to `silent`."""
+    """Query each node for its tasks, and add the nodes that do not respond to `silent`."""
     by_node: dict[str, list[tuple[str, str]]] = {}
     for task in tasks:
         by_node.setdefault(task.node, []).append((task.name, task.task))
     running: dict[tuple[str, str, str, bool], RunningTask] = {}
-    turns = asyncio.Semaphore(AT_ONCE)
+    turns = asyncio.Semaphore(CONCURRENT_QUERIES)
 
-    async def ask(name: str, wanted: list[tuple[str, str]]) -> None:
+    async def fetch(name: str, wanted: list[tuple[str, str]]) -> None:
         try:
             async with turns:
                 for start in range(0, len(wanted), TASKS_SHOWN_MAX):
@@ -183,7 +183,7 @@ async def _running(node: Node, tasks: Sequence[ListedTask], silent: set[str]) ->
             if _is_silence(error):
                 silent.add(name)
 
-    await all_of(ask(name, wanted) for name, wanted in by_node.items())
+    await all_of(fetch(name, wanted) for name, wanted in by_node.items())
     return [running.get((task.node, task.name, task.task, task.failover)) for task in tasks]
 
 
@@ -241,30 +241,32 @@ def _lag(task: ListedTask, progress: TaskProgress) -> int | None:
 async def change_letters(
     node: Node, tasks: Sequence[ListedTask], action: Literal["redrive", "discard"], events: list[str] | None
 ) -> ChangedDeadLetters:
-    """Redrive or discard the dead letters with some ids, or with None all, in the tasks of one consumer.
+    """Redrive or discard the dead letters of one consumer: those with the given ids, or all for None.
 
-    Raises as `NodeAdmin.query`.
+    Raises the errors of `NodeAdmin.query`.
 
-    :raises ConfigError: if a task does not run. The others may have done it
+    :raises ConfigError: if a task is not running. The other tasks may have applied the change
     """
 
     async def change(task: ListedTask) -> ChangedDeadLetters:
         try:
             if task.failover:
-                return await node.admin.task(task.name, task.task).change_letters(action, events, ASK_S)
+                return await node.admin.task(task.name, task.task).change_letters(
+                    action, events, QUERY_TIMEOUT_S
+                )
             request = ChangeDeadLetters(task.name, task.task, secrets.token_hex(8), action, events)
             return await node.admin.query(CONSUMER_LETTERS, request, node=task.node)
         except _NOT_RUNNING as error:
             where = "a node that declares it" if task.failover else f"its program on {task.node}"
             raise ConfigError(
-                f"the consumer {task.name} does not run, or does not answer ({error.what})",
+                f"the consumer {task.name} does not run, or does not respond ({error.what})",
                 fix=f"start {where}: the dead letters are in its checkpoint",
                 item=task.name,
             ) from None
 
     answers = await all_of(map(change, tasks))
-    shared = max(answer.shared for answer in answers)
-    own = [(answer.letters, answer.events, answer.unusable) for answer in answers]
+    shared = max(response.shared for response in answers)
+    own = [(response.letters, response.events, response.unusable) for response in answers]
     letters, changed_events, unusable = map(sum, zip(shared, *own, strict=True))
     return ChangedDeadLetters(letters, changed_events, unusable)
 
@@ -272,7 +274,7 @@ async def change_letters(
 async def submit_command(
     node: Node, tasks: Sequence[ListedTask], action: SeekAction, since_ns: int | None = 0, event: str = ""
 ) -> list[CommandResult | None]:
-    """Leave a command for one consumer at the voters. Return the result of each task; None while it waits.
+    """Submit a consumer command to the voters. Return the result of each task, or None while it is pending.
 
     :raises MeshfoldError: as `NodeAdmin.query`
     """

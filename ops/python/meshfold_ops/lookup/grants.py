@@ -1,4 +1,4 @@
-"""Grants by the beginning of their ids."""
+"""Revokes a grant by a prefix of its id."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ __all__ = ("revoke_grant",)
 
 
 async def revoke_grant(node: Node, grant_id: str) -> GrantRevocation:
-    """Revoke the grant whose id begins with `grant_id`. Raises as `Administration.change_policy`."""
+    """Revoke the grant whose id begins with `grant_id`. Raises as `NodeAdmin.change_policy`."""
     known = (await node.admin.query(GRANT_LIST, NOTHING)).grants
     matches = [grant.id for grant in known if grant.id.startswith(grant_id)]
     if len(matches) != 1:
         raise ConfigError(
-            f"{grant_id!r} names {len(matches)} grants", fix="`meshfold grant ls` lists them", item=grant_id
+            f"{grant_id!r} matches {len(matches)} grants", fix="`meshfold grant ls` lists them", item=grant_id
         )
     return await node.admin.change_policy(
         GRANT_REVOKE, RevokeGrant(matches[0]), lambda _, policy: matches[0] in map(bytes.hex, policy.revoked)

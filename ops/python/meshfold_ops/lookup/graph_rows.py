@@ -1,4 +1,4 @@
-"""All pages of a query about the graph of a node."""
+"""Fetches all pages of the queries that describe the graph of a node."""
 
 from __future__ import annotations
 
@@ -23,40 +23,39 @@ PAGES_MAX: Final = 200
 
 
 async def wiring_rows(
-    ask: Callable[[GraphQueryRequest], Awaitable[QueryResponse]], report: Report
+    fetch: Callable[[GraphQueryRequest], Awaitable[QueryResponse]], report: Report
 ) -> list[Row]:
-    """Return the rows of `WIRING` from the node that `ask` asks:
-    of its own graph, and of its pipelines that have actors.
+    """Return the rows of the `WIRING` queries for a node's own graph, and for its pipelines with actors.
 
-    :param report: that of the node
+    :param report: the report of that node
     :raises TooLarge: if there are too many pages
     :raises TransportTimeout: if they take longer than a `ListingDeadline` allows
     """
-    rows = await _rows_of(ask, None)
+    rows = await _rows_of(fetch, None)
     for task in report.tasks:
         if task.task == "main":
             # The task has no graph, or has ended meanwhile.
             with contextlib.suppress(WiringError):
-                own = await _rows_of(ask, f"{task.consumer}/{task.task}")
+                own = await _rows_of(fetch, f"{task.consumer}/{task.task}")
                 if any(isinstance(row, OperatorRow) and row.label == "actor" for row in own):
                     rows += own
     return rows
 
 
 async def _rows_of(
-    ask: Callable[[GraphQueryRequest], Awaitable[QueryResponse]], task: str | None
+    fetch: Callable[[GraphQueryRequest], Awaitable[QueryResponse]], task: str | None
 ) -> list[Row]:
     deadline = ListingDeadline(asyncio.get_running_loop().time, GRAPH.timeout_s)
     rows: list[Row] = []
     for command in WIRING:
         after: str | None = ""
         for _ in range(PAGES_MAX):
-            page = await ask(GraphQueryRequest(command, limit=PAGE_ROWS_MAX, after=after or "", task=task))
+            page = await fetch(GraphQueryRequest(command, limit=PAGE_ROWS_MAX, after=after or "", task=task))
             rows += page.rows
             after = page.next
             if not after:
                 break
             deadline.check(len(page.rows))
         if after:
-            raise TooLarge(f"its answer has more than {PAGES_MAX} pages", item=command)
+            raise TooLarge(f"its response has more than {PAGES_MAX} pages", item=command)
     return rows

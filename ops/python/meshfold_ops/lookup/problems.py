@@ -1,4 +1,4 @@
-"""The problems of a mesh, as everything in `ops` gets them."""
+"""Collects and formats the problems of a mesh, so that all commands and the console agree on them."""
 
 from __future__ import annotations
 
@@ -15,11 +15,9 @@ if TYPE_CHECKING:
 __all__ = ("problem_lines", "problems_of")
 
 
-def problems_of(node: Node, everyone: Responses[Report]) -> list[Problem]:
-    """Return the findings of the reports that a node has got,
-    and what it knows to be wrong with its own clock.
-    """
-    problems = findings(everyone.answers, everyone.silent, node.diagnostics.inspector.voters)
+def problems_of(node: Node, responses: Responses[Report]) -> list[Problem]:
+    """Return the problems found in the reports, and any problems with the querying node's own clock."""
+    problems = findings(responses.answers, responses.silent, node.diagnostics.inspector.voters)
     return problems + [
         problem for problem in node.diagnostics.inspector.clock_problems() if problem not in problems
     ]

@@ -26,7 +26,7 @@ from meshfold_mesh.protocol.store import (
     RouteStateQuery,
     list_routes,
 )
-from meshfold_ops.lookup.answers import not_found, require_answer
+from meshfold_ops.lookup.responses import not_found, require_response
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
@@ -47,7 +47,7 @@ __all__ = (
     "whole_catalog",
 )
 
-ASK_S: Final = 3.0
+QUERY_TIMEOUT_S: Final = 3.0
 #: A stored history up to this size is searched for the latest values. Of a larger one, only the end is read.
 SEARCH_BYTES_MAX: Final = 2 * 1024 * 1024
 #: Seconds to wait for stored values.
@@ -55,10 +55,10 @@ LOAD_S: Final = 30.0
 
 
 class MeshRoute(Record, frozen=True, kw_only=True, omit_defaults=True):
-    """A route.
+    """A route of the mesh.
 
-    The fields of a `RouteRow` are those of its busiest owner `node`;
-    they are None if only the store knows it.
+    The fields that come from `RouteRow` describe `node`, its busiest owner. They are None if only the store
+    knows the route.
     """
 
     route: str
@@ -84,7 +84,7 @@ class MeshRoute(Record, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class RouteCatalog(Record, frozen=True):
-    """Routes by address, and the nodes that did not answer."""
+    """Routes by address, and the nodes that did not respond."""
 
     routes: list[MeshRoute]
     silent: tuple[str, ...]
@@ -100,15 +100,15 @@ class ReadArguments(TypedDict, total=False):
 async def catalog_of(node: Node, only: Address | None = None) -> RouteCatalog:
     """Return all routes that the nodes know, or only one.
 
-    :raises TransportTimeout: if no node answers
+    :raises TransportTimeout: if no node responds
     """
-    asked = RowsQuery(("routes",), None if only is None else [only.short])
-    everyone = require_answer(await node.diagnostics.inspector.rows(asked))
-    rows = [(name, row) for name, answer in everyone.answers.items() for row in answer.routes]
+    request = RowsQuery(("routes",), None if only is None else [only.short])
+    responses = require_response(await node.diagnostics.inspector.rows(request))
+    rows = [(name, row) for name, response in responses.answers.items() for row in response.routes]
     rows = [(name, row) for name, row in rows if only is None or row.address == only.text]
     rows.sort(key=lambda named: (named[1].address, named[1].direction == "share", named[1].published))
     groups = groupby(rows, lambda named: named[1].address)
-    return RouteCatalog([_merged(list(group), everyone.answers) for _, group in groups], everyone.silent)
+    return RouteCatalog([_merged(list(group), responses.answers) for _, group in groups], responses.silent)
 
 
 async def whole_catalog(node: Node) -> RouteCatalog:
@@ -132,17 +132,17 @@ async def whole_catalog(node: Node) -> RouteCatalog:
 async def stored_routes(node: Node, *, states: bool = False) -> list[ListedRoute]:
     """Return the durable routes that a node may read, without those of the mesh itself.
 
-    :raises TransportTimeout: if the voters do not answer soon
+    :raises TransportTimeout: if the voters do not respond in time
     """
 
-    async def ask(query: ListRoutes) -> RoutePage:
+    async def fetch(query: ListRoutes) -> RoutePage:
         try:
-            async with asyncio.timeout(2 * ASK_S):
-                return await node.admin.query(DURABLE_ROUTES, query, timeout=ASK_S)
+            async with asyncio.timeout(2 * QUERY_TIMEOUT_S):
+                return await node.admin.query(DURABLE_ROUTES, query, timeout=QUERY_TIMEOUT_S)
         except TimeoutError:
-            raise TransportTimeout("no voter has answered", timeout_s=2 * ASK_S) from None
+            raise TransportTimeout("no voter responded", timeout_s=2 * QUERY_TIMEOUT_S) from None
 
-    listed = await list_routes(ask, states=states)
+    listed = await list_routes(fetch, states=states)
     return [route for route in listed if Address.parse(route.address).layer != "internal"]
 
 
@@ -155,7 +155,7 @@ async def stored_route(node: Node, address: Address) -> Route[Any]:
     stored = await stored_state(node, address.text)
     if stored is None:
         raise ConfigError(
-            f"nothing is stored of {address.short}",
+            f"no events are stored for {address.short}",
             fix="`meshfold route ls` lists the stored routes",
             item=address.short,
         )
@@ -186,12 +186,12 @@ def _merged(rows: list[tuple[str, RouteRow]], answers: Mapping[str, Rows]) -> Me
 
 
 async def describe_route(node: Node, text: str) -> tuple[MeshRoute, tuple[str, ...]]:
-    """Return a route, and the nodes that did not answer.
+    """Return a route, and the nodes that did not respond.
 
     A durable route is also found while its owner is offline.
 
     :raises ConfigError: if there is no such route
-    :raises TransportTimeout: if a node that did not answer may know it
+    :raises TransportTimeout: if a node that did not respond may know it
     """
     address = Address.parse(text)
     catalog = await catalog_of(node, address)
@@ -205,13 +205,13 @@ async def describe_route(node: Node, text: str) -> tuple[MeshRoute, tuple[str, .
 
 async def stored_state(node: Node, text: str) -> RouteState | None:
     """Return what the voters know of a durable route; None for another route. Raises as `NodeAdmin.query`."""
-    return (await node.admin.query(DURABLE_STATE, RouteStateQuery(text), timeout=ASK_S)).state
+    return (await node.admin.query(DURABLE_STATE, RouteStateQuery(text), timeout=QUERY_TIMEOUT_S)).state
 
 
 async def stored_if_known(node: Node, text: str) -> RouteState | None:
-    """As `stored_state`, but None also if the voters do not say."""
+    """Like `stored_state`, but also return None if the query fails or times out."""
     try:
-        async with asyncio.timeout(2 * ASK_S):
+        async with asyncio.timeout(2 * QUERY_TIMEOUT_S):
             return await stored_state(node, text)
     except (MeshfoldError, TimeoutError):
         return None

@@ -1,6 +1,6 @@
-"""Packs: templates for networks of actors, in one signed file. See `docs/guide/packs.md`.
+"""Packs are signed archives of templates for actor networks.
 
-The public names are in `meshfold.ops.packs`.
+The public names are exported by `meshfold.ops.packs`. The user guide is `docs/guide/packs.md`.
 """
 
 __all__ = ()

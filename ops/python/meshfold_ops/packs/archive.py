@@ -1,4 +1,7 @@
-"""ZIP files from untrusted sources. They are read in memory, with bounded sizes and plain relative paths."""
+"""Reads and writes the ZIP archives of packs.
+
+Archives are untrusted input, so they are read in memory, with size limits and only plain relative paths.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ def read_archive(data: bytes) -> dict[str, bytes]:
 
     :raises PackRejected: with reason `format`, `path` or `size`
     """
-    # `zipfile` makes an object for each entry before they can be counted.
+    # `zipfile` creates an object for each entry before they can be counted.
     # Twice the limit, because the marker can also occur inside of files.
     if len(data) > PACK_BYTES_MAX or data.count(_DIRECTORY_ENTRY) > 2 * FILES_MAX:
         raise PackRejected(
@@ -76,7 +79,7 @@ def _content(archive: zipfile.ZipFile, entry: zipfile.ZipInfo) -> bytes:
 
 
 def check_paths(paths: Collection[str]) -> None:
-    """Check that all paths stay inside a folder, and are different files also where case is ignored.
+    """Check that all paths stay inside the directory, and are distinct on case-insensitive file systems.
 
     :raises PackRejected: with reason `path`
     """
@@ -96,9 +99,7 @@ def check_paths(paths: Collection[str]) -> None:
 
 
 def write_archive(files: Mapping[str, bytes]) -> bytes:
-    """Return an archive without dates or compression,
-    so that equal files give equal bytes on every machine.
-    """
+    """Return an archive without timestamps or compression, so that builds are reproducible."""
     out = io.BytesIO()
     with zipfile.ZipFile(out, "w") as archive:
         for path in sorted(files):

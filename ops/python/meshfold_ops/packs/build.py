@@ -15,7 +15,7 @@ from meshfold_mesh.base.files import read_named, resolves_outside
 from meshfold_ops.packs.archive import PACK_BYTES_MAX, check_paths, write_archive
 from meshfold_ops.packs.manifest import MANIFEST, PackManifest
 from meshfold_ops.packs.pack import SIGNATURES, Pack
-from meshfold_ops.packs.templates import describe, make
+from meshfold_ops.packs.templates import create_template, describe
 from meshfold_security.pack_key import PackKey, pack_digest
 
 __all__ = ("build_pack",)
@@ -25,12 +25,13 @@ RECIPE_BYTES_MAX: Final = 1024 * 1024
 
 
 def build_pack(folder: str | Path, out: str | Path = ".", *, keys: Iterable[PackKey] = ()) -> Path:
-    """Build a pack, and return the path of its file. The same input gives the same bytes.
+    """Build a pack, and return the path of its file.
 
-    Each template is made once, to check it and to find its ports and parameters.
+    Builds are reproducible: the same input produces the same bytes. Each template is instantiated once, to
+    validate it and to discover its ports and parameters.
 
-    :param folder: has `pack.toml` and the files that it names.
-        No symbolic link may lead from them out of the folder.
+    :param folder: the directory with `pack.toml` and the files that it lists.
+        Symbolic links must not point outside this directory
     :param out: the file to write, or a folder for `NAME-VERSION.mfpack`, which must not be a symbolic link
     :param keys: the keys that sign it
     :raises ConfigError: if a file cannot be read
@@ -46,7 +47,7 @@ def build_pack(folder: str | Path, out: str | Path = ".", *, keys: Iterable[Pack
     files = {name: _read_source(Path(folder), name, PACK_BYTES_MAX) for name in paths}
     recipe = msgspec.structs.replace(recipe, files={name: pack_digest(data) for name, data in files.items()})
     draft = Pack.inspect(_archive(recipe, files, ()))
-    templates = {name: describe(draft, name, make(draft, name)) for name in recipe.templates}
+    templates = {name: describe(draft, name, create_template(draft, name)) for name in recipe.templates}
     data = _archive(msgspec.structs.replace(recipe, templates=templates), files, keys)
     Pack.inspect(data)
     named_by_user = not Path(out).is_dir()

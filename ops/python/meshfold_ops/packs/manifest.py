@@ -1,4 +1,4 @@
-"""`pack.json`: what a pack contains."""
+"""The schema of `pack.json`, the manifest that lists the contents of a pack."""
 
 from __future__ import annotations
 
@@ -27,12 +27,13 @@ Version: TypeAlias = Annotated[str, msgspec.Meta(pattern=rf"\A{_NUMBER}\.{_NUMBE
 
 
 class PackTemplate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A template of a pack.
+    """The manifest entry that describes one template of a pack.
 
     :param file: the network file or WebAssembly module that contains it
-    :param inputs: the name of the type of each input; `outputs` likewise
+    :param inputs: the type name of each input port
+    :param outputs: the type name of each output port
     :param parameters: the default of each parameter, or None
-    :param effects: what it uses outside the graph
+    :param effects: the side effects that it needs, such as files or HTTP
     """
 
     file: str
@@ -44,7 +45,7 @@ class PackTemplate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 class PackManifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The content of `pack.json`.
+    """The manifest of a pack, which is stored in its `pack.json`.
 
     :param version: three numbers, such as `2.0.1`
     :param files: the SHA-256 of every other file, by its path

@@ -20,7 +20,9 @@ SIGNATURES_MAX: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class Pack:
-    """An intact pack. Whether its signers are trusted is decided by `Packs`.
+    """A pack whose digests and signatures have been verified.
+
+    Verification only shows that the pack is intact. `Packs` decides whether its signers are trusted.
 
     :param digest: the SHA-256 of `pack.json` in hex. It identifies the whole content
     :param signers: the public keys that have signed it
@@ -39,7 +41,7 @@ class Pack:
 
     @classmethod
     def inspect(cls, source: str | Path | bytes) -> Pack:
-        """Read and verify a pack. Runs no code of it, and writes nothing.
+        """Read and verify a pack, without running its code or writing any files.
 
         :param source: the path of the file, or its content
         :raises PackRejected: if it cannot be read, or a digest, signature, ABI, path or size is wrong
@@ -47,7 +49,7 @@ class Pack:
         files = read_archive(source if isinstance(source, bytes) else _read(Path(source)))
         if MANIFEST not in files:
             raise PackRejected(
-                f"the file has no {MANIFEST}", fix="make it with `meshfold pack build`", reason="format"
+                f"the file has no {MANIFEST}", fix="build it with `meshfold pack build`", reason="format"
             )
         manifest = read_manifest(files[MANIFEST])
         signers = _signers(files)

@@ -1,4 +1,4 @@
-"""`Packs`: the packs that are loaded on a machine, and the keys that it trusts."""
+"""The local store of loaded packs, and the signing keys that it trusts."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from meshfold_mesh.member.config.settings import load_pack_settings
 from meshfold_ops.packs.archive import write_archive
 from meshfold_ops.packs.manifest import NAME
 from meshfold_ops.packs.pack import Pack
-from meshfold_ops.packs.templates import check_declaration, make
+from meshfold_ops.packs.templates import check_declaration, create_template
 from meshfold_security import NodeKeys
 from meshfold_security.pack_key import is_pack_key
 
@@ -42,9 +42,9 @@ _ID: Final = re.compile(rf"({NAME})@([0-9]+)\.([0-9]+)\.([0-9]+)")
 
 
 class Packs:
-    """The loaded packs in a folder. Several processes can use the same folder.
+    """A directory of loaded packs. Several processes can safely share the same directory.
 
-    :param folder: it is created by the first `load`
+    :param folder: the directory of the store, which the first `load` creates
     :param trust: the public keys of the authors whose packs may be loaded and used
     :raises ConfigError: if a key is not valid
     :raises NewerFormat: if a newer version has written the folder
@@ -56,7 +56,7 @@ class Packs:
         self.trust = frozenset(trust)
         #: the ids of the packs that `template` has used without a trusted signature
         self.used_unsigned: set[str] = set()
-        self._made: dict[tuple[str, str], Blueprint | NetworkTemplate] = {}
+        self._templates: dict[tuple[str, str], Blueprint | NetworkTemplate] = {}
         for key in self.trust:
             if not is_pack_key(key):
                 raise ConfigError(
@@ -67,10 +67,10 @@ class Packs:
 
     @classmethod
     def open(cls, config: str | Path | None = None) -> Packs:
-        """Return the packs that the commands use: those of the table `[packs]` in `meshfold.toml`.
+        """Open the store that the commands use, as configured by `[packs]` in `meshfold.toml`.
 
-        :param config: that file; None takes `MESHFOLD_CONFIG`.
-            One in the working directory is not read unless it is named
+        :param config: the path of `meshfold.toml`; None uses `MESHFOLD_CONFIG`.
+            A file in the working directory is never read implicitly
         :raises ConfigError: if the settings are not valid
         """
         settings = load_pack_settings(None if config is None else Path(config))
@@ -80,19 +80,20 @@ class Packs:
         return cls(data / "meshfold" / "packs", trust=settings.trust)
 
     def trusts(self, pack: Pack) -> bool:
-        """Whether a trusted key has signed a pack."""
+        """Return whether a trusted key has signed the pack."""
         return not self.trust.isdisjoint(pack.signers)
 
     def allows(self, pack: Pack) -> bool:
-        """Whether a loaded pack may be used: a trusted key has signed it,
-        or it was loaded with `unsigned`.
+        """Return whether a loaded pack may be used: it has a trusted signature, or was loaded with
+        `unsigned`.
         """
         return self.trusts(pack) or (self.folder / pack.id / UNSIGNED).exists()
 
     def load(self, source: str | Path | bytes, *, unsigned: bool = False) -> Pack:
-        """Verify a pack, and copy it into the folder. Runs no code of it. Idempotent.
+        """Verify a pack and copy it into the store, without running its code.
 
-        On return, the pack and an entry in `audit.log` of the folder are on disk.
+        Loading is idempotent. When the call returns, both the pack and an entry in the store's `audit.log`
+        are on disk.
 
         :param source: the path of the file, or its content
         :param unsigned: also load it if no trusted key has signed it
@@ -112,7 +113,7 @@ class Packs:
                 fresh.rename(home)
             elif (known := self.get(pack.id)).digest != pack.digest:
                 raise PackRejected(
-                    f"{pack.id} is already loaded with another content",
+                    f"{pack.id} is already loaded with different content",
                     fix=f"give it a new version, or run `meshfold pack rm {pack.id}`",
                     reason="version",
                 )
@@ -168,7 +169,7 @@ class Packs:
         if not ids:
             raise WiringError(
                 f"no pack {wanted!r:.100} is loaded in {self.folder}",
-                fix=f"run `meshfold pack load FILE`. Loaded are: {', '.join(self.ids()) or 'none'}",
+                fix=f"run `meshfold pack load FILE`. Loaded packs: {', '.join(self.ids()) or 'none'}",
                 item=name,
             )
         pack = self.get(ids[-1])
@@ -178,11 +179,11 @@ class Packs:
             raise unknown("template", name, [f"{wanted}/{declared}" for declared in pack.manifest.templates])
         if not self.trusts(pack):
             self.used_unsigned.add(pack.id)
-        if (pack.digest, own) not in self._made:
-            made = make(pack, own)
-            check_declaration(pack, own, made)
-            self._made[pack.digest, own] = made
-        return dataclasses.replace(self._made[pack.digest, own], use=name, config=parameters)
+        if (pack.digest, own) not in self._templates:
+            created = create_template(pack, own)
+            check_declaration(pack, own, created)
+            self._templates[pack.digest, own] = created
+        return dataclasses.replace(self._templates[pack.digest, own], use=name, config=parameters)
 
     def _home(self, pack_id: str) -> Path:
         if pack_id not in self.ids():
@@ -200,9 +201,9 @@ class Packs:
 
     @contextmanager
     def _changing(self) -> Generator[Path]:
-        """Lock the folder.
+        """Lock the store, and yield an empty scratch directory in it.
 
-        Yield an empty folder in it, which is removed afterwards, or after a crash by the next change.
+        The directory is removed afterwards or, after a crash, by the next change.
         """
         scratch = self.folder / ".scratch"
         try:
@@ -246,11 +247,11 @@ class Packs:
         keys = self.folder / "keys"
         if not keys.exists():
             fresh = scratch / "keys"
-            made = NodeKeys.generate()
+            created = NodeKeys.generate()
             fresh.mkdir(mode=0o700)
-            made.save(fresh)
+            created.save(fresh)
             sync_path(fresh)
-            write_private(self.folder / "audit.pub", made.node_pub)
+            write_private(self.folder / "audit.pub", created.node_pub)
             fresh.rename(keys)
         log = AuditLog(NodeKeys.load(keys), HybridClock(SystemClock()))
         log.open(self.folder)

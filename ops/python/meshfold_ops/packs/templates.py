@@ -1,4 +1,4 @@
-"""Makes the templates of packs of both kinds, and compares them with the manifest."""
+"""Instantiates the templates of network and WebAssembly packs, and checks them against the manifest."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from meshfold_core.graph import Graph
 from meshfold_ops.packs.manifest import PackTemplate
 from meshfold_ops.packs.pack import Pack
 
-__all__ = ("check_declaration", "describe", "make")
+__all__ = ("check_declaration", "create_template", "describe")
 
 
-def make(pack: Pack, name: str) -> Blueprint | NetworkTemplate:
-    """Return a template. Raises the errors of `Packs.template`."""
+def create_template(pack: Pack, name: str) -> Blueprint | NetworkTemplate:
+    """Create a template from a pack. Raises the errors of `Packs.template`."""
     declared = pack.manifest.templates[name]
     data = pack.files[declared.file]
     if pack.manifest.kind == "network":
@@ -35,7 +35,7 @@ def make(pack: Pack, name: str) -> Blueprint | NetworkTemplate:
 def _actor_class(name: str, declared: PackTemplate, data: bytes) -> type[Actor]:
     base = _from_wasm(name, declared, data)
 
-    # A worker process cannot import the class by its name, so it makes the class again.
+    # A worker process cannot import the class by its name, so it recreates the class.
     def reduce(self: Actor) -> tuple[Any, ...]:
         state = dict(vars(self))
         config = state.pop("config", None)
@@ -46,9 +46,9 @@ def _actor_class(name: str, declared: PackTemplate, data: bytes) -> type[Actor]:
 
 
 def _instance(settings: object, *source: Any) -> Actor:
-    made: Any = _actor_class(*source)()
-    made.config = None if settings is None else msgspec.convert(settings, made.Config)
-    actor: Actor = made
+    created: Any = _actor_class(*source)()
+    created.config = None if settings is None else msgspec.convert(settings, created.Config)
+    actor: Actor = created
     return actor
 
 
@@ -60,41 +60,41 @@ def _from_wasm(name: str, declared: PackTemplate, data: bytes) -> type[Actor]:
     return wasm_actor(name, declared, data)
 
 
-def describe(pack: Pack, name: str, made: Blueprint | NetworkTemplate) -> PackTemplate:
+def describe(pack: Pack, name: str, created: Blueprint | NetworkTemplate) -> PackTemplate:
     """Return the entry of the manifest with the ports and parameters that a template really has."""
     declared = pack.manifest.templates[name]
-    if isinstance(made, NetworkTemplate):
-        return _describe_network(declared, made)
+    if isinstance(created, NetworkTemplate):
+        return _describe_network(declared, created)
     return declared
 
 
-def _describe_network(declared: PackTemplate, made: NetworkTemplate) -> PackTemplate:
+def _describe_network(declared: PackTemplate, created: NetworkTemplate) -> PackTemplate:
     with Graph() as graph:
         net = Network(graph, "pack")
-        net.add("inner", made)
+        net.add("inner", created)
         actors = net.actors()
         inputs = {net.route(f"{info.name}.{own}") for info in actors for own in info.inputs}
-        routes = {name: net.route(f"inner.{name}") for name in made.spec.exposed}
+        routes = {name: net.route(f"inner.{name}") for name in created.spec.exposed}
     used = {info.use for info in actors}
-    firsts = {name: settings[0].partition(".") for name, settings in made.spec.parameters.items()}
+    firsts = {name: settings[0].partition(".") for name, settings in created.spec.parameters.items()}
     return msgspec.structs.replace(
         declared,
         inputs={name: r.schema.name for name, r in routes.items() if r in inputs},
         outputs={name: r.schema.name for name, r in routes.items() if r not in inputs},
         parameters={
-            name: made.spec.actors[actor].config.get(own) for name, (actor, _, own) in firsts.items()
+            name: created.spec.actors[actor].config.get(own) for name, (actor, _, own) in firsts.items()
         },
         effects=tuple(effects_of(used)),
     )
 
 
-def check_declaration(pack: Pack, name: str, made: Blueprint | NetworkTemplate) -> None:
+def check_declaration(pack: Pack, name: str, created: Blueprint | NetworkTemplate) -> None:
     """Check that a template has the ports, parameters and effects that `inspect` shows.
 
     :raises PackRejected: if it has others
     """
     declared = pack.manifest.templates[name]
-    actual = describe(pack, name, made)
+    actual = describe(pack, name, created)
     for part in ("inputs", "outputs", "parameters", "effects"):
         said = sorted(getattr(declared, part))
         real = sorted(getattr(actual, part))

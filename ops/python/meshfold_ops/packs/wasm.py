@@ -110,13 +110,13 @@ class _Function:
             for column, place in zip(inputs, places, strict=False):
                 if column:
                     memory.write(store, column, place)
-            made = function(
+            created = function(
                 store, rows, *places, *(getattr(config, name) for name in self.declared.parameters)
             )
-            if not isinstance(made, int) or not 0 <= made <= max(rows, 1):
-                raise ValueError(f"{self.name} returned {made} for {rows} rows")
+            if not isinstance(created, int) or not 0 <= created <= max(rows, 1):
+                raise ValueError(f"{self.name} returned {created} for {rows} rows")
             outputs = zip(places[len(inputs) :], widths, strict=True)
-            return [bytes(memory.read(store, place, place + made * width)) for place, width in outputs]
+            return [bytes(memory.read(store, place, place + created * width)) for place, width in outputs]
         finally:
             store.close()
 

@@ -2,8 +2,8 @@
 import { useEffect, useState } from "./vendor/preact.js";
 
 const RETRY_MS = 3000;
-const [LOOK_MS, WATCH_MS] = [500, 3000];
-const LOST = "The console does not answer. Is `meshfold ui` still running?";
+const [POLL_MS, WATCH_MS] = [500, 3000];
+const LOST = "The console does not respond. Is `meshfold ui` still running?";
 
 function send(path, subject, options, secret = localStorage.getItem("key")) {
   return fetch(`api/${path}?of=${encodeURIComponent(subject)}`, { ...options, headers: { authorization: `Bearer ${secret}` } });
@@ -14,7 +14,7 @@ export async function login(token) {
   if (response.ok) localStorage.setItem("key", (await response.json()).key);
 }
 
-/** Ask for a change. Returns the text of the error, or nothing if it was made. */
+/** Trigger an action. Returns the error message, or nothing on success. */
 export async function act(name, subject) {
   try {
     return (await (await send(`actions/${name}`, subject, { method: "POST" })).json()).error;
@@ -50,16 +50,16 @@ async function follow(name, subject, signal, show) {
 function useVisible() {
   const [visible, setVisible] = useState(!document.hidden);
   useEffect(() => {
-    const note = () => setVisible(!document.hidden);
-    document.addEventListener("visibilitychange", note);
-    return () => document.removeEventListener("visibilitychange", note);
+    const update = () => setVisible(!document.hidden);
+    document.addEventListener("visibilitychange", update);
+    return () => document.removeEventListener("visibilitychange", update);
   }, []);
   return visible;
 }
 
 /**
  * The state of a feed: {data}, {error}, {locked}, or {} at first. An error replaces the data, so old metrics never look live.
- * With `once` it is not asked again after an error or when the tab comes back, because that is expensive.
+ * With `once` it is not requested again after an error or when the tab comes back, because that is expensive.
  */
 export function useFeed(name, subject = "", { onData, once = false } = {}) {
   const [state, setState] = useState({});
@@ -86,15 +86,15 @@ export function useFeed(name, subject = "", { onData, once = false } = {}) {
 /** Keep metrics fresh. `shown` returns what is on the screen: "map", "health", or routes. */
 export function useWatch(shown) {
   useEffect(() => {
-    let told = { at: 0 };
-    const tell = () => {
+    let reported = { at: 0 };
+    const report = () => {
       const subjects = shown().join(" ");
-      if (document.hidden || (subjects === told.subjects && performance.now() - told.at < WATCH_MS)) return;
-      told = { subjects, at: performance.now() };
+      if (document.hidden || (subjects === reported.subjects && performance.now() - reported.at < WATCH_MS)) return;
+      reported = { subjects, at: performance.now() };
       send("feeds/watch", subjects).then((response) => response.text()).catch(() => {}); // the feed of the mesh reports a lost server
     };
-    const timer = setInterval(tell, LOOK_MS);
-    tell();
+    const timer = setInterval(report, POLL_MS);
+    report();
     return () => clearInterval(timer);
   }, []);
 }

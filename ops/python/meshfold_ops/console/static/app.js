@@ -34,7 +34,7 @@ function switchTheme() {
 
 function View({ view, subject, mesh }) {
   const [error] = useErrorBoundary((error) => console.error(error));
-  if (error) return problem(`This view cannot show what the nodes answered: ${error}`);
+  if (error) return problem(`This view cannot display the responses of the nodes: ${error}`);
   return html`<${VIEWS[view]} mesh=${mesh} subject=${subject} />`;
 }
 

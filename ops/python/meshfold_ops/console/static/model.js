@@ -1,14 +1,14 @@
-// Turns the answers of the nodes into nodes, routes, and links between nodes.
+// Turns the responses of the nodes into nodes, routes, and links between nodes.
 import { useMemo } from "./vendor/preact.js";
 import { byName, count, duration, sum } from "./format.js";
 
 const digests = new WeakMap();
 const NOTHING = { routes: [] };
-/** A reader of the store that is fewer seconds behind counts as up to date. */
+/** A reader of the store with less lag than this, in seconds, counts as up to date. */
 const LAG_S_MIN = 2;
 
-function entry(map, key, make) {
-  if (!map.has(key)) map.set(key, make());
+function entry(map, key, create) {
+  if (!map.has(key)) map.set(key, create());
   return map.get(key);
 }
 
@@ -44,22 +44,22 @@ function digest(reader, flow) {
 /** The fields of a node's totals that `backlog` needs. */
 export const waitingOf = (totals) => ({ pending: totals.pending, lagS: totals.lag_s ?? 0, lagUnknown: totals.lag_unknown });
 
-/** What waits for some readers: a number of events, or how far the slowest reader of the store is behind. */
+/** The lag of some readers: a number of events, or the time lag of the slowest reader of the store. */
 export function backlog(readings) {
   if (!readings.length) return "–";
   if (readings.some((reading) => reading.lagUnknown)) return "unknown";
   const lagS = Math.max(0, ...readings.map((reading) => reading.lagS));
-  return lagS >= LAG_S_MIN ? `${duration(1000 * lagS)} behind` : count(sum(readings, (reading) => reading.pending));
+  return lagS >= LAG_S_MIN ? duration(1000 * lagS) : count(sum(readings, (reading) => reading.pending));
 }
 
 /** What to add to the losses of some readers, if a producer has ended or is silent and may have published more. */
 export const tail = (readings) => (readings.some((reading) => reading.unknownTail) ? " + unknown tail" : "");
 
-/** A route with the newest answer of each reader. That for the watched routes is usually newer than that for all. */
+/** A route with the newest response of each reader. Watched routes are polled more often than the full list. */
 export function freshest(mesh, route) {
   const newer = (old) => {
     const { name, watched } = mesh.nodes.find((node) => node.name === old.reader);
-    return entry(digests, watched, () => digest(name, watched)).readings.find((one) => one.route === old.route && one.at > old.at) ?? old;
+    return entry(digests, watched, () => digest(name, watched)).readings.find((reading) => reading.route === old.route && reading.at > old.at) ?? old;
   };
   return { ...route, readings: route.readings.map(newer) };
 }

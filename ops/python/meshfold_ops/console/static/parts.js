@@ -28,20 +28,20 @@ export const routeLink = (name) => html`<a class="name" href=${href("route", nam
 export const prose = (text) => text.replace(/: (meshfold [^`;]+)$/, ": `$1`").split("`").map((part, place) => (place % 2 ? html`<code>${part}</code>` : part));
 export const note = (text) => html`<p class="note">${prose(text)}</p>`;
 export const problem = (text) => html`<p class="problem" role="alert">${prose(text)}</p>`;
-export const waiting = (feed) => (feed.error ? problem(feed.error) : html`<p class="note" aria-busy="true">Asking the mesh…</p>`);
-export const unanswered = (silent = []) => silent.map((one) => problem(`No answer from ${one}`));
+export const waiting = (feed) => (feed.error ? problem(feed.error) : html`<p class="note" aria-busy="true">Querying the mesh…</p>`);
+export const unresponsive = (silent = []) => silent.map((node) => problem(`No response from ${node}`));
 export const secrecy = (kind) => kind && (kind === "none" ? badge("plaintext", "warn") : badge("encrypted", "good"));
 
-/** How long ago the oldest of some answers was asked for. */
-export function age(mesh, answers) {
-  if (!answers.length) return "–";
-  const seconds = Math.max(...answers.map((answer) => mesh.now - answer.at));
+/** The age of the oldest of some responses. */
+export function age(mesh, responses) {
+  if (!responses.length) return "–";
+  const seconds = Math.max(...responses.map((response) => mesh.now - response.at));
   return html`<span class="age ${seconds > OLD_S ? "warn" : ""}" data-seconds=${seconds.toFixed(1)}>${seconds < 1 ? "< 1" : Math.round(seconds)} s</span>`;
 }
 
 export function reasons(counts = {}) {
-  const found = Object.entries(counts).filter(([, number]) => number);
-  return found.length ? found.map(([reason, number]) => badge(`${reason} ${count(number)}`, "warn")) : "0";
+  const nonzero = Object.entries(counts).filter(([, number]) => number);
+  return nonzero.length ? nonzero.map(([reason, number]) => badge(`${reason} ${count(number)}`, "warn")) : "0";
 }
 
 export const Head = ({ title, about, children }) => html`
@@ -88,11 +88,11 @@ export function Table({ columns, rows, empty, id, shown = (row) => row, first = 
     ${rows.length > most && html`<p class="note">${most} of ${count(rows.length)} <button onClick=${() => setMost(most * 2)}>Show more</button></p>`}`;
 }
 
-/** A button that changes the mesh, after a question. `done` is shown when it has. */
-export function Action({ name, subject, question, done, children }) {
+/** A button that changes the mesh, after a confirmation. `done` is shown on success. */
+export function Action({ name, subject, confirmation, done, children }) {
   const [state, setState] = useState({});
   const click = async () => {
-    if (!confirm(question)) return;
+    if (!confirm(confirmation)) return;
     setState({ busy: true });
     const error = await act(name, subject);
     setState({ error, done: !error });

@@ -1,3 +1,3 @@
-"""The controller of the Helm chart. It runs beside each voter. `helm/README.md` describes how it works."""
+"""The controller of the Helm chart, which runs as a sidecar of each voter. See `helm/README.md`."""
 
 __all__ = ()

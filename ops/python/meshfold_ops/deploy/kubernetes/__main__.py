@@ -1,5 +1,6 @@
-"""The containers of the chart: `python -m meshfold_ops.deploy.kubernetes prepare SECRET | control SECRET |
-join | test HOST...`.
+"""The entry point of the chart's helper containers.
+
+The arguments are `prepare SECRET`, `control SECRET`, `join`, or `test HOST...`.
 """
 
 from __future__ import annotations
@@ -25,35 +26,32 @@ from meshfold_ops.deploy.kubernetes.worker import join_worker
 
 __all__ = ()
 
-PAUSE_S: Final = 3.0
-PAUSE_S_MAX: Final = 20.0
+RECONCILE_INTERVAL_S: Final = 3.0
+BACKOFF_S_MAX: Final = 20.0
 TEST_S: Final = 240.0
 
 
-def _retry(work: Callable[[], None], timeout_s: float = math.inf) -> None:
-    """Call `work` until it succeeds, and log each new reason why it did not.
-
-    Exit with 1 after the timeout.
-    """
+def _retry(operation: Callable[[], None], timeout_s: float = math.inf) -> None:
+    """Retry an operation with backoff until it succeeds, and log each new error. Exit with 1 on timeout."""
     deadline = time.monotonic() + timeout_s
     reason = ""
-    pause_s = 1.0
+    backoff_s = 1.0
     while time.monotonic() < deadline:
         try:
-            return work()
+            return operation()
         except MeshfoldError as error:
             if str(error) != reason:
                 log.warning("waiting: %s", reason := str(error))
-        time.sleep(pause_s := min(1.5 * pause_s, PAUSE_S_MAX))
+        time.sleep(backoff_s := min(1.5 * backoff_s, BACKOFF_S_MAX))
     sys.exit(1)
 
 
 def _main(role: str, *arguments: str) -> None:
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
-    # The chart blocks SIGTERM while Python starts, so that it is kept until now.
+    # The chart blocks SIGTERM while Python starts, so an early signal is delivered here.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     logging.basicConfig(level=logging.INFO, format="%(levelname)s %(message)s")
-    # It would log each request.
+    # httpx logs every request at the INFO level.
     get_logger("httpx").setLevel(logging.WARNING)
     port = int(os.environ["MESHFOLD_HEALTH_LISTEN"].rpartition(":")[2])
     if role == "test":
@@ -73,7 +71,7 @@ def _main(role: str, *arguments: str) -> None:
     controller = Controller(port)
     while True:
         _retry(lambda: controller.step(pod()))
-        time.sleep(PAUSE_S)
+        time.sleep(RECONCILE_INTERVAL_S)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The requests to the Kubernetes API that the controller needs. They use the service account of the pod."""
+"""A minimal Kubernetes API client for the controller, which uses the service account of the pod."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ LABELS: Final = {"app.kubernetes.io/managed-by": MANAGER, "app.kubernetes.io/par
 def read_secret(name: str) -> dict[str, bytes]:
     """Return the entries of a Secret. A Secret that does not exist has none.
 
-    :raises ConfigError: if the API cannot be reached, or refuses the request
+    :raises ConfigError: if the API cannot be reached, or rejects the request
     """
     secret = _request("GET", f"secrets/{name}", missing_ok=True)
     return {key: b64decode(text) for key, text in secret.get("data", {}).items()}
@@ -50,7 +50,7 @@ def update_secret(name: str, entries: Mapping[str, bytes | None]) -> None:
 
 
 def make_immutable(name: str) -> None:
-    """Make Kubernetes refuse every change to the entries of a Secret. Idempotent. Raises as `read_secret`."""
+    """Mark a Secret as immutable. Idempotent. Raises the errors of `read_secret`."""
     _request("PATCH", f"secrets/{name}", {"immutable": True})
 
 

@@ -1,6 +1,6 @@
-"""Makes the mesh match its release.
+"""Reconciles the mesh with its Helm release.
 
-Every voter's pod reports its node; the pod of the leader makes the changes.
+Each voter pod reports its node, and only the pod of the leader makes changes.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class _WorkerObjects(NamedTuple):
 
 
 class Controller:
-    """The controller of one pod. Every step can be repeated, so another pod can continue at any time.
+    """The controller of one pod. Every step is idempotent, so another pod can take over at any time.
 
     :param port: the health port of the pod's node
     """
@@ -49,7 +49,7 @@ class Controller:
         self._gone: dict[str, float] = {}
 
     def step(self, pod: VoterPod) -> None:
-        """Do what is due.
+        """Run one reconciliation.
 
         :raises ConfigError: if a command or the Kubernetes API fails; the next step tries again
         """
@@ -71,7 +71,7 @@ class Controller:
             and time.monotonic() < self._next_check
         ):
             return
-        # First, so that a new kind of workers has its rights when it gets its token.
+        # Apply the rules first, so that a new kind of worker has its permissions before it gets its token.
         has_rules = apply_rules(pod)
         renew_tokens(pod)
         _change_voters(pod, has_passphrase)
@@ -84,9 +84,9 @@ class Controller:
         self._next_check = time.monotonic() + (CHECK_S if settled else GONE_S)
 
     def _retire_members(self, pod: VoterPod, workers: dict[str, _WorkerObjects]) -> bool:
-        """Retire the members whose folders are gone.
+        """Retire the members whose state directories are gone.
 
-        Return whether there are none, and each pod has a member that is alive.
+        Return True if there are no such members and every pod has a live member.
         """
         members = [row for row in pod.read(RecordedMembers, "node", "ls").nodes if not row.voter]
         now = time.monotonic()
@@ -96,7 +96,8 @@ class Controller:
             ours = [row for row in members if of_fleet(kind, row.name)]
             if not ours and kind not in pod.plan.workers:
                 pod.delete(f"kind.{kind}")
-            # Fewer: a pod is starting, or cut off. More: a member that has just ended still counts as alive.
+            # There are fewer live members than pods while a pod is starting or disconnected, and more while a
+            # member that has just stopped still counts as alive.
             all_alive &= sum(row.alive for row in ours) == len(pods)
             gone |= gone_members(ours, pods, claims)
         self._gone = {member: self._gone.get(member, now) for member in gone}
@@ -127,8 +128,9 @@ def _wanted_voters(pod: VoterPod) -> list[str | None]:
 
 
 def _protect_passphrase(pod: VoterPod, has_passphrase: bool) -> None:
-    """Make the generated passphrase immutable, or report its loss now,
-    and not only when a voter has to be replaced.
+    """Make the generated passphrase immutable.
+
+    If it is missing, report that now, because otherwise it would go unnoticed until a voter must be replaced.
     """
     if has_passphrase:
         api.make_immutable(pod.plan.root_secret)

@@ -1,4 +1,4 @@
-"""What a release asks for, and which changes lead there. No input or output happens here."""
+"""The desired state of a release, and pure functions that compute the changes needed to reach it."""
 
 from __future__ import annotations
 
@@ -67,10 +67,10 @@ def of_fleet(fleet: str, name: str) -> bool:
 def gone_members(
     members: Collection[RecordedMember], pods: Collection[str], claims: Collection[str]
 ) -> set[str]:
-    """Return the ids of the members of one kind of workers whose folders no longer exist.
+    """Return the ids of the members of one kind of worker whose state directories no longer exist.
 
-    Nothing says which member has which folder. So the result is empty while a silent member may be a pod that
-    is cut off, or may come back with a volume that no pod uses now.
+    There is no record of which member owns which directory. The result is therefore empty while an offline
+    member could be a disconnected pod, or could return with a volume that is currently unused.
 
     :param pods: the names of the pending and running pods
     :param claims: the names of the volume claims
@@ -81,6 +81,6 @@ def gone_members(
 
 
 def is_due(invite: InviteRow, now_ms: int) -> bool:
-    """Whether half of a token's time or uses is over."""
+    """Return whether a token has used up half of its lifetime or half of its uses."""
     left_days = (invite.expires_ms - now_ms) / 86_400_000
     return left_days < TOKEN_DAYS / 2 or invite.used * 2 >= invite.uses

@@ -1,6 +1,4 @@
-"""A voter's pod as its controller sees it: the node's folder, the plan,
-and the Secret that all pods of the release share.
-"""
+"""The controller's view of a voter pod: its state directory, the plan, and the release's shared Secret."""
 
 from __future__ import annotations
 
@@ -28,7 +26,7 @@ COMMAND_S: Final = 180.0
 
 
 class VoterPod:
-    """One look at a pod and its release. The constructor and every method raise `ConfigError` if they fail.
+    """A snapshot of a pod and its release. The constructor and all methods raise `ConfigError` on failure.
 
     :param secret: name of the release's Secret, which only the controller writes.
         The chart's plan is in `SECRET-plan`
@@ -46,7 +44,7 @@ class VoterPod:
         self.plan = msgspec.json.decode(plan, type=Plan)
 
     def publish(self, entries: dict[str, str]) -> None:
-        """Write entries to the release's Secret, unless it has them."""
+        """Write entries to the release's Secret, unless it already contains them."""
         if not entries.items() <= self.entries.items():
             api.update_secret(self.secret, {key: text.encode() for key, text in entries.items()})
             self.entries |= entries
@@ -86,7 +84,9 @@ class VoterPod:
         try:
             return msgspec.convert(self.run(*arguments, given=given), kind)
         except msgspec.ValidationError as error:
-            raise ConfigError(f"`meshfold {' '.join(arguments)}` printed something else: {error}") from None
+            raise ConfigError(
+                f"`meshfold {' '.join(arguments)}` printed unexpected output: {error}"
+            ) from None
 
     def run(self, *arguments: str, root: bool = False, given: bytes = b"") -> object:
         """Run a `meshfold` command as an operator would, and return its JSON document.

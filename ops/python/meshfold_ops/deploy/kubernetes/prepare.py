@@ -1,6 +1,4 @@
-"""Runs before the node of a voter's pod: creates the mesh,
-or fetches a token with which the node joins it.
-"""
+"""The init container of a voter pod, which creates the mesh or fetches a token to join it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Asks nodes for their state at their health ports."""
+"""Queries the health endpoints of nodes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def leads(port: int) -> bool:
 def require_voter(host: str, port: int) -> None:
     """Return if the node at a host is ready and takes part in the control log.
 
-    :raises ConfigError: with the node's answer, if it does not
+    :raises ConfigError: with the node's response, if it does not
     """
     page = _get(host, port, "/readyz?verbose")
     if "[+] control log" not in page or "[-]" in page:

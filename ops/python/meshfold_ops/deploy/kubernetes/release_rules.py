@@ -1,4 +1,4 @@
-"""Keeps the rules of the mesh equal to the value `rules` of the release."""
+"""Keeps the rules of the mesh in sync with the `rules` value of the release."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from meshfold_ops.deploy.kubernetes.pod import VoterPod, log
 
 __all__ = ("apply_rules",)
 
-#: This entry of the release's Secret says that the rules in force may be from the values, so that removing
-#: them there ends them.
+#: This entry of the release's Secret records that the current rules may come from the chart's values.
+#: Removing the value then removes the rules too.
 FROM_VALUES: Final = "rules-from-values"
 
 
 def apply_rules(pod: VoterPod) -> bool:
-    """Apply the rules of the release if they are not in force.
+    """Apply the rules of the release if they differ from the current rules.
 
-    A release that never had any leaves the rules to the operator.
+    If the release has never had rules, the operator manages them and nothing is changed.
 
-    :returns: False if they were refused, which is logged.
-        The earlier rules stay then, and the controller goes on
+    :returns: False if they were rejected, which is logged.
+        The previous rules then remain in effect, and the controller continues
     :raises ConfigError: if the Kubernetes API fails
     """
     text = pod.plan.rules.encode()

@@ -1,4 +1,4 @@
-"""Keeps a valid join token for every voter's pod and kind of workers in the release's Secret."""
+"""Maintains a valid join token in the release's Secret for each voter pod and each kind of worker."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def renew_tokens(pod: VoterPod) -> None:
         if present is None or is_due(present, time.time_ns() // 1_000_000):
             name = key.removeprefix("token.")
             options = (f"--uses={USES_MAX}", f"--for={TOKEN_DAYS}d", f"--nats={pod.plan.url}")
-            made = pod.read(_NewToken, "invite", name, *options)
+            created = pod.read(_NewToken, "invite", name, *options)
             # The second entry stays until all members of this kind are retired.
-            pod.publish({key: made.token} | ({f"kind.{name}": name} if name in pod.plan.workers else {}))
+            pod.publish({key: created.token} | ({f"kind.{name}": name} if name in pod.plan.workers else {}))
             log.info("created a join token for %s", name)

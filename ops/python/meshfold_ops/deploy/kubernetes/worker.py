@@ -1,4 +1,4 @@
-"""Runs before the node of a worker's pod: joins the mesh, so that the container of the app needs no token."""
+"""The init container of a worker pod, which joins the mesh so that the app container needs no token."""
 
 from __future__ import annotations
 
@@ -30,6 +30,6 @@ def join_worker(folder: Path, token_file: Path) -> None:
     try:
         asyncio.run(join(token, folder, login=login, url=settings.nats, tls=tls))
     except ConfigError:
-        # The controller may have replaced the token. An unfinished join would refuse the new one.
+        # The controller may have replaced the token. An unfinished join would reject the new one.
         shutil.rmtree(folder, ignore_errors=True)
         raise

@@ -5,12 +5,12 @@ import { fleetsOfNodes } from "../fleets.js";
 import { ago, count, duration, size } from "../format.js";
 import { Action, Card, Head, Table, age, badge, reasons, routeLink, useFilter } from "../parts.js";
 
-const offset = (ms) => (ms ? `${duration(Math.abs(ms))} ${ms > 0 ? "ahead" : "behind"}` : "agrees");
+const offset = (ms) => (ms ? `${duration(Math.abs(ms))} ${ms > 0 ? "ahead" : "behind"}` : "in sync");
 const disk = ({ free, total }) => html`<meter value=${total - free} max=${total} aria-label="Used space" /> ${size(free)} free`;
 const stepDown = (group) => group.leader && group.voters?.length !== 1 && html`
-  <${Action} name="step-down" subject=${group.group} question="Make the leader of ${group.group} step down?">Step down<//>`;
+  <${Action} name="step-down" subject=${group.group} confirmation="Make the leader of ${group.group} step down?">Step down<//>`;
 const troubled = () => html`<a href="#/problems">${badge("has problems", "warn")}</a>`;
-const state = (node) => (node.silent ? badge("no answer", "bad") : node.troubled ? troubled() : node.status ? badge("answers", "good") : badge("asked"));
+const state = (node) => (node.silent ? badge("no response", "bad") : node.troubled ? troubled() : node.status ? badge("online", "good") : badge("pending"));
 const urgency = (node) => 2 * node.silent + node.troubled;
 const FIRST_ROWS = 16;
 const GROUPS = [
@@ -25,7 +25,7 @@ const NODES = [
   ["Machine", ({ status }) => status?.host ?? "–"],
   ["Disk", ({ status }) => (status?.disk ? disk(status.disk) : "–")],
   ["Clock", ({ status }) => (status ? offset(status.ahead_ms) : "–")],
-  ["Event loop late by", ({ status }) => (status?.delay_ms === undefined ? "–" : duration(status.delay_ms)), "number"],
+  ["Event loop delay", ({ status }) => (status?.delay_ms === undefined ? "–" : duration(status.delay_ms)), "number"],
   ["Rejected frames", ({ status }) => (status ? reasons(status.rejected) : "–"), "number"],
 ];
 const CONNECTORS = [
@@ -35,7 +35,7 @@ const CONNECTORS = [
   ["State", (row) => badge(row.state, { connected: "good", connecting: "warn" }[row.state])],
   ["Events", (row) => count(row.counters.published ?? row.counters.written ?? 0), "number"],
   ["Failures", (row) => count(row.counters.failures ?? 0), "number"],
-  ["Last worked", (row) => (row.worked_ms ? ago((Date.now() - row.worked_ms) / 1000) : "never"), "number"],
+  ["Last success", (row) => (row.worked_ms ? ago((Date.now() - row.worked_ms) / 1000) : "never"), "number"],
 ];
 const TASKS = [
   ["Consumer", (task) => html`<b>${task.consumer}</b> ${badge(task.kind)}`],
@@ -58,10 +58,10 @@ export function HealthView({ mesh, subject }) {
   const aged = [...NODES, ["Age", (node) => age(mesh, [node.status].filter(Boolean)), "number"]];
   const columns = mesh.administers ? [...GROUPS, ["Change", stepDown]] : GROUPS;
   return html`
-    <${Head} title="Health" about="The nodes, what they run, and who leads.">${field}<//>
+    <${Head} title="Health" about="The nodes, their connectors and consumers, and the current leaders.">${field}<//>
     <${Card} title="Nodes"><${Table} columns=${aged} rows=${nodes} id=${(node) => node.name} first=${FIRST_ROWS} empty="No node matches." /><//>
     ${connectors.length > 0 && html`<${Card} title="Connectors"><${Table} columns=${CONNECTORS} rows=${connectors} first=${FIRST_ROWS} /><//>`}
     ${tasks.length > 0 && html`
-      <${Card} title="Consumers" aside="Counted across takeovers and restarts"><${Table} columns=${TASKS} rows=${tasks} first=${FIRST_ROWS} id=${(task) => `${task.node}/${task.consumer}/${task.task}`} /><//>`}
-    <${Card} title="Elections"><${Table} columns=${columns} rows=${mesh.groups} id=${(group) => group.group} empty="No voter answers." /><//>`;
+      <${Card} title="Consumers" aside="Counted across failovers and restarts"><${Table} columns=${TASKS} rows=${tasks} first=${FIRST_ROWS} id=${(task) => `${task.node}/${task.consumer}/${task.task}`} /><//>`}
+    <${Card} title="Elections"><${Table} columns=${columns} rows=${mesh.groups} id=${(group) => group.group} empty="No voter responds." /><//>`;
 }

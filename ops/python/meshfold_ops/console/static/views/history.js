@@ -10,7 +10,7 @@ import { Card, Choice, note, problem, waiting } from "../parts.js";
 const HOUR_MS = 3_600_000;
 const FIRST_ROWS = 15;
 const SPANS = { "Last hour": HOUR_MS, "Last day": 24 * HOUR_MS, "Last week": 7 * 24 * HOUR_MS, All: null };
-const spanOf = (title) => ({ title, asked: Date.now(), since_ms: SPANS[title] && Date.now() - SPANS[title] });
+const spanOf = (title) => ({ title, requested: Date.now(), since_ms: SPANS[title] && Date.now() - SPANS[title] });
 
 function Stored({ route, span }) {
   const feed = useFeed("history", JSON.stringify({ route, since_ms: span.since_ms, until_ms: span.until_ms }), { once: true });
@@ -19,15 +19,15 @@ function Stored({ route, span }) {
   if (!rows) {
     return html`
       <${Card} title="Stored events">
-        <p class="note" aria-busy="true"><progress value=${share} aria-label="Share of the store that is read" /> ${plural(events, "event")} so far</p>
+        <p class="note" aria-busy="true"><progress value=${share} aria-label="Fraction of the store that has been read" /> ${plural(events, "event")} so far</p>
       <//>`;
   }
   return html`
     ${gaps.length > 0 && html`<${Card} title="Gaps">${gaps.map(problem)}${moreGaps > 0 && note(`And ${plural(moreGaps, "more gap")}.`)}<//>`}
     <${ChartCard} title="Lowest and highest values" points=${points} />
     <${Card} title=${plural(events, "stored event")} aside=${events > rows.length && `The table has the newest ${count(rows.length)}`}>
-      <${EventTable} events=${rows} first=${FIRST_ROWS} empty="No stored event is from this time." />
-      ${events > rows.length && note(`For earlier ones choose another end, or write all to a file: meshfold route export ${route} events.csv`)}
+      <${EventTable} events=${rows} first=${FIRST_ROWS} empty="There are no stored events in this time range." />
+      ${events > rows.length && note(`To see earlier events, choose an earlier end time, or export all events to a file: meshfold route export ${route} events.csv`)}
     <//>`;
 }
 
@@ -37,7 +37,7 @@ export function HistoryView({ mesh, subject }) {
   const submit = (event) => {
     event.preventDefault();
     const [since, until] = ["since", "until"].map((name) => event.target.elements[name].value).map((text) => (text ? new Date(text).getTime() : null));
-    setSpan({ asked: Date.now(), since_ms: since, until_ms: until });
+    setSpan({ requested: Date.now(), since_ms: since, until_ms: until });
   };
   return html`
     <${RouteHead} name=${subject} route=${route} current="History" />
@@ -49,5 +49,5 @@ export function HistoryView({ mesh, subject }) {
         <button>Show</button>
       </form>
     </div>
-    <${Stored} key=${span.asked} route=${subject} span=${span} />`;
+    <${Stored} key=${span.requested} route=${subject} span=${span} />`;
 }

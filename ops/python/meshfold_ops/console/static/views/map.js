@@ -17,12 +17,12 @@ const joined = (texts) => texts.filter(Boolean).join(" · ");
 const distinct = (fleets) => [...new Set(fleets.values())];
 
 function nodeBox(node) {
-  const work = joined([node.voter && "voter", node.links && "links", ...routesOf(node)]) || "no routes";
-  const detail = node.leads.length ? `leads ${node.leads.join(", ")}` : work;
+  const roles = joined([node.voter && "voter", node.links && "links", ...routesOf(node)]) || "no routes";
+  const detail = node.leads.length ? `leads ${node.leads.join(", ")}` : roles;
   return {
     id: node.name,
     title: node.name,
-    detail: node.silent ? "does not answer" : detail,
+    detail: node.silent ? "not responding" : detail,
     group: machineOf(node),
     icon: node.leads.length > 0 && "leader",
     tone: toneOf(node),
@@ -32,7 +32,7 @@ function nodeBox(node) {
 
 function fleetBox({ id, title, members }) {
   const { bad = [], warn = [] } = Object.groupBy(members, toneOf);
-  const state = bad.length ? `${bad.length} silent` : warn.length ? `${warn.length} in trouble` : routesOf(members[0]).find(Boolean);
+  const state = bad.length ? `${bad.length} silent` : warn.length ? `${warn.length} with problems` : routesOf(members[0]).find(Boolean);
   const machines = new Set(members.map(machineOf).filter(Boolean));
   return {
     id,
@@ -58,16 +58,16 @@ function line(links, shares, filterOf) {
     tone: worst([...links.map(backlogTone), loses && "warn"]),
     icon: plain ? "open" : new Set(known.map((row) => row.route)).size === routes.size && "access",
     href: href("routes", `${from} ${to}`),
-    about: `${from} to ${to}: ${plural(routes.size, "route")}${plain ? `, ${plain} in plaintext` : ""}, waiting: ${backlog(links)}${loses ? ", has lost events" : ""}`,
+    about: `${from} to ${to}: ${plural(routes.size, "route")}${plain ? `, ${plain} in plaintext` : ""}, lag: ${backlog(links)}${loses ? ", has lost events" : ""}`,
   };
 }
 
 function siteBox({ id, title, sites }) {
   const states = sites.map(({ link }) => link.state);
   const tone = worst(states.map((state) => SITE_TONES[state]));
-  const state = states.find((one) => SITE_TONES[one] === tone);
+  const state = states.find((other) => SITE_TONES[other] === tone);
   if (sites.length === 1) return { id, title, detail: `site · ${state}`, icon: "sites", tone, href: href("sites", title) };
-  const detail = `${sites.length} sites · ${states.filter((one) => one === state).length} ${state}`;
+  const detail = `${sites.length} sites · ${states.filter((other) => other === state).length} ${state}`;
   return { id, title, detail, icon: "sites", many: true, tone, href: "#/sites" };
 }
 
@@ -75,10 +75,10 @@ function siteBox({ id, title, sites }) {
 function linesAcross(name, place) {
   const { id, title, tone, href: url } = siteBox(place);
   const ways = [["out", "outgoing"], ["in", "incoming"]].map(([way, field]) => [way, place.sites.map(({ link }) => link[field])]);
-  const used = ways.filter(([, sums]) => sums.some((one) => one.routes));
+  const used = ways.filter(([, sums]) => sums.some((totals) => totals.routes));
   return (used.length ? used : ways.slice(0, 1)).map(([way, sums]) => {
     const [from, to] = way === "out" ? [name, id] : [id, name];
-    const about = `${way === "out" ? "To" : "From"} ${title}: ${plural(sum(sums, (one) => one.routes), "route")}, ${count(sum(sums, (one) => one.backlog))} waiting`;
+    const about = `${way === "out" ? "To" : "From"} ${title}: ${plural(sum(sums, (totals) => totals.routes), "route")}, ${count(sum(sums, (totals) => totals.backlog))} waiting`;
     const hz = sum(place.sites, ({ rates }) => rates[way]);
     return { from, to, about, label: Number.isNaN(hz) ? "…" : rate(hz), width: width(hz || 0), tone, icon: "access", href: url };
   });
@@ -112,27 +112,27 @@ function drawingOf(nodes, shares) {
 export function MapView({ mesh }) {
   useWatch(() => ["map"]);
   const totals = mesh.nodes.map((node) => node.totals).filter(Boolean);
-  const total = (field) => sum(totals, (one) => one[field]);
+  const total = (field) => sum(totals, (row) => row[field]);
   const shares = new Map(mesh.nodes.map((node) => [node.name, node.shares]));
   const shared = useMemo(() => new Set([...shares.values()].flat().map((row) => row.route)).size, [...shares.values()]);
   const metrics = [
-    ["Nodes that answer", `${mesh.nodes.length - mesh.silent.length} of ${mesh.nodes.length}`, mesh.silent.length && "bad"],
+    ["Nodes responding", `${mesh.nodes.length - mesh.silent.length} of ${mesh.nodes.length}`, mesh.silent.length && "bad"],
     ["Shared routes", count(shared)],
     ["Events delivered", rate(total("rate_hz"))],
-    ["Waiting", backlog(totals.map(waitingOf))],
+    ["Lag", backlog(totals.map(waitingOf))],
     ["Lost, with a reason", count(total("lost")) + (total("unknown_tail") ? " + ?" : ""), total("lost") && "warn"],
     ["Unexplained", count(total("unexplained")), total("unexplained") && "bad"],
   ];
   return html`
-    <${Head} title="Map" about="Who sends events to whom. Choose a node or a line to see its routes.">
+    <${Head} title="Map" about="The flow of events between nodes. Select a node or a line to see its routes.">
       ${totals.length > 0 && html`<p>Age of the counters: ${age(mesh, totals)}</p>`}
     <//>
     <${Metrics} items=${metrics} />
     <${Card} title="Machines, nodes and sites">
       <${Diagram} label="Map of the mesh" ...${drawingOf(mesh.nodes, shares)} />
       <p class="legend">
-        <span>Wider lines carry more</span>
-        <span><i class="good" />keeps up</span><span><i class="warn" />1 s behind, or has lost events</span><span><i class="bad" />10 s behind</span>
+        <span>Wider lines carry more events</span>
+        <span><i class="good" />up to date</span><span><i class="warn" />lag over 1 s, or lost events</span><span><i class="bad" />lag over 10 s</span>
         <span><${Icon} name="access" />encrypted</span><span class="warn"><${Icon} name="open" />some plaintext</span>
         <span><${Icon} name="leader" />leader</span><span><${Icon} name="sites" />another site</span>
       </p>

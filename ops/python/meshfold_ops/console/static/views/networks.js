@@ -10,10 +10,10 @@ const actorOf = (port) => port.split("/").slice(0, 2).join("/");
 const gauge = (operator, name) => sum(operator.stages, (stage) => stage.gauges[name] ?? 0);
 const name = (text) => html`<span class="name">${text}</span>`;
 const CONNECTIONS = [
-  ["From", (one) => name(one.source)],
-  ["To", (one) => name(one.sink)],
-  ["Queued", (one) => count(one.queued), "number"],
-  ["Lost", (one) => reasons(one.dropped), "number"],
+  ["From", (row) => name(row.source)],
+  ["To", (row) => name(row.sink)],
+  ["Queued", (row) => count(row.queued), "number"],
+  ["Lost", (row) => reasons(row.dropped), "number"],
 ];
 const OPERATORS = [
   ["Name", (operator) => name(operator.name)],
@@ -37,12 +37,12 @@ function box(id, actor) {
   const stopped = gauge(actor, "stopped");
   const dead = gauge(actor, "dead");
   const trouble = dead ? plural(dead, "dead letter") : actor.failed && `${short(actor.failed)} failed`;
-  const detail = [stopped ? "stopped" : "runs", trouble].filter(Boolean).join(" · ");
+  const detail = [stopped ? "stopped" : "running", trouble].filter(Boolean).join(" · ");
   return { id, group, title, detail, tone: stopped ? "bad" : actor.failed ? "warn" : "good" };
 }
 
 function line(connections) {
-  const [from, to, queued] = [actorOf(connections[0].source), actorOf(connections[0].sink), sum(connections, (one) => one.queued)];
+  const [from, to, queued] = [actorOf(connections[0].source), actorOf(connections[0].sink), sum(connections, (row) => row.queued)];
   return { from, to, width: 2, label: `${short(queued)} queued`, tone: queued ? "warn" : "good", about: `${from} to ${to}: ${queued} queued` };
 }
 
@@ -50,9 +50,9 @@ function Networks({ node }) {
   const feed = useFeed("graph", node);
   if (!feed.data) return waiting(feed);
   const { OperatorRow: operators = [], LinkRow: links = [], EdgeRow: edges = [] } = Object.groupBy(feed.data.rows, (row) => row.row);
-  const actors = new Map(operators.filter((one) => one.label === "actor").map((one) => [one.inputs.length ? actorOf(one.inputs[0]) : one.name, one]));
+  const actors = new Map(operators.filter((row) => row.label === "actor").map((row) => [row.inputs.length ? actorOf(row.inputs[0]) : row.name, row]));
   const connections = links.filter((link) => link.kind === "connect").map((link) => connection(link, edges));
-  const lines = [...Map.groupBy(connections, (one) => `${actorOf(one.source)} ${actorOf(one.sink)}`).values()].map(line);
+  const lines = [...Map.groupBy(connections, (row) => `${actorOf(row.source)} ${actorOf(row.sink)}`).values()].map(line);
   const boxes = [...new Set([...actors.keys(), ...lines.flatMap(({ from, to }) => [from, to])])].map((id) => box(id, actors.get(id)));
   return html`
     <${Card} title="Actors on ${node}">

@@ -5,7 +5,7 @@ import { ago, byName, clip, clock, count, href, plural, sum } from "../format.js
 import { Action, Card, Head, Table, badge, note, problem, prose, reasons, routeLink, waiting } from "../parts.js";
 
 const FIRST_ROWS = 8;
-const WITHHELD = "An exception can hold any value, so it requires permission to read all routes, or to administer the mesh.";
+const WITHHELD = "An exception can contain any value, so viewing it requires permission to read all routes, or to administer the mesh.";
 const PROBLEMS = [
   ["Severity", ([severity]) => badge(severity, severity === "error" ? "bad" : "warn")],
   ["What is wrong, and what to do", ([, line]) => prose(line), "wide"],
@@ -19,8 +19,8 @@ const LOSSES = [
 const nodesOf = (names) => (names.length > 2 ? `${names[0]} and ${names.length - 1} more` : names.join(", "));
 
 /** The rows of all nodes. Those of one source that were raised at the same line are one, as in a fleet that runs one program. */
-function kindsOf(answers, now) {
-  const rows = answers.flatMap(([node, { rows, at }]) => rows.map((row) => ({ ...row, node, age: row.age_s === null ? Infinity : row.age_s + now - at })));
+function kindsOf(responses, now) {
+  const rows = responses.flatMap(([node, { rows, at }]) => rows.map((row) => ({ ...row, node, age: row.age_s === null ? Infinity : row.age_s + now - at })));
   const placeOf = (row) => row.traceback.match(/^ *File .*/gm)?.at(-1);
   const kinds = Map.groupBy(rows, (row) => JSON.stringify([row.source.replaceAll(`${row.node}/`, "*/"), row.text.split(":")[0], placeOf(row)]));
   return [...kinds].map(([id, same]) => ({
@@ -41,7 +41,7 @@ const raised = (kind) => html`
 const EXCEPTIONS = [
   ["Node", (kind) => html`<span title=${kind.nodes.join(", ")}>${nodesOf(kind.nodes)}</span>`],
   ["Exception", raised, "wide"],
-  ["Times", (kind) => (kind.count === null ? "–" : count(kind.count)), "number"],
+  ["Count", (kind) => (kind.count === null ? "–" : count(kind.count)), "number"],
   ["Last", (kind) => (kind.age === Infinity ? "–" : ago(kind.age)), "number"],
 ];
 
@@ -49,14 +49,14 @@ function Exceptions({ mesh }) {
   const feed = useFeed("exceptions");
   if (!feed.data) return html`<${Card} title="Exceptions">${waiting(feed)}<//>`;
   const { unasked, ...parts } = feed.data;
-  const answers = Object.entries(parts).map(([name, answer]) => [name.replace("node/", ""), answer]);
-  const withheld = answers.filter(([, answer]) => answer.withheld).map(([node]) => node);
-  const kinds = kindsOf(answers, mesh.now);
+  const responses = Object.entries(parts).map(([name, response]) => [name.replace("node/", ""), response]);
+  const withheld = responses.filter(([, response]) => response.withheld).map(([node]) => node);
+  const kinds = kindsOf(responses, mesh.now);
   return html`
-    <${Card} title="Exceptions" aside=${unasked > 0 ? `Asking ${plural(unasked, "more node")}…` : "Since each node was started"}>
-      ${(kinds.length > 0 || !answers.length) && html`<${Table} columns=${EXCEPTIONS} rows=${kinds} id=${(kind) => kind.id} first=${FIRST_ROWS} empty="No node reports an exception." />`}
-      ${withheld.length > 0 && note(`Those of ${nodesOf(withheld)} are withheld. ${WITHHELD}`)}
-      ${answers.filter(([, answer]) => answer.error).map(([node, answer]) => problem(`No answer from ${node}: ${answer.error}`))}
+    <${Card} title="Exceptions" aside=${unasked > 0 ? `Querying ${plural(unasked, "more node")}…` : "Since each node was started"}>
+      ${(kinds.length > 0 || !responses.length) && html`<${Table} columns=${EXCEPTIONS} rows=${kinds} id=${(kind) => kind.id} first=${FIRST_ROWS} empty="No node reports an exception." />`}
+      ${withheld.length > 0 && note(`The exceptions of ${nodesOf(withheld)} are hidden. ${WITHHELD}`)}
+      ${responses.filter(([, response]) => response.error).map(([node, response]) => problem(`No response from ${node}: ${response.error}`))}
     <//>`;
 }
 
@@ -67,7 +67,7 @@ function Value({ subject }) {
   return letter?.value ? html`<pre tabindex="0">${`${letter.value}\n\nEvent ${letter.event}`}</pre>` : note(letter ? "Its value cannot be shown." : "It is no longer a dead letter.");
 }
 
-/** The value is asked for when it is opened. */
+/** The value is requested only when the row is expanded. */
 function Reason({ letter, subject }) {
   const [open, setOpen] = useState(false);
   return html`
@@ -81,18 +81,18 @@ function Letters({ held: { holder, dead, letters, error }, mayChange }) {
   const subject = (event) => JSON.stringify({ holder, event });
   const who = `the ${holder.kind} ${holder.name}`;
   const redrive = (letter) => html`
-    <${Action} name="redrive" subject=${subject(letter.event)} question="Deliver this event to ${who} again?" done="Redriven">Redrive<//>`;
+    <${Action} name="redrive" subject=${subject(letter.event)} confirmation="Deliver this event to ${who} again?" done="Redriven">Redrive<//>`;
   const columns = [
     ["Reason and value", (letter) => html`<${Reason} letter=${letter} subject=${subject(letter.event)} />`, "wide"],
     ["Attempts", (letter) => count(letter.attempts), "number"],
-    ["Given up", (letter) => clock(letter.at_ms), "number"],
+    ["Failed at", (letter) => clock(letter.at_ms), "number"],
     ["Causes", (letter) => html`<a href=${href("why", letter.event)}>Why?</a>`],
     ...(mayChange ? [["Change", redrive, "last"]] : []),
   ];
   const aside = html`
     ${badge(holder.kind)} ${/^(main|queue)$/.test(holder.task) ? "" : `task ${holder.task}`} ${routeLink(holder.route)}
     ${mayChange && !error && html`
-      <${Action} name="redrive" subject=${subject(null)} question="Deliver all dead letters of ${who} again?" done="Redriven">Redrive all<//>`}`;
+      <${Action} name="redrive" subject=${subject(null)} confirmation="Deliver all dead letters of ${who} again?" done="Redriven">Redrive all<//>`}`;
   return html`
     <${Card} title="${holder.name} at ${holder.node}: ${plural(dead, "dead letter")}" aside=${aside}>
       ${error ? problem(error) : html`<${Table} columns=${columns} rows=${letters} id=${(letter) => letter.event + letter.group} first=${FIRST_ROWS} />`}
@@ -102,10 +102,10 @@ function Letters({ held: { holder, dead, letters, error }, mayChange }) {
 
 function DeadLetters({ mesh }) {
   const feed = useFeed("letters");
-  if (!feed.data?.holders.length) return html`<${Card} title="Dead letters">${feed.data ? note("No consumer reports one.") : waiting(feed)}<//>`;
+  if (!feed.data?.holders.length) return html`<${Card} title="Dead letters">${feed.data ? note("No consumer has dead letters.") : waiting(feed)}<//>`;
   return html`
     ${feed.data.holders.map((held) => html`<${Letters} key=${JSON.stringify(held.holder)} held=${held} mayChange=${mesh.administers} />`)}
-    ${feed.data.more > 0 && note(`${count(feed.data.more)} more have dead letters. See \`meshfold consumer ls\`.`)}`;
+    ${feed.data.more > 0 && note(`${count(feed.data.more)} more tasks have dead letters. See \`meshfold consumer ls\`.`)}`;
 }
 
 export function ProblemsView({ mesh }) {

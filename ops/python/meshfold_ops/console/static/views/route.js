@@ -14,13 +14,13 @@ const READERS = [
   ["Reader", (reading) => reading.reader],
   ["Rate", (reading) => rate(reading.rate), "number"],
   ["Delivered", (reading) => count(reading.delivered), "number"],
-  ["Waiting", (reading) => backlog([reading]), "number"],
+  ["Lag", (reading) => backlog([reading]), "number"],
   ["p99", (reading) => ("p99" in reading.latency ? duration(reading.latency.p99) : "–"), "number"],
   ["Lost", (reading) => [reasons({ ...reading.dropped, unexplained: reading.unexplained }), tail([reading])], "number"],
 ];
 const CREDIT = [
   ["Queue", (row) => row.edge, "wide"],
-  ["Accepts", (row) => `${count(row.available)} of ${count(row.capacity)}`, "number"],
+  ["Credit", (row) => `${count(row.available)} of ${count(row.capacity)}`, "number"],
   ["Waits", (row) => count(row.waits), "number"],
 ];
 
@@ -61,7 +61,7 @@ export function RouteView({ mesh, subject }) {
     <${RouteHead} name=${subject} route=${route} current="Live" />
     ${feed.data && html`
       <${ChartCard} title="Recent values" points=${points.current}>
-        ${feed.data.skipped > 0 && note(`The route is faster than the chart, which left out ${count(feed.data.skipped)} events.`)}
+        ${feed.data.skipped > 0 && note(`The route is faster than the chart, which skipped ${count(feed.data.skipped)} events.`)}
       <//>`}
     ${feed.data ? html`<${Events} values=${feed.data} />` : html`<${Card} title="Events">${waiting(feed)}<//>`}
     <div class="pair">

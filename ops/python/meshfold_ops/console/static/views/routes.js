@@ -9,9 +9,9 @@ const readers = (route) => route.readings.map((reading) => reading.reader);
 const COLUMNS = [
   ["Route", (route) => routeLink(route.name)],
   ["Rate", (route) => (route.readings.length ? rate(Math.max(...route.readings.map((reading) => reading.rate))) : "–"), "number"],
-  ["Waiting", (route) => backlog(route.readings), "number"],
+  ["Lag", (route) => backlog(route.readings), "number"],
   ["Lost", (route) => count(sum(route.readings, (reading) => reading.lost)) + tail(route.readings), "number"],
-  ["Shared by", (route) => clip(route.owners.join(", "), 48) || (route.stored ? "nobody now; it is stored" : "–")],
+  ["Shared by", (route) => clip(route.owners.join(", "), 48) || (route.stored ? "no online node; it is stored" : "–")],
   ["Delivered to", (route) => clip(readers(route).join(", "), 48) || "–"],
   ["Payload", (route) => [secrecy(route.secrecy), route.stored && badge("stored")]],
 ];

@@ -9,7 +9,7 @@ const classOf = (line) => (/^\s*#/.test(line) ? "plain" : /^\s*\[/.test(line) ? 
 const listing = (lines, classify) => html`<pre class="lines" tabindex="0">${lines.map((line) => html`<span class=${classify(line)}>${line}${"\n"}</span>`)}</pre>`;
 
 function Revisions({ revisions, wanted }) {
-  if (!revisions.length) return html`<${Card} title="No rules yet">${note("Write a `rules.toml`, and put it in force: meshfold apply rules.toml")}<//>`;
+  if (!revisions.length) return html`<${Card} title="No rules yet">${note("Write a `rules.toml`, and apply it: meshfold apply rules.toml")}<//>`;
   const chosen = wanted ? revisions.find(({ rules }) => String(rules.revision) === wanted) : revisions[0];
   const item = (change, place) => html`
     <a href=${href("rules", change.rules.revision)} aria-current=${change === chosen ? "page" : undefined}>
@@ -23,7 +23,7 @@ function Revisions({ revisions, wanted }) {
       <${Card} title="Revisions"><nav class="list" aria-label="Revisions">${revisions.map(item)}</nav><//>
       <div class="detail">
         ${chosen ? html`
-          <${Card} title="What revision ${number} has changed">
+          <${Card} title="Changes in revision ${number}">
             ${chosen.diff ? listing(chosen.diff, (line) => DIFF_CLASSES[line[0]]) : note("The revision before it is no longer kept.")}
           <//>
           <${Card} title="The rules of revision ${number}" aside=${html`<code>meshfold export --revision ${number}</code>`}>
@@ -36,6 +36,6 @@ function Revisions({ revisions, wanted }) {
 export function RulesView({ subject }) {
   const feed = useFeed("rules");
   return html`
-    <${Head} title="Rules" about="The rules in force, and who changed what." />
+    <${Head} title="Rules" about="The current rules and their revision history." />
     ${feed.data ? html`<${Revisions} revisions=${feed.data.revisions} wanted=${subject} />` : html`<${Card} title="Revisions">${waiting(feed)}<//>`}`;
 }

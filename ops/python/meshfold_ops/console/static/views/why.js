@@ -2,10 +2,10 @@
 import { html } from "../vendor/preact.js";
 import { useFeed } from "../api.js";
 import { duration, href, moment, plural } from "../format.js";
-import { Card, Head, Table, badge, note, routeLink, unanswered, waiting } from "../parts.js";
+import { Card, Head, Table, badge, note, routeLink, unresponsive, waiting } from "../parts.js";
 
 const CAUSES_OPEN = 4;
-const FORGOTTEN = "Causes are known while an event is retained: by default the last 8 of a route. Keep more with `graph.flow.retain(route, history=10_000)`. A restart or takeover of the producer forgets them.";
+const NOT_RETAINED = "Causes are known while an event is retained: by default the last 8 of a route. Keep more with `graph.flow.retain(route, history=10_000)`. They are lost when the producer restarts or fails over.";
 const NO_SPANS = "No node has spans of this event. Nodes record them if `OTEL_EXPORTER_OTLP_ENDPOINT` is set, and keep only recent samples.";
 const complete = (event) => event.known && event.causes.every(complete);
 
@@ -18,7 +18,7 @@ function cause(event) {
         ${event.node && badge(event.task ? `${event.task}, now on ${event.node}` : event.node, "good")}
         ${event.operator && html`<span>by ${event.operator}</span>`}
         ${event.taints?.map((taint) => badge(taint))}
-        ${!event.known && (event.silent?.length ? badge("no answer", "bad") : badge("causes unknown", "warn"))}
+        ${!event.known && (event.silent?.length ? badge("no response", "bad") : badge("causes unknown", "warn"))}
         ${event.truncated && badge(`${event.causes.length} of ${event.parents ?? "its"} causes`, "warn")}
         <a class="when" href=${href("why", event.event)}>${event.time ? moment(event.time / 1e6) : "open"}</a>
       </div>
@@ -39,7 +39,7 @@ function Trace({ spans, silent }) {
     ["Start", (span) => duration((span.start_ns - begin) / 1e6), "number"],
     ["Timeline", bar, "wide"],
   ];
-  return html`<${Table} columns=${columns} rows=${spans} empty=${NO_SPANS} />${unanswered(silent)}`;
+  return html`<${Table} columns=${columns} rows=${spans} empty=${NO_SPANS} />${unresponsive(silent)}`;
 }
 
 function Causes({ event }) {
@@ -47,7 +47,7 @@ function Causes({ event }) {
   if (!feed.data) return waiting(feed);
   const { tree, trace } = feed.data;
   return html`
-    <${Card} title="Causes"><ul class="tree">${cause(tree)}</ul>${!complete(tree) && note(FORGOTTEN)}${unanswered(tree.silent)}<//>
+    <${Card} title="Causes"><ul class="tree">${cause(tree)}</ul>${!complete(tree) && note(NOT_RETAINED)}${unresponsive(tree.silent)}<//>
     <${Card} title="Trace" aside=${trace?.trace_id && html`<code>${trace.trace_id}</code>`}>${trace ? html`<${Trace} ...${trace} />` : waiting(feed)}<//>`;
 }
 

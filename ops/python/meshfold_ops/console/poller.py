@@ -1,7 +1,7 @@
-"""The latest answers of all nodes, shared by all open pages.
+"""Polls all nodes, and caches their latest responses for all open pages.
 
-A new node is asked everything at once, and a few new nodes in each step.
-After that the schedule chooses the queries of each step. Without an open page there are no steps.
+A new node receives all kinds of queries at once, and only a few new nodes are added per step. After that, the
+schedule selects the queries of each step. Nothing is polled while no page is open.
 """
 
 from __future__ import annotations
@@ -34,50 +34,50 @@ from meshfold_ops.console.parts import (
     FlowPart,
     LinksPart,
     MeshPart,
+    PolledPart,
     StatusPart,
     StoredPart,
-    SurveyPart,
     TotalsPart,
     site_of,
 )
-from meshfold_ops.console.schedule import PERIODS_S, STEP_S, Part, Schedule, pause_after
+from meshfold_ops.console.schedule import PERIODS_S, STEP_S, Part, Schedule, interval_after
 from meshfold_ops.lookup.problems import problems_of
 from meshfold_ops.lookup.routes import stored_routes
 
-__all__ = ("SLOW_S", "Survey")
+__all__ = ("SLOW_S", "MeshPoller")
 
-#: How often the member list is read, and the voters are asked for the leaders.
+#: Seconds between queries for the member list and the leaders.
 VOTERS_S: Final = 2.0
 #: How often the clock of this machine is compared with those of the voters.
 CLOCKS_S: Final = 30.0
-#: How often the voters are asked for the durable routes.
+#: Seconds between queries for the durable routes.
 STORED_S: Final = 10.0
-#: After such a pause, all answers are too old to be shown.
+#: After this many seconds without a step, the cached responses are too old to show.
 PAUSE_S: Final = 10.0
-#: A page repeats what it shows, and the survey forgets it after this time.
+#: Seconds until a watch expires. Pages renew their watches periodically.
 WATCH_S: Final = 5.0
 WATCHED_MAX: Final = ONLY_MAX
-#: The period of what is expensive to answer and changes slowly, while a page shows it.
+#: The polling interval for visible data that is expensive to compute and changes slowly.
 SLOW_S: Final = 1.0
-#: New nodes that are asked in one step. A whole fleet at once would make its answers late.
+#: The number of new nodes to query per step. Querying a whole fleet at once would delay the responses.
 NEW_PER_STEP: Final = 8
-#: Sites that are asked which routes leave for them. The sites of a fleet mostly get the same.
+#: The number of sites whose outgoing routes are queried. The sites of a fleet usually get the same ones.
 DETAILED_SITES_MAX = 4
 
 
-class Survey:
-    """Keeps `parts` up to date: `mesh`, `stored`, and `KIND/NODE` for each answer.
+class MeshPoller:
+    """Keeps `parts` up to date: `mesh`, `stored`, and one `KIND/NODE` entry per response.
 
-    A part is replaced, never changed.
+    A part is replaced and never mutated, so feeds can detect changes by identity.
     """
 
     def __init__(self, node: Node, scope: Scope) -> None:
         self._scope = scope
-        self.parts: dict[str, SurveyPart] = {}
+        self.parts: dict[str, PolledPart] = {}
         self._node = node
         self._members: dict[str, Peer] = {}
         self._reports: dict[str, Report] = {}
-        self._kinds: dict[str, Callable[[Peer, float], Awaitable[SurveyPart | None]]] = {
+        self._kinds: dict[str, Callable[[Peer, float], Awaitable[PolledPart | None]]] = {
             "totals": self._totals,
             "status": self._status,
             "flow": self._flow,
@@ -113,9 +113,9 @@ class Survey:
         if now >= self._stored_due:
             self._start(("stored", ""), self._list_stored)
         self._shown = {subject: at for subject, at in self._shown.items() if now - at < WATCH_S}
-        self._ask_new_members()
+        self._query_new_members()
         for part in self._schedule.due(now, dict(self._watched()), self._jobs):
-            self._ask(*part)
+            self._start_query(*part)
 
     def watch(self, subjects: Sequence[str]) -> None:
         """Prefer what a page shows for the next `WATCH_S` seconds: `map`, `health`, or routes."""
@@ -123,35 +123,35 @@ class Survey:
         self._shown = dict(heapq.nlargest(WATCHED_MAX, shown.items(), key=lambda item: item[1]))
 
     def reports(self) -> dict[str, Report]:
-        """Return the last report of each node that answers."""
+        """Return the latest report of each node that responds."""
         return {name: report for name, report in self._reports.items() if f"status/{name}" in self.parts}
 
     def _watched(self) -> Iterator[tuple[Part, float]]:
         for name, routes in self._reads.items():
             if routes and "map" in self._shown:
-                yield ("totals", name), pause_after(len(routes))
+                yield ("totals", name), interval_after(len(routes))
             if not routes.isdisjoint(self._shown):
                 yield ("watched", name), STEP_S
             if "health" in self._shown:
-                yield ("status", name), max(SLOW_S, pause_after(len(routes)))
+                yield ("status", name), max(SLOW_S, interval_after(len(routes)))
             if "map" in self._shown and f"link/{name}" in self.parts:
                 yield ("link", name), SLOW_S
 
-    def _start(self, key: Part, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def _start(self, key: Part, operation: Callable[[], Coroutine[Any, Any, None]]) -> None:
         if key not in self._jobs:
-            self._jobs[key] = self._scope.isolate(f"asking for {key[0]}", self._run(key, work))
+            self._jobs[key] = self._scope.isolate(f"querying {key[0]}", self._run(key, operation))
             self._jobs[key].add_done_callback(lambda _: self._jobs.pop(key))
 
-    async def _run(self, key: Part, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    async def _run(self, key: Part, operation: Callable[[], Coroutine[Any, Any, None]]) -> None:
         before = self._errors.get(key)
         first = "/".join(key) not in self.parts
         try:
-            await work()
+            await operation()
             if self._errors.pop(key, None):  # the node is back
                 for other in self._errors.keys() & {(kind, key[1]) for kind in PERIODS_S}:
-                    self._ask(*other)
+                    self._start_query(*other)
         except MeshfoldError as error:
-            if key[0] != "watched":  # nobody may ask for that again, so its error would stay
+            if key[0] != "watched":  # this query may never be repeated, so its error would never clear
                 self._errors[key] = str(error)
             self.parts.pop("/".join(key), None)
         changed = key[0] == "status" and (first or key[1] in self._node.diagnostics.inspector.voters)
@@ -163,10 +163,10 @@ class Survey:
 
     async def _list_stored(self) -> None:
         self._stored_due = time.monotonic() + STORED_S
-        # The page says in other words if the voters do not answer.
+        # The page already reports it elsewhere if the voters do not respond.
         with contextlib.suppress(MeshfoldError):
             listed = await stored_routes(self._node)
-            self._stored_due += pause_after(len(listed))
+            self._stored_due += interval_after(len(listed))
             part = StoredPart({Address.parse(route.address).short: route.secrecy for route in listed})
             if part != self.parts.get("stored"):
                 self.parts["stored"] = part
@@ -178,16 +178,16 @@ class Survey:
             self._silent = peers.silent
         else:
             self._members = self._members | peers.by_name
-        self._ask_new_members()
+        self._query_new_members()
         for voter in self._members.keys() & self._node.diagnostics.inspector.voters:
-            self._ask("status", voter)
+            self._start_query("status", voter)
 
-    def _ask_new_members(self) -> None:
+    def _query_new_members(self) -> None:
         new = [name for name in self._members if ("totals", name) not in self._schedule.asked]
         for name in new[:NEW_PER_STEP]:
             for kind in PERIODS_S:
                 if kind != "link" or name.startswith("link-"):
-                    self._ask(kind, name)
+                    self._start_query(kind, name)
 
     def _keep_members(self, members: dict[str, Peer]) -> None:
         self._members = members
@@ -200,7 +200,7 @@ class Survey:
             if key in self._jobs:
                 self._jobs[key].cancel()
 
-    def _ask(self, kind: str, name: str) -> None:
+    def _start_query(self, kind: str, name: str) -> None:
         self._schedule.asked[kind, name] = time.monotonic()
         self._start((kind, name), partial(self._query, kind, self._members[name]))
 
@@ -273,8 +273,8 @@ class Survey:
         reports = self.reports()
         unheard = [("status", name) for name in voters if name not in reports]
         if any(key in self._schedule.asked and key not in self._errors for key in unheard):
-            return  # a voter that has not answered yet is no problem yet
-        errors = {name: "it fell silent" for name in self._silent if name not in self._members}
+            return  # do not report a voter whose first query is still pending
+        errors = {name: "its heartbeats have stopped" for name in self._silent if name not in self._members}
         errors |= {name: error for (_, name), error in self._errors.items()}
         silent = tuple(f"{name or 'the voters'}: {error}" for name, error in errors.items())
         problems = problems_of(self._node, Responses(reports, silent))
@@ -298,5 +298,5 @@ async def _flow_of(member: Peer, only: list[str] | None, at: float) -> FlowPart:
 
 
 def _shape(totals: TotalsPart) -> object:
-    """What changes when a node begins or ends to share or read a route."""
+    """Return a value that changes when a node starts or stops sharing or reading a route."""
     return totals.shared, totals.routes, {name: traffic.routes for name, traffic in totals.producers.items()}
