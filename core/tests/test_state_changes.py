@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from meshfold.core import Graph, KeyState, ManualClock, Pipeline, Schema, count, key, mean, route, sum_
+from meshfold_core.errors import WiringError
 from meshfold_core.operators.graph_state import capture_state
 from meshfold_core.operators.state_changes import Increment, StateChanges
 
@@ -119,3 +120,30 @@ def test_a_state_that_the_program_has_replaced_is_saved_anew() -> None:
         for name, state in run.saved.items():
             run.changes.restore(name, state)
         assert sums.checkpoint() == empty
+
+
+@pytest.mark.parametrize(
+    ("changed", "says"),
+    [
+        (
+            lambda source: source.window(width="500s", aggregate=mean()),
+            "`aggregate` of window_time has changed",
+        ),
+        (
+            lambda source: source.window(width="500s", aggregate=count(), grace="1s"),
+            "`grace` of window_time has changed",
+        ),
+        (lambda source: source.distinct(), "the stages were window_time, and are now distinct"),
+    ],
+)
+def test_the_error_for_changed_stages_describes_the_change_without_json(
+    changed: Callable[[Pipeline[int]], Pipeline[Any]], says: str
+) -> None:
+    run = Run("time window")
+    run.graph.publish(LEFT, 1)
+    run.commit()
+    graph = Graph(clock=ManualClock(10**18), producer=bytes(8))
+    changed(graph.pipe(LEFT)).map(repr).into(OUT, name="operator")
+    with pytest.raises(WiringError, match=says) as raised:
+        StateChanges(graph).restore("operator", run.saved["operator"])
+    assert "{" not in str(raised.value)

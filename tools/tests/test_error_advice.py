@@ -23,8 +23,8 @@ from tools import api_pages
 
 #: Stands for an interpolated value of an f-string.
 VALUE = "§"
-#: A command in backticks, after a colon, or at the start of a string. It ends at punctuation.
-COMMAND = re.compile(r"(?:^|`|: +|\brun |\bwith )meshfold ((?:[^`;,:#()\n.]|\.(?=\S))+)")
+#: A command in backticks, or after a colon or a verb. It ends at punctuation.
+COMMAND = re.compile(r"(?:`|: +|\brun |\bwith )meshfold ((?:[^`;,:#()\n.]|\.(?=\S))+)")
 OPTION = re.compile(r"(?<![\w-])--[a-z][a-z-]*[a-z](?![\w§-])")
 DOTTED = re.compile(r"(?<![\w./§$-])[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)+")
 PARAMETER = re.compile(r"(?<![\w./§$?&-])([a-z_]+)=(?!=)")
@@ -45,6 +45,9 @@ INSTANCES = {
 FOREIGN = {
     "meshfold.clock": "a WebAssembly import",
     "meshfold.random": "a WebAssembly import",
+    "--max-bytes": "an option of the nats command",
+    "omit_defaults": "an option of msgspec",
+    **dict.fromkeys(("ns", "nsu", "i", "g"), "a part of an OPC UA node id"),
 }
 
 
@@ -86,9 +89,11 @@ def parameters() -> frozenset[str]:
 @functools.cache
 def roots() -> dict[str, Any]:
     """Return the object for each name with which a dotted name can begin."""
-    public = api_pages.documented()
+    public = dict(api_pages.documented())
     instances = {variable: public[name] for variable, name in INSTANCES.items()}
     # The features of a graph, such as `graph.flow`, are only set on an instance.
+    # `value.NAME` is a field of the user's value in a formula.
+    del public["value"]
     return public | instances | {"graph": Graph(), "mf": meshfold}
 
 
@@ -161,8 +166,10 @@ def unknown_names(tree: ast.AST) -> Iterator[tuple[int, str]]:
             continue
         # Other strings can be SQL or configuration, so only their backticks count.
         code = text if is_advice else " ".join(re.findall(r"`([^`]+)`", text))
+        # Names of threads also begin with "meshfold", so only advice can begin with a bare command.
+        commands = COMMAND.findall(f": {text}" if is_advice else text)
         unknown = [
-            *(f"meshfold {words.strip()}" for words in COMMAND.findall(text) if not is_command(words)),
+            *(f"meshfold {words.strip()}" for words in commands if not is_command(words)),
             *(name for name in OPTION.findall(code) if name not in {*all_options(), *FOREIGN}),
             *(name for name in DOTTED.findall(text) if not is_attribute(name)),
             *(f"{name}=" for name in PARAMETER.findall(code) if name not in {*parameters(), *FOREIGN}),
@@ -171,7 +178,9 @@ def unknown_names(tree: ast.AST) -> Iterator[tuple[int, str]]:
 
 
 def test_every_name_in_a_message_exists() -> None:
-    unknown = [f"{path}:{line}: {name}" for path, tree in sources().items() for line, name in unknown_names(tree)]
+    unknown = [
+        f"{path}:{line}: {name}" for path, tree in sources().items() for line, name in unknown_names(tree)
+    ]
     assert not unknown, "\n".join(unknown)
     assert len(sources()) > 500
 
@@ -181,6 +190,7 @@ def test_every_name_in_a_message_exists() -> None:
     [
         ("run `meshfold consumer rewind {name}`", "run `meshfold consumer seek {name}`"),
         ("start it: meshfold node run --yes", "start it: meshfold node run --dir {folder}"),
+        ("meshfold voter promote NAME", "meshfold voter add NAME"),
         ("pass --no-such-option", "pass --key-file"),
         ("call graph.open_payload(event)", "call graph.payloads.open(event)"),
         ("call `graph.flow.keep(route)`", "call `graph.flow.retain(route)`"),

@@ -60,9 +60,7 @@ def realigned(name: str, parts: Sequence[bytes], saved: Sequence[str], present: 
     before = [shape for shape in saved if shape]
     now = [shape for shape in present if shape]
     if before != now:
-        had = ", ".join(shape for shape in before if shape not in now) or "nothing"
-        has = ", ".join(shape for shape in now if shape not in before) or "nothing"
-        change = "their order or number has changed" if had == has else f"{had} has become {has}"
+        change = _describe_change(before, now)
         raise WiringError(
             f'the saved state of the operator "{name}" was saved by different stages: {change}',
             fix="restore the previous definition, or use a new name to start with empty state",
@@ -70,3 +68,28 @@ def realigned(name: str, parts: Sequence[bytes], saved: Sequence[str], present: 
         )
     states = (part for part, shape in zip(parts, saved, strict=False) if shape)
     return [next(states, b"") if shape else b"" for shape in present]
+
+
+def _describe_change(before: Sequence[str], now: Sequence[str]) -> str:
+    """Describe how two lists of shapes differ. The settings are in the engine's JSON, so only name them."""
+    if sorted(before) == sorted(now):
+        return "their order has changed"
+    old, new = ([_parse(shape) for shape in shapes] for shapes in (before, now))
+    old_kinds, new_kinds = (", ".join(kind for kind, _ in stages) or "none" for stages in (old, new))
+    if old_kinds != new_kinds:
+        return f"the stages were {old_kinds}, and are now {new_kinds}"
+    return "; ".join(
+        f"`{setting}` of {kind} has changed"
+        for (kind, saved), (_, present) in zip(old, new, strict=True)
+        for setting in sorted({*saved, *present})
+        if saved.get(setting) != present.get(setting)
+    )
+
+
+def _parse(shape: str) -> tuple[str, dict[str, Any]]:
+    """Return the kind of a stage and its settings, including those of its clock, such as `grace`."""
+    kind, brace, rest = shape.partition(" {")
+    settings: dict[str, Any] = json.loads("{" + rest) if brace else {}
+    if isinstance(settings.get("clock"), dict):
+        settings |= settings.pop("clock")
+    return kind, settings

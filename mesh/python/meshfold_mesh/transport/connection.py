@@ -198,7 +198,7 @@ class NatsConnection:
             if isinstance(cause, (ssl.SSLError, errors.SecureConnWantedError)) or "TLS" in text:
                 return ConfigError(
                     f"no safe connection to {where}: {getattr(cause, 'verify_message', '') or text}",
-                    fix="check the server's certificate and --ca; there is no fallback to plaintext",
+                    fix="check the server's certificate and MESHFOLD_CA; there is no fallback to plaintext",
                     item="tls",
                 )
             if isinstance(cause, ImportError):
