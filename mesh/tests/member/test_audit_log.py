@@ -279,8 +279,8 @@ async def test_where_a_reader_heard_several_lives_each_line_of_the_accounting_sa
                 edge.graph.publish(FLOW, number)
                 await until(lambda n=number: (e := hub.graph.latest(FLOW)) is not None and e.value == n)
                 lines = (await command(mesh, "audit", "flow")).out.splitlines()
-                assert ("life" in lines[0]) == (number > 0)
+                assert (", run " in lines[0]) == (number > 0)
     first, second = (line for line in lines if line.startswith("edge/line/flow"))
-    assert first.endswith(f"from edge, life {lives[0]} (ended)") and second.endswith(
-        f"from edge, life {lives[1]}"
+    assert first.endswith(f"from edge, run {lives[0]} (ended)") and second.endswith(
+        f"from edge, run {lives[1]}"
     )

@@ -22,7 +22,7 @@ def spans_check(counters: dict[str, dict[str, int]]) -> CheckResult:
 def test_without_a_receiver_traces_are_off_and_that_is_fine() -> None:
     check = exporter_check({})
     assert check.ok
-    assert "off" in check.detail
+    assert "disabled" in check.detail
 
 
 def test_a_receiver_that_listens_is_named() -> None:

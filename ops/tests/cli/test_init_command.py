@@ -147,7 +147,7 @@ def test_an_invite_tells_for_how_many_nodes_it_is_and_the_list_how_many_came(tmp
     ("options", "says"),
     [
         (["worker", "--uses", "0"], "1 to 1000"),
-        (["worker", "--uses", "2", "--operator"], "operators"),
+        (["worker", "--uses", "2", "--operator"], "operator token"),
         (["w" * 40, "--uses", "2"], "at most 39"),
     ],
 )
