@@ -96,8 +96,8 @@ def test_what_cannot_be_used_is_one_line_and_exit_code_two(
 def test_a_path_that_the_shell_should_have_replaced_is_refused(
     meshfold: Callable[..., Any], tmp_path: Path, path: str
 ) -> None:
-    refused(meshfold("up", "--for", "1s", "--dir", path), 2, "write the path out")
-    refused(meshfold("init", "--dir", path, "--key-file", "k"), 2, "write the path out")
+    refused(meshfold("up", "--for", "1s", "--dir", path), 2, "pass the full path")
+    refused(meshfold("init", "--dir", path, "--key-file", "k"), 2, "pass the full path")
     assert {entry.name for entry in tmp_path.iterdir()} <= {"k"}
 
 

@@ -148,7 +148,7 @@ def test_two_sources_of_one_route_cannot_have_the_same_tag(tmp_path: Path) -> No
     first = EXAMPLE + source % ("first", "on")
     assert not plan_of(tmp_path, first + source % ("second", "off")).errors
     (error,) = plan_of(tmp_path, first + source % ("second", "on")).errors
-    assert "sources.second: the source first has the tag 'on' on this route" in str(error)
+    assert "sources.second: the source first already publishes the tag 'on' on this route" in str(error)
 
 
 class Counter:

@@ -205,7 +205,7 @@ async def test_what_cannot_be_used_is_refused_and_closes_no_window(mesh: LocalMe
         assert [event.value for event in numbers] == [2.0]
         assert refused[0].value.payload == b"from 2099" and "ahead of this node's" in refused[0].value.reason
         await until(node.graph.problems.open)
-        assert "has refused since its start: 6; the last: no JSON" in await problems(node)
+        assert "records rejected since it started: 6; the latest: no JSON" in await problems(node)
 
 
 async def test_silence_outages_and_restarts_show_as_bad_quality(mesh: LocalMesh) -> None:
@@ -404,7 +404,7 @@ async def test_a_peer_that_is_down_uses_up_no_attempt_and_a_write_that_fails_doe
     for value in (1.0, 13.0, 2.0):
         await node.publish(NUMBERS, value)
     await mesh.advance(100)
-    assert "the sink table has failed, and connects again" in await problems(node)
+    assert "the sink table has failed, and is reconnecting" in await problems(node)
     table.is_down = False
     await mesh.until(lambda: len(table.rows) == 2, within=90)
     assert (table.rows, sink.counters["dead_letters"]) == ([1, 2], 1)
@@ -501,7 +501,7 @@ async def test_two_sources_of_one_route_cannot_have_the_same_tag(mesh: LocalMesh
     async with mesh.node("hub"), mesh.node("gateway") as node:
         first = node.source("first", Press(), into=NUMBERS)
         node.source("elsewhere", Press(), into=COUNTS)
-        with pytest.raises(WiringError, match="the source first has the tag 'load'"):
+        with pytest.raises(WiringError, match="the source first already publishes the tag 'load'"):
             node.source("second", Press(), into=NUMBERS)
         await first.close()
         node.source("second", Press(), into=NUMBERS)
@@ -514,7 +514,7 @@ async def test_what_would_lose_or_repeat_events_is_refused(mesh: LocalMesh) -> N
             ("log", Log(), route("gateway/line/live", float), "does not store its events"),
             ("log", Table(), NUMBERS, "is not a source"),
             ("A b", Log(), NUMBERS, "cannot be the name"),
-            ("taken", Log(), NUMBERS, "there is a sink taken already"),
+            ("taken", Log(), NUMBERS, "a sink named taken already exists"),
         ]
         for name, source, into, error in wrong:
             with pytest.raises(WiringError, match=error):

@@ -127,7 +127,7 @@ async def test_an_event_that_always_fails_can_be_skipped_alone(
     await job.has_done()
     assert await job.listed() == IDLE | {"dead": 1}
     too_late = await job.command(f"skip --event {events[0].id}", check=False)
-    assert too_late.code == 1 and "has finished the event" in too_late.json["refusal"]
+    assert too_late.code == 1 and "has already processed the event" in too_late.json["refusal"]
 
 
 @pytest.mark.parametrize(

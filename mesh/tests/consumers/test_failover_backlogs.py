@@ -106,7 +106,7 @@ async def test_an_event_that_ends_its_process_three_times_alone_becomes_a_dead_l
     assert plant.results == [2 * number for number in range(50) if number != 30]
     # The first crash was in a step of several events.
     assert len(crashes) == 4
-    assert "ended 3 times" in (await plant.dead_letters())[0]["reason"]
+    assert "crashed 3 times" in (await plant.dead_letters())[0]["reason"]
 
 
 @pytest.mark.soak

@@ -176,7 +176,7 @@ async def test_status_and_commands_work_while_it_waits_and_kills_between_attempt
     await job.publish([100, 20, 3])
     await job.has(100)
     await job.mesh.advance(12)
-    assert "(attempt 1), and tries again: ValueError: cannot handle 120" in await job.problems()
+    assert "(attempt 1), and will retry: ValueError: cannot handle 120" in await job.problems()
     assert (await job.reasons(), job.results) == ([], [100])
     await job.crash()
     await job.mesh.until(lambda: check.calls[120] >= 3)
@@ -184,7 +184,7 @@ async def test_status_and_commands_work_while_it_waits_and_kills_between_attempt
     await job.has(100, 120, 123)
     await job.mesh.until(lambda: len(job.counts) >= 3)
     assert job.counts == [1, 2, 3]
-    assert "tries again" not in await job.problems()
+    assert "will retry" not in await job.problems()
 
 
 async def test_rejected_events_and_failed_expressions_are_not_retried(job: Job) -> None:
@@ -273,7 +273,7 @@ async def test_the_dead_letter_of_an_actor_with_a_queue_is_redriven_to_it_alone(
     await job.has(100, 123)
     assert check.calls[120] == 3
     assert "in step" in await job.tracebacks()
-    assert "tries again" not in await job.problems()
+    assert "will retry" not in await job.problems()
     await job.crash()
     check.bad.clear()
     await job.publish([0])

@@ -394,4 +394,4 @@ async def test_keys_that_differ_between_nodes_are_a_problem(plant: Plant) -> Non
     await plant.mesh.advance(3)
     await plant.store(range(8))
     await plant.mesh.advance(2)
-    assert "`by` of sums gives other keys on w2" in " ".join((await plant.mesh.status()).problems)
+    assert "`by` of sums gives different keys on w2" in " ".join((await plant.mesh.status()).problems)

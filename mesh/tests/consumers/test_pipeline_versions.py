@@ -136,7 +136,7 @@ async def test_other_keys_are_refused_unless_all_partitions_reset_their_state(pl
     await plant.deploy(by_key(lambda number: f"A{number}"))
     await plant.store(range(6))
     await plant.mesh.advance(3)
-    assert "`by` gives other keys" in " ".join((await plant.mesh.status()).problems)
+    assert "`by` gives different keys" in " ".join((await plant.mesh.status()).problems)
     await plant.deploy(by_key(lambda number: f"A{number}", reset_state=True))
     await plant.has([1] * 6 + [2] * 6 + [1] * 6)
 

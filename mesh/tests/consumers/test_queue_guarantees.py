@@ -232,7 +232,7 @@ async def test_the_host_refuses_a_result_that_is_no_value(
     with pytest.raises(EncodeError):
         await (await receive(queue.consumer())).ack(b"\xff\xff\xff")
     snapshot = await queue.snapshot()
-    assert "published" not in snapshot.counters and "result was refused" in snapshot.dead_letters[0].reason
+    assert "published" not in snapshot.counters and "result was rejected" in snapshot.dead_letters[0].reason
 
 
 @dataclass

@@ -215,7 +215,7 @@ async def test_options_that_do_not_fit_are_refused(mesh: LocalMesh) -> None:
             (edge.on, LIVE_COUNTS, {"since": "last"}, "retention="),
             (edge.read, LATEST_COUNTS, {"since": "last"}, "latest values"),
             *(
-                (edge.read, COUNTS, {"since": since}, "not a place")
+                (edge.read, COUNTS, {"since": since}, "not a valid starting point")
                 for since in ("yesterday", 0, datetime.now(UTC).replace(tzinfo=None))
             ),
         ]

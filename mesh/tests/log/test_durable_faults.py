@@ -209,7 +209,7 @@ async def test_a_pipeline_gives_the_same_results_after_kills_and_a_full_disk(mes
             before = resource.prlimit(pid, resource.RLIMIT_FSIZE)
             resource.prlimit(pid, resource.RLIMIT_FSIZE, (4096, before[1]))
             async with asyncio.timeout(WAIT_S):
-                while "durable routes wait" not in str(
+                while "durable routes are blocked" not in str(
                     await hub.admin.query(REPORT, ReportQuery(), node="adder", timeout=WAIT_S)
                 ):
                     await store(edge, shared, [1])

@@ -110,7 +110,7 @@ async def test_a_right_that_had_a_break_begins_again_and_its_reader_stops_at_the
     await store(edge, shared, [3])
     office = await mesh.start("office")
     counts: list[Event[Any]] = []
-    with pytest.raises(GrantDenied, match="stored before it got its right"):
+    with pytest.raises(GrantDenied, match="stored before it was granted access"):
         await consume(office, counts).ready()
     await mesh.command(f"grant issue office {COUNTS.text} --action REPLAY_READ")
     await mesh.until(lambda: values(counts) == [2, 3])

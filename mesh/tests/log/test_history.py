@@ -39,7 +39,7 @@ async def test_events_are_selected_by_their_own_times_also_if_they_were_stored_l
     simulated_mesh: SimulatedMesh, tmp_path: Path
 ) -> None:
     truck, van, lab = await simulated_mesh.start("truck", "van", "lab")
-    with pytest.raises(WiringError, match="nothing is stored"):
+    with pytest.raises(WiringError, match="no events of .* are stored"):
         await lab.history(TRUCK)
     await drive(truck, 0, 3, 4, 1)
     await drive(van, 2)

@@ -61,11 +61,11 @@ async def test_a_node_starts_without_a_broker_and_every_kind_of_bridge_begins_la
     shared = edge.share(BLOBS)
     edge.graph.publish(BLOBS, large)
     await shared.reached("local", 1)
-    with pytest.raises(TransportTimeout, match="wait on the disk"):
+    with pytest.raises(TransportTimeout, match="buffered on disk"):
         await shared.reached("broker", 1)
     with pytest.raises(GrantDenied):
         edge.share(ORDERS.with_options(retention="7d"))
-    assert "without its mesh" in "".join(parts_of(edge).diagnostics.problems.lines())
+    assert "started offline" in "".join(parts_of(edge).diagnostics.problems.lines())
     assert not any(MARKER in path.read_bytes() for path in mesh.folder("edge").glob("durable*"))
 
     # The next run sends what this one has recorded.

@@ -261,7 +261,7 @@ async def test_a_node_that_has_failed_ends_its_block_and_the_voter_says_why(
                 await asyncio.Event().wait()
         assert is_logged(bug, caplog)
         assert not tasks_of("edge")
-        await until_status_has(hub, "edge has failed and ended: sending: Bug: no such key")
+        await until_status_has(hub, "edge has failed and stopped: sending: Bug: no such key")
         assert "retire" not in await status_of(hub)
         async with mesh.node("edge"):
             await until(lambda: not parts_of(hub).voter.silent_members())

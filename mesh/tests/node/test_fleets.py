@@ -182,7 +182,7 @@ async def test_a_vehicle_with_another_schema_does_not_stop_the_others(simulated_
     assert pairs(stream.blocking(0)) == [("truck", 1)]
     past = await tracker.history(STORED)
     assert [(gap.route, gap.reason) for gap in past.gaps] == [("odd/gps/position", "schema")]
-    with pytest.raises(WiringError, match="reads already"):
+    with pytest.raises(WiringError, match="already reads"):
         tracker.read(STORED.of("truck"))
 
 

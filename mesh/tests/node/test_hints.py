@@ -40,11 +40,12 @@ async def test_each_silent_mistake_is_named_once(
     ]
     assert sorted(warnings) == [
         (
-            "office: another node shares shop/tank/flow, and something here waits for it,"
+            "office: another node shares shop/tank/flow, and an observer or operator on this node is"
+            " waiting for it,"
             " but this node does not read it"
         ),
         "office: no node shares shop/sales/ordres",
         "office: no node shares shop/tank/levl",
-        "panel: shop/tank/flow is only read here, so what this node publishes on it reaches no other",
+        "panel: shop/tank/flow is only read here, so what this node publishes on it reaches no other node",
         "shop: shop/sales/orders is shared after 1 events were published on it, so those are not stored",
     ]

@@ -145,8 +145,8 @@ def test_problems_with_one_text_stay_apart_and_an_error_wins() -> None:
 
 
 def test_the_failure_of_a_member_is_free_text() -> None:
-    failed = Problem(ProblemKind.SILENT, "edge", FAILED, "edge has failed and ended: door code 4711")
-    assert without_free_text("hub", [failed]) == [replace(failed, text="edge has failed and ended")]
+    failed = Problem(ProblemKind.SILENT, "edge", FAILED, "edge has failed and stopped: door code 4711")
+    assert without_free_text("hub", [failed]) == [replace(failed, text="edge has failed and stopped")]
 
 
 def test_a_name_in_a_report_cannot_be_a_sentence() -> None:

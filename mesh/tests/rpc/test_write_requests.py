@@ -225,7 +225,7 @@ async def test_a_fence_refuses_a_former_leader_and_whoever_brings_no_token(
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(OPEN, fence=Fence(tmp_path / "fence")).ready(WAIT_S)
-        with pytest.raises(WiringError, match="shared already"):
+        with pytest.raises(WiringError, match="already shared"):
             edge.share(OPEN, fence=Fence(tmp_path / "other"))
         old, new = [await led(hub, "valves") for _ in range(2)]
         async with mesh.node("operator") as operator:

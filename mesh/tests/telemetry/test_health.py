@@ -49,7 +49,7 @@ def with_bridge(**changes: Any) -> Report:
 def test_a_voter_is_ready_only_while_it_takes_part_in_the_control_log() -> None:
     assert "[+] control log: takes part" in verdict()[1]
     trouble = Problem(
-        ProblemKind.CONTROL_LOG, "hub", "", "voter hub takes no part: no leader of the voters is known"
+        ProblemKind.CONTROL_LOG, "hub", "", "voter hub is not participating: no leader of the voters is known"
     )
     ok, text = verdict(well(problems=[trouble]))
     assert not ok and f"[-] control log: {trouble.text}" in text and "[+] control log" not in text

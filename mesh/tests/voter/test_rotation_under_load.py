@@ -116,9 +116,9 @@ async def test_a_route_continues_when_its_keys_arrive_after_the_policy(
                 lambda: any(parts.sealing.keyring.epochs.vector(FLOW.addr.tokens, parts.me.clock.now_ms()))
             )
             edge.graph.publish(FLOW, 1)
-            await until(lambda: "waits for keys" in str(parts.diagnostics.problems.lines()))
+            await until(lambda: "waiting for keys" in str(parts.diagnostics.problems.lines()))
         await until(
-            lambda: delivered(hub) == 1 and "waits for keys" not in str(parts.diagnostics.problems.lines())
+            lambda: delivered(hub) == 1 and "waiting for keys" not in str(parts.diagnostics.problems.lines())
         )
 
 

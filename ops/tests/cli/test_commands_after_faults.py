@@ -85,7 +85,7 @@ async def test_a_reader_that_waits_for_the_store_is_a_problem_during_each_attemp
         monkeypatch.setattr(EntryReader, "_open", fail)
         hub.read(COUNTS, since="first")
         await until(lambda: len(seen) > 1)
-        assert "hub: a reader of the store waits: no leader" in seen[1]
+        assert "hub: a reader of the store is waiting: no leader" in seen[1]
 
 
 async def test_the_first_query_after_an_unclean_stop_is_not_counted_as_refused(mesh: LocalMesh) -> None:

@@ -101,7 +101,7 @@ async def test_a_voter_whose_log_cannot_be_written_is_named(
     async with mesh.node("hub") as hub:
         monkeypatch.setattr(control_of(hub).log, "disk_trouble", lambda: "the disk takes nothing")
         assert await told_by(hub) == [
-            "voter hub takes no part: the disk takes nothing; make room, or replace the disk"
+            "voter hub is not participating: the disk takes nothing; make room, or replace the disk"
         ]
 
 
@@ -201,7 +201,7 @@ async def test_a_node_whose_app_has_failed_is_missed_and_the_voter_says_why(
         with pytest.raises(RuntimeError, match="the app failed: no device"):
             await run_node(mesh.node("edge"), _with_traceback(app))
         await until(lambda: parts_of(hub).voter.silent_members() == ["edge"])
-        assert "edge has failed and ended: its app: RuntimeError: the app failed" in str(await told_by(hub))
+        assert "edge has failed and stopped: its app: RuntimeError: the app failed" in str(await told_by(hub))
 
 
 async def test_an_operator_that_raises_is_logged_and_doctor_warns(

@@ -68,7 +68,7 @@ def test_a_view_fits_and_keeps_what_matters(view: Screen, width: int, height: in
 def test_the_status_of_thirty_nodes_fits_with_its_problems(width: int, height: int) -> None:
     names = [f"gateway-{number:02}" for number in range(30)]
     problem = (
-        "press-1 is silent: check its process and its network; if it is gone for good:"
+        "press-1 is silent: check its process and its network; if it is permanently gone:"
         " `meshfold node retire press-1`"
     )
     state = Status(

@@ -97,7 +97,7 @@ def test_an_installed_module_gets_nothing_from_the_working_directory(sent: Path,
 def test_an_app_of_the_working_directory_is_refused_while_everybody_may_write_there(sent: Path) -> None:
     (sent / "own_app.py").write_text(APP)
     sent.chmod(0o1777)
-    with pytest.raises(ConfigError, match="every user may put modules there"):
+    with pytest.raises(ConfigError, match="writable by every user"):
         load_app("own_app:app", [])
     sent.chmod(0o755)
     assert load_app("own_app:app", []).__module__ == "own_app"

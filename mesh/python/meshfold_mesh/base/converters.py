@@ -59,7 +59,7 @@ class Converters:
         if known is None:
             if not _describes(description, schema_id):
                 raise SchemaMismatch(
-                    f"{self._route.text} has values of another schema, which is not described",
+                    f"{self._route.text} has values of another schema, whose description is not available",
                     fix="declare the route with that schema, or accept it as an older version",
                     route=self._route.text,
                     expected=schema.name,

@@ -65,7 +65,9 @@ def read_named(path: Path, bytes_max: int, item: str, *, fix: str = "") -> bytes
         why = getattr(error, "strerror", None) or error
         raise ConfigError(f"cannot read {path}: {why}", fix=fix, item=item) from None
     if len(raw) > bytes_max:
-        raise ConfigError(f"{path} has more than {bytes_max} bytes", fix="is it the right file?", item=item)
+        raise ConfigError(
+            f"{path} has more than {bytes_max} bytes", fix="check that it is the right file", item=item
+        )
     return raw
 
 

@@ -41,8 +41,8 @@ def state_folder(path: Path) -> Path:
     text = str(path)
     if text.startswith("~") or "$" in text or "\0" in text:
         raise ConfigError(
-            f"--dir {text!r} cannot be a folder's name here: nothing replaces ~ and $ any more",
-            fix="write the path out",
+            f"--dir {text!r} is not a valid folder name, because Meshfold does not expand ~ or $",
+            fix="pass the full path",
             item="--dir",
         )
     absolute = Path(os.path.abspath(path))
@@ -55,7 +55,7 @@ def state_folder(path: Path) -> Path:
     except OSError as error:
         raise ConfigError(
             f"cannot use the state directory {path}: {error.strerror}",
-            fix="choose a folder you may write, or leave --dir out",
+            fix="choose a folder that is writable, or omit --dir",
             item="--dir",
         ) from error
     names = {entry.name for entry in entries}
@@ -170,7 +170,7 @@ class FolderLock:
         what: str,
         *,
         name: str = "lock",
-        fix: str = "stop that one, or choose another folder with --dir",
+        fix: str = "stop that process, or choose another folder with --dir",
     ) -> None:
         """Create the lock without acquiring it.
 
@@ -198,7 +198,7 @@ class FolderLock:
         except OSError as error:
             raise ConfigError(
                 f"cannot use the state directory {self._folder}: {error.strerror}",
-                fix="choose a folder you may write, or leave --dir out",
+                fix="choose a folder that is writable, or omit --dir",
                 item=str(self._folder),
             ) from error
         try:

@@ -53,7 +53,7 @@ class Supervised:
         if self._failure is not None:
             raise self._failure
         if self._state == "closed":
-            raise WiringError(f"{self._what} was closed", fix="make a new one", item=self._what)
+            raise WiringError(f"{self._what} was closed", fix="create a new one", item=self._what)
         return self
 
     def _why_not_ready(self) -> str:

@@ -33,7 +33,7 @@ def import_user_module(name: str, item: str) -> ModuleType:
             if os.stat(here).st_mode & stat.S_IWOTH:
                 raise ConfigError(
                     f"{package} is not imported from the working directory,"
-                    " because every user may put modules there",
+                    " because that directory is writable by every user",
                     fix="move it to a folder of your own, or name its folder in PYTHONPATH",
                     item=item,
                 )

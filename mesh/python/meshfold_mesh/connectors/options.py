@@ -72,11 +72,11 @@ class SourceOptions:
         if into.linger is not None:
             linger_s = max(linger_s, min(to_seconds(into.linger, "linger"), LINGER_S_MAX))
         if setpoints is not None and not isinstance(source, TakesSetpoints):
-            raise WiringError(f"{type(source).__name__} takes no setpoints", item="setpoints")
+            raise WiringError(f"{type(source).__name__} does not support setpoints", item="setpoints")
         if setpoints is not None and setpoints.ack is None:
             raise WiringError(
-                "without acknowledgements, a writer would not learn that its setpoint was refused",
-                fix="make the binding with acknowledged=True",
+                "without acknowledgements, a writer would not learn that its setpoint was rejected",
+                fix="create the binding with acknowledged=True",
                 item="setpoints",
             )
         silent_s = None if silent_after is None else positive_ns(silent_after, "silent_after") / 1e9
@@ -92,7 +92,7 @@ class SourceOptions:
         for other in others:
             if other.route.address == self.route.address and (shared := other.tag_keys & self.tag_keys):
                 raise WiringError(
-                    f"the source {other.name} has the tag {min(shared)!r:.100} on this route already",
+                    f"the source {other.name} already publishes the tag {min(shared)!r:.100} on this route",
                     fix="give each source its own route, or its own keys",
                     item="into",
                 )
@@ -142,7 +142,7 @@ def _check(name: object, connector: object, kind: type, route: Route[Any]) -> No
         )
     if isinstance(connector, type) or not isinstance(connector, kind):
         raise WiringError(
-            f"what was given for {name} is not a {what}",
+            f"the object passed for {name} is not a {what}",
             fix=f"pass an object with the methods of meshfold.connectors.{kind.__name__}",
             item=what,
         )

@@ -123,6 +123,6 @@ class ConnectorRegistry:
         self._sinks = {known: sink for known, sink in self._sinks.items() if sink[0].state != "closed"}
         if name in self._runs or name in self._sinks:
             kind = "source" if name in self._runs else "sink"
-            raise WiringError(f"there is a {kind} {name} already", fix="use another name", item="name")
+            raise WiringError(f"a {kind} named {name} already exists", fix="use another name", item="name")
         if len(self._runs) + len(self._sinks) >= CONNECTORS_MAX:
             raise WiringError(f"a node has at most {CONNECTORS_MAX} sources and sinks", item="name")

@@ -102,7 +102,7 @@ class ConnectorRunner(Bridge):
         except asyncio.CancelledError:
             if is_cancelled():
                 raise
-            self._disconnected("it has waited for something that was cancelled")
+            self._disconnected("it awaited something that was cancelled")
         finally:
             self._phase = "connecting"
             with contextlib.suppress(Exception):
@@ -115,7 +115,7 @@ class ConnectorRunner(Bridge):
     def _disconnected(self, reason: str) -> None:
         self._tally["failures"] += 1
         self._last_error = reason
-        self._scope.report("connection", f"{self._what} has failed, and connects again: {reason}")
+        self._scope.report("connection", f"{self._what} has failed, and is reconnecting: {reason}")
         self._state = "starting"
         self._decided.clear()
 
@@ -131,7 +131,7 @@ class ConnectorRunner(Bridge):
         self._scope.clear("connection")
 
     def _why_not_ready(self) -> str:
-        return self._last_error or "it has not answered yet"
+        return self._last_error or "its peer has not responded yet"
 
     @property
     def counters(self) -> dict[str, Any]:

@@ -72,7 +72,7 @@ class SetpointWriter:
         if self._waiting is None:
             self._reject(request, "the device is not connected")
         elif self._waiting.full():
-            self._reject(request, "too many setpoints wait")
+            self._reject(request, "too many setpoints are queued")
         else:
             self._waiting.put_nowait((request, due_s))
 
@@ -112,5 +112,5 @@ class SetpointWriter:
 
     def _reject(self, request: Event[Any], reason: str) -> None:
         self._tally["setpoints_refused"] += 1
-        _log.warning("the setpoint %r of %s was refused: %s", request.key, request.route.text, reason)
+        _log.warning("the setpoint %r of %s was rejected: %s", request.key, request.route.text, reason)
         self._shadow.acknowledge(request, accepted=False)

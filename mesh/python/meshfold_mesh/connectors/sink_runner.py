@@ -179,10 +179,10 @@ class _SinkConnection:
         except asyncio.CancelledError:
             if is_cancelled():
                 raise
-            reason = "it has waited for something that was cancelled"
+            reason = "it awaited something that was cancelled"
         self._task.phase = "connecting"
         self._task.tally["failures"] += 1
-        self._scope.report("connection", f"{what} has failed, and connects again: {reason}")
+        self._scope.report("connection", f"{what} has failed, and is reconnecting: {reason}")
         raise OSError(errno.EIO, reason)
 
     async def _close(self) -> None:

@@ -67,7 +67,7 @@ class SourceRunner(ConnectorRunner):
         async with self._scope.child("reading") as scope:
             follows_good = not source.replays or options.silent_s is not None
             begin = partial(store.open, follows_good=follows_good)
-            while error := await scope.attempt("state", begin, problem=f"{self._what} cannot begin"):
+            while error := await scope.attempt("state", begin, problem=f"{self._what} cannot start"):
                 self._fail(error)
                 await self._back_off()
             scope.defer(partial(self._problems.clear, "tags"))
@@ -145,10 +145,7 @@ class SourceRunner(ConnectorRunner):
         if refused := self._tally["refused"]:
             self._problems.report(
                 "refused",
-                (
-                    f"records that it has refused since its start: {refused}; the last:"
-                    f" {self._store.last_rejection}"
-                ),
+                (f"records rejected since it started: {refused}; the latest: {self._store.last_rejection}"),
                 fix=f"they are on the route {refused_route(self.route).text}",
                 severity="warning",
             )

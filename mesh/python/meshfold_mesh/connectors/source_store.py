@@ -212,7 +212,7 @@ class SourceStore:
             raise WiringError(
                 f"its time is {(time_ns - now_ns) / 1e9:.0f} s ahead of this node's,"
                 " and would close windows too early",
-                fix="set the clock that is wrong, or raise ahead_max",
+                fix="correct the wrong clock, or raise ahead_max",
                 item="time",
             )
         return time_ns
@@ -245,7 +245,7 @@ def _check_key(key: object) -> None:
     if key is not None and not (
         isinstance(key, str) and key.isprintable() and len(key.encode()) <= KEY_BYTES_MAX
     ):
-        raise WiringError(f"its key is not a printable text of at most {KEY_BYTES_MAX} bytes", item="key")
+        raise WiringError(f"its key is not a printable string of at most {KEY_BYTES_MAX} bytes", item="key")
 
 
 def _printable(reason: str) -> str:

@@ -71,7 +71,9 @@ class BatchDecoder:
         events: list[Event[Any]] = intake.events(structs.replace(batch, schema_id=route.schema.id))
         if [event.seq for event in events] != list(range(batch.first_seq + batch.seen, batch.last_seq + 1)):
             raise DecodeError(
-                "the batch has other events than its frame says", reason="batch", schema=route.schema.name
+                "the events of the batch do not match its frame header",
+                reason="batch",
+                schema=route.schema.name,
             )
         if not events:
             return []

@@ -64,8 +64,8 @@ class ConsumerOptions:
         """
         if not isinstance(name, str) or not is_valid_name(name):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise WiringError(
-                f"{name!r:.80} is not a valid name of a consumer",
-                fix="use about 40 characters at most, of a-z, 0-9 and . _ / -",
+                f"{name!r:.80} is not a valid consumer name",
+                fix="use at most about 40 characters from a-z, 0-9 and . _ / -",
                 item="name",
             )
         if retry is not None and not isinstance(retry, Retry):  # pyright: ignore[reportUnnecessaryIsInstance]

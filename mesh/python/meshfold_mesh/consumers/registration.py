@@ -102,7 +102,7 @@ class Registration:
             if request is not None and (
                 request != self._reported or (self._runner and quiet_s >= QUIET_REPORT_S)
             ):
-                problem = f"commands do not know the consumer {request.name}"
+                problem = f"the voters have no current record of the consumer {request.name}"
                 subject = f"record of {request.task}"
                 if await self._scope.attempt(
                     subject, self.report, problem=problem, quiet=(*TRANSIENT, GrantDenied)

@@ -257,6 +257,6 @@ def report_missed(context: RunContext, name: TaskName) -> None:
             f"events expired or were lost before {name.consumer} had read them (this is shown until the"
             " node restarts)"
         ),
-        fix="`meshfold consumer ls` counts them; keep more, or read sooner",
+        fix="`meshfold consumer ls` counts them; increase the retention, or reduce the lag",
         severity="warning",
     )

@@ -79,8 +79,8 @@ class TaskClient:
                     await asyncio.sleep(PAUSE_S)
         except TimeoutError:
             raise TransportTimeout(
-                f"{self._name.text} did not answer within {timeout_s} s: {because}",
-                fix="`meshfold consumer ls` lists what runs",
+                f"{self._name.text} did not respond within {timeout_s} s: {because}",
+                fix="`meshfold consumer ls` lists the running consumers",
                 subject=self._name.text,
                 timeout_s=timeout_s,
             ) from None

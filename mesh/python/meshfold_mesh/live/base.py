@@ -64,7 +64,9 @@ class Bridge(Supervised, ABC):
         return Reply(work, self._loop)
 
     def _why_not_ready(self) -> str:
-        return self.hint or "is its other side running? `meshfold node ls` shows who is here"
+        return self.hint or (
+            "check that the node at its other end is running; `meshfold node ls` shows which nodes are online"
+        )
 
     def close(self) -> Reply[None]:
         """Close the bridge. Events that it has already received from the graph are sent first. Idempotent."""
@@ -94,7 +96,9 @@ class Publisher(Bridge):
         """
         timeout = None if timeout is None else to_seconds(timeout, "timeout")
         if level not in LEVELS:
-            raise WiringError(f"{level!r} is not a level", fix=f"use {', '.join(LEVELS)}", item="level")
+            raise WiringError(
+                f"{level!r} is not an acknowledgement level", fix=f"use {', '.join(LEVELS)}", item="level"
+            )
         check_process(self._pid)
         return self._reached(level, timeout)
 

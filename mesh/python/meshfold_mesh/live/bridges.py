@@ -90,7 +90,7 @@ class _LastHeartbeat(NamedTuple):
 def _too_many(route: Route[Any], verb: str) -> WiringError:
     return WiringError(
         f"cannot {verb} {route.text}: a node can {verb} at most {ROUTES_MAX} routes",
-        fix="put values that belong together on one route, each with a key, or use several nodes",
+        fix="publish related values on one route with different keys, or use several nodes",
         item=route.text,
     )
 
@@ -184,9 +184,9 @@ class Bridges:
             is_open = other.state != "closed" and other.route.addr != route.addr
             if is_open and pattern_overlap(other.route.addr.pattern, route.addr.pattern):
                 raise WiringError(
-                    f"{route.text} has events of {other.route.text}, which this node reads already",
-                    fix="read only the route with placeholders: the graph then also has the events of"
-                    " each single one",
+                    f"{route.text} overlaps with {other.route.text}, which this node already reads",
+                    fix="read only the route with placeholders: the graph then also receives the events of"
+                    " each matching route",
                     item=route.text,
                 )
 

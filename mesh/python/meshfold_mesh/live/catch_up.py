@@ -172,7 +172,7 @@ class CatchUp:
             self._follow(producer, state, missing_after=None)
         except MeshfoldError as error:
             self.unanswered += 1
-            _log.info("%s: the owner does not send its retained values: %s", self._route, error)
+            _log.info("%s: the owner did not send its retained values: %s", self._route, error)
             self._follow(producer, state, missing_after=after)
         else:
             self._follow(producer, state, missing_after=None)

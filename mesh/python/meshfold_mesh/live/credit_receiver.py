@@ -204,7 +204,7 @@ class CreditReceiver:
             if (credit.producer, credit.incarnation) != (self._me.identity.tag, self._me.graph.incarnation):
                 return
             if not self.credit.take(sender.tag, sender.name, opened.header.incarnation, credit):
-                raise FrameRejected("limit", "readers that hold one route up")
+                raise FrameRejected("limit", "too many readers apply backpressure to one route")
         except FrameRejected as error:
             self._refusals.reject(error.reason, message.subject)
         except KeyMissing:

@@ -90,8 +90,8 @@ class BridgeFactory:
         if known is not None and known.state != "closed":
             if fence is not None:
                 raise WiringError(
-                    f"{route.text} is shared already",
-                    fix="give the fence at the first share",
+                    f"{route.text} is already shared",
+                    fix="pass fence= in the first call of share()",
                     item=route.text,
                 )
             return known
@@ -109,7 +109,7 @@ class BridgeFactory:
         if route.addr.layer == "ephemeral":
             raise WiringError(
                 f"{route.text} is ephemeral, so it is private to its process",
-                fix="promote what others may read to a normal route",
+                fix="promote the events that other nodes need to a normal route",
                 item=route.text,
             )
         configured = self._me.graph.flow.settings
@@ -171,7 +171,7 @@ class BridgeFactory:
             return known
         if (stored := bridges.stored.get(route.address)) is not None and stored.state != "closed":
             raise WiringError(
-                f"{route.text} is read from the store already", fix="use that bridge", item=route.text
+                f"{route.text} is already read from the store", fix="use the existing bridge", item=route.text
             )
         bridges.require_no_overlap(route, from_store=False)
         bridges.stored.pop(route.address, None)

@@ -233,7 +233,7 @@ class HandlerCalls(Generic[T]):
         if not is_over:
             what = (
                 f"{self._what} has failed for the event {first.event.id} (attempt {first.attempts}),"
-                " and tries again"
+                " and will retry"
             )
             self._scope.report("failing", f"{what}: {reason}")
             self._scope.call_later(self._retry.delay(first.attempts), partial(self._requeue, taken))
@@ -266,7 +266,7 @@ class HandlerCalls(Generic[T]):
         left_s = STALLED_S if oldest is None else oldest[1] + STALLED_S - self._scope.loop.time()
         if oldest is not None and left_s <= 0:
             what = f"{self._what} has not returned for {STALLED_S:g} s with the event {oldest[0].event.id}"
-            self._scope.report("stalled", f"{what}: find out what it waits for")
+            self._scope.report("stalled", f"{what}: check what it is blocked on")
         else:
             self._scope.clear("stalled")
         if self._is_watched:

@@ -59,7 +59,11 @@ class HandlerSpec:
         if batch is not None:
             _check_number("batch", batch, BATCH_MAX)
         elif linger is not None:
-            raise WiringError("linger= is the time to fill a batch", fix="pass batch=, too", item="linger")
+            raise WiringError(
+                "linger= is the time to fill a batch, so it requires batch=",
+                fix="pass batch=, too",
+                item="linger",
+            )
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise WiringError(
                 f"{name} is a generator, so a call would not run it", fix="remove `yield`", item=name
@@ -102,7 +106,7 @@ def _takes_events(function: Callable[[Any], object], name: str) -> bool:
     except TypeError:
         raise WiringError(
             f"{name} cannot be called with one argument",
-            fix="let it take the value, the event, or a list of them",
+            fix="give it one parameter for the value, the event, or a list of them",
             item=name,
         ) from None
     try:

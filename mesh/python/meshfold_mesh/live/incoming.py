@@ -296,7 +296,7 @@ class IncomingBridge(Bridge):
         if self._catch_up.follows(producer) and not self._feeder.intake.converters.knows(tally.schema_id):
             what = (
                 f"{self.route.text} is shared with another schema, {tally.schema_name},"
-                " which is not described"
+                " whose description is not available"
             )
             self._mismatches.add(producer, SchemaMismatch(what, route=self.route.text))
             # The description comes with the retained values.

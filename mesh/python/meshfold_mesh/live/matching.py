@@ -176,7 +176,7 @@ class MatchingBridge(Bridge):
             what = (
                 f"more than {ROUTES_MAX} routes have matched {self.route.text}, so {route.text} is not read"
             )
-            self._scope.report("routes", f"{what}: restart this node to forget those that are gone")
+            self._scope.report("routes", f"{what}: restart this node to drop the routes that no longer exist")
             return False
         try:
             bridge = self._matched[address] = self._create(self._children, route)
@@ -189,7 +189,7 @@ class MatchingBridge(Bridge):
         return True
 
     def _why_not_ready(self) -> str:
-        return "do the broker and the voters run? See `meshfold status`"
+        return "check with `meshfold status` that the broker and the voters are running"
 
     @property
     def counters(self) -> dict[str, Any]:

@@ -198,7 +198,11 @@ class OutgoingBridge(Publisher):
         self._pump()
         if self._waits_too_long():
             self._scope.report(
-                "waiting", f"{self.route.text} is not sent: it waits for keys or policy from the voters"
+                "waiting",
+                (
+                    f"{self.route.text} is not being sent, because it is waiting for keys or policy"
+                    " from the voters"
+                ),
             )
         else:
             self._scope.clear("waiting")

@@ -180,6 +180,9 @@ class RouteResumer:
             try:
                 await asyncio.wait_for(self._confirm_connection(), CLOSE_S)
             except (TimeoutError, TransportClosed):
-                _log.warning("%s stops without a server, so its last events may be lost", self._me.name)
+                _log.warning(
+                    "%s is stopping without a broker connection, so its last events may be lost",
+                    self._me.name,
+                )
         if self._job is not None:
             await asyncio.wait((self._job,))

@@ -186,7 +186,7 @@ class RetainedClient:
         query = RetainedQuery([fetch.query() for fetch in batch])
         answer = await self._requester.ask(identity, RETAINED, query)
         if len(answer.routes) != len(batch):
-            raise FrameRejected("decode", "no answer about retained values")
+            raise FrameRejected("decode", "the response does not match the query for retained values")
         progress = False
         for fetch, row in zip(batch, answer.routes, strict=True):
             try:
@@ -208,6 +208,10 @@ class RetainedClient:
             if not fetch.result.done():
                 fetch.result.set_result(fetch.retained)
         elif asyncio.get_running_loop().time() > fetch.deadline:
-            fetch.fail(TransportTimeout(f"not all of {fetch.address} came", timeout_s=FETCH_S))
+            fetch.fail(
+                TransportTimeout(
+                    f"not all retained values of {fetch.address} arrived in time", timeout_s=FETCH_S
+                )
+            )
         else:
             queue.append(fetch)

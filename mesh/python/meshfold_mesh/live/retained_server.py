@@ -70,7 +70,7 @@ class RetainedServer:
         try:
             address = parse_address(query.address)
         except WiringError:
-            raise FrameRejected("decode", "a question about retained values") from None
+            raise FrameRejected("decode", "a query for retained values has an invalid address") from None
         # Check the grant first, so that a node without read permission cannot learn whether the route is
         # shared.
         if not self._trust.book.decide(sender.tag, action, address).allowed:

@@ -583,7 +583,7 @@ def _warn_of_other_retention(query: DeclareRoute, declared: DeclareResponse) -> 
     differs = kept is not None and structs.astuple(kept) != structs.astuple(query.retention)
     if kept is not None and differs and not query.route.startswith(CHANGELOGS):
         _log.warning(
-            "%s is kept %s, and not %s; `meshfold route retention` changes that",
+            "%s is retained %s, and not %s; `meshfold route retention` changes that",
             Address.parse(query.route).short,
             kept.text,
             query.retention.text,

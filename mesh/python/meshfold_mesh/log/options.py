@@ -79,14 +79,14 @@ class ReadOptions:
     def __post_init__(self) -> None:
         since = self.since
         if self.delivery == "latest" and since is not None:
-            raise WiringError("since= does not apply to latest values", fix="leave it out", item="since")
+            raise WiringError("since= does not apply to latest values", fix="remove it", item="since")
         if isinstance(since, datetime):
             valid = since.tzinfo is not None and 0 <= since.timestamp() < 2**33
         else:
             valid = since in (None, "first", "last") or (type(since) is int and 0 < since < 2**63)
         if not valid:
-            fix = 'use "first", "last", an event number from 1, or a datetime with a time zone'
-            raise WiringError(f"since={since!r} is not a place in a route", fix=fix, item="since")
+            fix = 'use "first", "last", a sequence number of at least 1, or a datetime with a time zone'
+            raise WiringError(f"since={since!r} is not a valid starting point", fix=fix, item="since")
 
     def check_fit(self, route: Route[Any]) -> None:
         """Check that a route can be read with these options.

@@ -113,7 +113,7 @@ class StoredPayloads:
             async with asyncio.timeout(timeout_s):
                 stamp = await log.wait_for_stamp(route)
                 frames = log.seal(route, batch, stamp, EntryHeader(), address=chunk_address(route.addr))
-                why = "the broker does not answer"
+                why = "the broker does not respond"
                 await log.store_with_retries(route, frames, declared, subject)
         except TimeoutError:
             raise TransportTimeout(

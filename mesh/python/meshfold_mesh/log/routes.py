@@ -112,7 +112,9 @@ class DurableRoutes:
         overflow = (flow and flow.overflow) or "reject"
         if overflow not in ("block", "reject") or (flow is not None and flow.backpressure == "isolate"):
             raise WiringError(
-                "a durable route drops no events", fix="use the overflow block or reject", item=route.text
+                "a durable route cannot use an overflow policy that drops events",
+                fix="use the overflow policy block or reject",
+                item=route.text,
             )
         policy = FlowPolicy("propagate", flow.credit_class if flow else None, "none", "queued", overflow)
         # Readers of an earlier bridge do not ask again.
@@ -361,5 +363,7 @@ async def _close_together(bridges: Mapping[str, Bridge]) -> None:
 
 def _in_use(route: Route[Any], how: str) -> WiringError:
     return WiringError(
-        f"{route.text} is {how} already, with other options", fix="close that bridge first", item=route.text
+        f"{route.text} is already {how} with different options",
+        fix="close that bridge first",
+        item=route.text,
     )

@@ -202,9 +202,9 @@ class NodeAdmin:
         record.verify(session.me.context.cluster, {voter.tag: voter for voter in session.trust.voters})
         if not done(answer.change, record):
             raise NoQuorum(
-                f"a voter answered `{call.name}`, but the policy that the voters signed does not"
+                f"a voter confirmed `{call.name}`, but the policy that the voters signed does not"
                 " contain the change",
-                fix="try again; if it stays so, one of the voters is not to be trusted",
+                fix="try again; if the error persists, one of the voters may be compromised",
                 group=GROUP,
             )
         return answer.change

@@ -62,7 +62,7 @@ class CancelScope:
         if self._error is not None:
             return
         self._error = error
-        log.critical("this program ends: %s", error_text(error))
+        log.critical("this program is stopping: %s", error_text(error))
         if not self._in_block:
             return
         if self._task is None:

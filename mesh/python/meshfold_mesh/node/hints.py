@@ -101,7 +101,8 @@ class Hints:
             for route in (reader.route for reader in self._readers()):
                 if self._is_only_local(route) and self._me.graph.flow.published(route):
                     self._warn(
-                        f"{route.text} is only read here, so what this node publishes on it reaches no other"
+                        f"{route.text} is only read here, so what this node publishes on it reaches"
+                        " no other node"
                     )
 
     async def _look(self) -> None:
@@ -126,9 +127,9 @@ class Hints:
             for route in self._unread()[:ASKED_MAX]:
                 if (await self._find(route)).is_shared and not self._bridges.is_read(route.address):
                     self._warn(
-                        f"another node shares {route.text}, and something here waits for it,"
-                        " but this node does not read it; "
-                        "use node.on, node.stream or node.pipe, or call node.read"
+                        f"another node shares {route.text}, and an observer or operator on this node is"
+                        " waiting for it, but this node does not read it; use node.on,"
+                        " node.stream or node.pipe, or call node.read"
                     )
 
     def _unread(self) -> list[Route[Any]]:
@@ -167,7 +168,7 @@ class Hints:
         guess = (
             f"did you mean {nearest[0]}?"
             if nearest
-            else "its producer has to run, and use node.publish or node.share"
+            else "start its producer, which must call node.publish or node.share"
         )
         hint = f"no node shares {route.text}; {guess}"
         if nearest:

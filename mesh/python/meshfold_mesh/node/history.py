@@ -55,8 +55,8 @@ async def read_history(
         events.extend(more)
         if len(events) > limit:
             raise TooLarge(
-                f"{route.text} has more than {limit} events in this time",
-                fix="ask for a shorter time, pass a higher limit=, or write them to a file with `export`",
+                f"{route.text} has more than {limit} events in this time range",
+                fix="request a shorter range, pass a higher limit=, or write them to a file with `export`",
                 item=route.text,
             )
 
@@ -120,5 +120,5 @@ def time_span(since: Instant | None, until: Instant | None) -> TimeSpan:
     since_ns = None if since is None else instant_ns(since, "since")
     until_ns = None if until is None else instant_ns(until, "until")
     if since_ns is not None and until_ns is not None and until_ns < since_ns:
-        raise WiringError(f"until={until} is before since={since}", fix="exchange them", item="until")
+        raise WiringError(f"until={until} is before since={since}", fix="swap them", item="until")
     return TimeSpan(since_ns, until_ns)

@@ -65,7 +65,7 @@ class LoopThread:
             self._thread.join(STOP_S)
         if not closed.done():
             raise TransportTimeout(
-                f"{self._thread.name} has not ended within {2 * STOP_S} s",
+                f"{self._thread.name} has not stopped within {2 * STOP_S} s",
                 fix="look for an observer that blocks its event loop",
                 timeout_s=2 * STOP_S,
             )

@@ -65,7 +65,9 @@ class NodePlacement:
     ) -> None:
         if capacity is not None and (type(capacity) is not int or capacity < 1):
             raise WiringError(
-                f"a placement cannot have the capacity {capacity!r}", fix="use an int from 1", item="capacity"
+                f"a placement cannot have the capacity {capacity!r}",
+                fix="use an integer of at least 1",
+                item="capacity",
             )
         self._node = node
         self._capacity = capacity

@@ -132,7 +132,9 @@ class ReplicaProcess:
             if identity is not None and not session.trust.is_retired(identity) and _is_free(folder):
                 context = context_in(folder, identity.name, self._member_context)
                 visit = partial(self._visit, identity.name, context, mark.unlink)
-                await scope.attempt(folder.name, visit, problem=f"the outbox of {identity.name} waits")
+                await scope.attempt(
+                    folder.name, visit, problem=f"the outbox of {identity.name} cannot be sent yet"
+                )
             else:
                 scope.clear(folder.name)
         # A member that runs the handlers sends its outbox by itself.

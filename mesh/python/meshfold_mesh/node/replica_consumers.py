@@ -212,7 +212,9 @@ class ReplicaConsumers:
         )
 
     def _begin(self, scope: Scope) -> None:
-        scope.retrying("handling", lambda: self._take_over(scope), BACKOFF, problem="the handlers wait")
+        scope.retrying(
+            "handling", lambda: self._take_over(scope), BACKOFF, problem="the handlers cannot start yet"
+        )
 
     async def _take_over(self, scope: Scope) -> None:
         """Wait for the lock, and run the handlers until cancelled."""
@@ -250,5 +252,7 @@ class ReplicaConsumers:
         if self._missed < MISSED_MAX:
             scope.clear("other handlers")
         else:
-            what = f"{missing[0]} does not run, because the replica that runs the handlers lacks it"
+            what = (
+                f"{missing[0]} does not run, because the replica that runs the handlers does not declare it"
+            )
             scope.report("other handlers", f"{what}: run the same program in all replicas")

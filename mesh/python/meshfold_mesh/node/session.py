@@ -681,7 +681,7 @@ class Session:
         if self.presence.heartbeats.failure:
             return
         self.presence.heartbeats.failure = f"{name}: {error_text(error)}"
-        self.scope.report("failure", f"it has failed, and ends: {self.presence.heartbeats.failure}")
+        self.scope.report("failure", f"it has failed, and is stopping: {self.presence.heartbeats.failure}")
         self.scope.call_later(LEAVE_S, self.scope.close_soon)
         fail(error)
 

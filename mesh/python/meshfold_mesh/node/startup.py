@@ -54,7 +54,7 @@ async def start_in_background(name: str, scope: Scope, steps: Sequence[Step]) ->
     reasons: set[type] = set()
 
     def go_on_alone(why: object) -> None:
-        text = f"has started without its mesh, records durable events, and keeps trying: {why}"
+        text = f"has started offline, and records durable events while it keeps trying to connect: {why}"
         if type(why) not in reasons:
             reasons.add(type(why))
             _log.warning("%s %s", name, text)
@@ -70,13 +70,13 @@ async def start_in_background(name: str, scope: Scope, steps: Sequence[Step]) ->
                 raise
             refusals.append(error)
         if reasons:
-            _log.warning("%s has reached its mesh", name)
+            _log.warning("%s has connected to its mesh", name)
         scope.clear(PROBLEM)
         decided.set()
 
     scope.spawn("reaching the mesh", run())
     if not await wait_for_event(decided, ALONE_S) and not decided.is_set():
-        go_on_alone(f"no answer within {ALONE_S:g} s")
+        go_on_alone(f"no response within {ALONE_S:g} s")
     if refusals:
         raise refusals[0]
 

@@ -72,7 +72,7 @@ VOTERS_WAIT_S: Final = 300.0
 #: if the grace period allows that.
 RESUME_S: Final = 3.0
 #: Seconds before the first repetition of a refresh that no voter answered. The pause doubles up to `RETRY_S`.
-RECANCEL_S: Final = 0.5
+FIRST_RETRY_S: Final = 0.5
 #: Seconds between two regular refreshes.
 REFRESH_S: Final = 600.0
 #: The same after a failure, or an answer that was only accepted in part: a voter's clock may have been wrong.
@@ -161,7 +161,7 @@ class Credentials:
                 and self._terms is None
                 and (self._policy_sync.saved_keys.resume() or not needs_keys)
             ):
-                self._again_s = RECANCEL_S
+                self._again_s = FIRST_RETRY_S
             elif await fetch:
                 await self._connection.transport.renew()
         await self._begin_taking_part()
@@ -408,7 +408,7 @@ class Credentials:
         me = self._me
         had_grants = bool(me.grants)
         self._incomplete = False
-        again_s = min(max(2 * self._again_s, RECANCEL_S), RETRY_S)
+        again_s = min(max(2 * self._again_s, FIRST_RETRY_S), RETRY_S)
         self._again_s = 0.0
         try:
             changed = await self._install(await self._ask_keys(min(REFRESH_ASK_S + again_s, KEYS_ASK_S_MAX)))

@@ -163,7 +163,7 @@ def without_free_text(node: str, problems: Iterable[Problem]) -> list[Problem]:
         if problem.kind not in _FIXED_TEXT_KINDS:
             withheld[problem.kind, problem.severity] += problem.count
         elif (problem.kind, problem.subject) == (ProblemKind.SILENT, FAILED):
-            shown.append(msgspec.structs.replace(problem, text=f"{problem.node} has failed and ended"))
+            shown.append(msgspec.structs.replace(problem, text=f"{problem.node} has failed and stopped"))
         else:
             shown.append(problem)
     for (kind, severity), count in withheld.items():

@@ -101,8 +101,8 @@ class DiskCheckpoints(Checkpoints):
                 if data is None or not state.apply(record := _RECORD.decode(data)):
                     raise StoreDamaged(
                         f"the checkpoint of {self._task.consumer} is corrupt, or from another node",
-                        fix="restore the node's folder, or give the consumer a new name to begin"
-                        " without a state",
+                        fix="restore the node's folder, or give the consumer a new name to start with"
+                        " empty state",
                         path="durable.db",
                         offset=row.number,
                     )

@@ -167,10 +167,11 @@ class FailoverConsumer(TaskConsumer):
         if nodes := self._roster.disagreeing_nodes(key_checks):
             self._context.scope.report(
                 "keys",
-                f"`by` of {self.name} gives other keys on {', '.join(nodes)} than here,"
-                " so events may be skipped or repeated: "
-                "let it depend only on the value, not on `hash` or the node,"
-                " and then seek the consumer to its first event",
+                (
+                    f"`by` of {self.name} gives different keys on {', '.join(nodes)} than on this node,"
+                    " so events may be skipped or repeated: make it depend only on the value,"
+                    " not on `hash` or the node, and then seek the consumer to its first event"
+                ),
             )
 
     def _follow_roster(self) -> None:

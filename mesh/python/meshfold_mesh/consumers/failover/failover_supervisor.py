@@ -165,7 +165,7 @@ class FailoverSupervisor(TaskSupervisor):
         lease_s = min(max(math.floor(LEASE_DELAYS * transport.delay_s), least_s), LEASE_S_MAX)
         if lease_s > self._candidate.lease_s:
             _log.warning(
-                "%s asks for a lease of %g s, because its connection to the broker is too slow for"
+                "%s requests a lease of %g s, because its connection to the broker is too slow for"
                 " one of %g s",
                 self.definition.name.election,
                 lease_s,
@@ -264,5 +264,5 @@ class FailoverSupervisor(TaskSupervisor):
         self._lagging_since = self._lagging_since or now
         what = f"the broker has lost {lost} or more commits of {path}"
         if now - self._lagging_since < REPAIR_S:
-            raise StoreDamaged(what, fix="waiting for the node that made them", path=path, offset=0)
+            raise StoreDamaged(what, fix="waiting for the node that wrote them", path=path, offset=0)
         _log.error("%s, and no node has them; outputs may be repeated or missing", what)

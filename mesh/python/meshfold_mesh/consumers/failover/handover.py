@@ -69,7 +69,7 @@ class AssignmentChange(NamedTuple):
             return
         if self.saved_partitions == self.partitions:
             routes = ", ".join(route.text for route in task.inputs if route.address in self.moved)
-            change = f"`by` gives other keys for {routes} than those by which its state is spread"
+            change = f"`by` gives different keys for {routes} than those by which its state is partitioned"
         elif self.saved_partitions:
             change = (
                 f"its state is spread over {self.saved_partitions} partitions,"
@@ -79,8 +79,8 @@ class AssignmentChange(NamedTuple):
             change = "its state has no partitions"
         raise WiringError(
             f"{task.name.consumer} cannot continue: {change}",
-            fix="go back to the earlier version, or declare the pipeline with reset_state=True,"
-            " so that all partitions begin empty",
+            fix="roll back to the earlier version, or declare the pipeline with reset_state=True,"
+            " so that all partitions start empty",
             item="by" if self.saved_partitions == self.partitions else "partitions",
         )
 
@@ -174,7 +174,7 @@ class Handover:
             raise WiringError(
                 f"{self._options.name} cannot continue: its dead letters do not fit the new partitions:"
                 f" {error.what}",
-                fix="go back to the earlier version, and redrive or discard them",
+                fix="roll back to the earlier version, and redrive or discard them",
                 item="partitions",
             ) from None
         # An unpartitioned task does not save its assignment, so the removed tasks have to record the
@@ -237,7 +237,7 @@ class Handover:
             )
         if self._first.has_state:
             _log.warning(
-                "%s begins with empty partitions, because its keys are spread in another way",
+                "%s starts with empty partitions, because its keys are partitioned differently",
                 self._options.name,
             )
         letters = await asyncio.to_thread(self._spread_letters)
@@ -295,7 +295,11 @@ class Handover:
                 " wait until its lag is 0, and deploy this version again",
                 item="by",
             )
-        _log.warning("%s continues where its slowest partition was, and repeats events: %s", name, why)
+        _log.warning(
+            "%s resumes from the offset of its slowest partition, and processes some events again: %s",
+            name,
+            why,
+        )
         return usable
 
     def _spread_letters(self) -> dict[str, dict[str, bytes]]:

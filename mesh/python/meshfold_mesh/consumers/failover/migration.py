@@ -243,8 +243,10 @@ class MigrationToBroker(_Migration):
         nodes = ", ".join(holders[:NAMED_MAX])
         self._report(
             f"for its checkpoint, which is on the disk of {nodes}",
-            f"start {holders[0]} with failover. If it is gone for good, give up that checkpoint: "
-            f"`meshfold consumer unregister {self._name} --node {holders[0]} --yes`",
+            (
+                f"start {holders[0]} with failover. If it is permanently gone, discard that checkpoint:"
+                f" `meshfold consumer unregister {self._name} --node {holders[0]} --yes`"
+            ),
         )
         self._waits()
 

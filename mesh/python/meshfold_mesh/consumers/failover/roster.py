@@ -114,8 +114,8 @@ class Roster:
             waited_s = self._ask_s
             self._ask_s = min(2 * self._ask_s, ASK_S_MAX)
             raise TransportTimeout(
-                f"no voter answered within {round(waited_s, 1):g} s",
-                fix="check that the voters run, and that neither they nor this node are overloaded",
+                f"no voter responded within {round(waited_s, 1):g} s",
+                fix="check that the voters are running, and that neither they nor this node are overloaded",
                 timeout_s=waited_s,
             ) from None
         self._ask_s = max(ASK_S, self._ask_s / 2)

@@ -227,7 +227,7 @@ class HandlerInputs:
             unusable = error.what
         if [event.seq for event in events] != list(opened.pending):
             raise DecodeError(
-                "the batch has other events than its frame says",
+                "the events of the batch do not match its frame header",
                 reason="batch",
                 schema=self._route.schema.name,
             )
@@ -261,7 +261,7 @@ class HandlerInputs:
 
     def _drop_forged(self, header: Header) -> None:
         first = event_id(header.sender_tag, header.incarnation, self._route.addr.tag, header.first_seq)
-        reason = "it is sealed with a key that has never existed"
+        reason = "it is encrypted with a key that has never existed"
         self._state.dead.add_without_event(first, self._route, reason, events=header.n_events)
 
     def finish(self, ticket: StoredTicket, seq: int) -> None:

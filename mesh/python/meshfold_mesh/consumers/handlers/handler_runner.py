@@ -315,7 +315,7 @@ class HandlerRunner(TaskRunner):
     def _verdicts(self) -> dict[str, str]:
         """Return the events that must become dead letters without being delivered: the reason for each id."""
         crashed = dict.fromkeys(
-            self._guard.crashing_events, f"the process has ended {STRIKES_MAX} times while it was handled"
+            self._guard.crashing_events, f"the process crashed {STRIKES_MAX} times while handling it"
         )
         return crashed | dict.fromkeys(self._state.head.skipped, "an operator has skipped it")
 
@@ -507,7 +507,7 @@ class HandlerRunner(TaskRunner):
         if letters:
             self._renew_letter(letters[0], "an operator has skipped it", 0)
         elif self.offset().has(route_tag + producer + incarnation, seq, seq):
-            return CommandResult(command.id, refusal=f"it has finished the event {command.event} already")
+            return CommandResult(command.id, refusal=f"it has already processed the event {command.event}")
         else:
             head.skipped = [*head.skipped, command.event][-SKIPPED_MAX:]
         return CommandResult(command.id, 1)

@@ -69,7 +69,7 @@ class HandlerHeader(msgspec.Struct, array_like=True):
             return cls()
         if _HEAD not in saved:
             raise WiringError(
-                f"the checkpoint of {name.consumer} is that of a pipeline or a queue",
+                f"the checkpoint of {name.consumer} belongs to a pipeline or a queue",
                 fix="pass another name=",
                 item=name.consumer,
             )

@@ -29,7 +29,7 @@ def pipeline_tasks(
     if wiring.remote_ports and options.failover:
         raise WiringError(
             f"the actors of {options.name} are placed on nodes, so it cannot move to another one",
-            fix="leave out failover= and partitions=, or the placement",
+            fix="remove failover= and partitions=, or remove the placement",
             item="failover",
         )
     if options.partitions is not None:

@@ -190,7 +190,7 @@ class GraphRunner(TaskRunner):
             raise WiringError(
                 f"{name} is reading events again after a backward seek, so a redrive could count them twice",
                 fix="wait until it has caught up. If its dead-letter store is full,"
-                " discard the letters that the backward seek covers",
+                " discard the dead letters that the backward seek covers",
                 item=name,
             )
         redriven = self.task.redrive([letter for letter in letters if self._can_take(letter)])

@@ -125,7 +125,7 @@ class OperatorWiring:
             if not inputs and not actors.has_sources:
                 raise WiringError(
                     f"{name} reads no route",
-                    fix="install operators on the graph that the function gets",
+                    fix="install operators in the graph that is passed to the function",
                     item=name,
                 )
             _check_placeholders(name, read, written)
@@ -250,7 +250,7 @@ class OperatorsTask(Task):
             converted = convert_event(event, route.schema.converter(description))
         except (SchemaMismatch, DecodeError) as error:
             _log.warning(
-                "%s begins without the latest event of %s: %s", self._graph.name, route.text, error.what
+                "%s starts without the latest event of %s: %s", self._graph.name, route.text, error.what
             )
         else:
             restore(self._graph, route, [converted], 0)

@@ -101,13 +101,13 @@ class SavedOperators:
         is_actor = cause is not None and named_operators(self._graph)[name].label == "actor"
         what = f"{consumer} cannot continue: {why}"
         fix = (
-            "go back to the earlier version, or declare the pipeline with reset_state=True,"
-            " so that this operator begins empty"
+            "roll back to the earlier version, or declare the pipeline with reset_state=True,"
+            " so that this operator starts empty"
         )
         if is_actor:
-            fix = "undo the change, or give the actor a new name, with which it begins empty"
+            fix = "undo the change, or give the actor a new name, so that it starts empty"
         if isinstance(cause, SchemaMismatch):
-            fix += "; or, if its sums and keys stay right, accept the old schema with keep_state=True"
+            fix += "; or, if its aggregates and keys remain valid, accept the old schema with keep_state=True"
             raise SchemaMismatch(what, fix=fix, **cause.fields) from None
         raise WiringError(what, fix=fix, item=name) from None
 

@@ -172,7 +172,7 @@ class StepAttempts:
         if (retried := self._to_retry(failing, blamed, failures)) is not None:
             self._narrow(kind, 1)
             what = subject if blamed else _result_text(retried)
-            text = f"{retried.name} has failed for {what} (attempt {failing.attempts}), and tries again"
+            text = f"{retried.name} has failed for {what} (attempt {failing.attempts}), and will retry"
             self._context.graph.problems.report(_RETRYING, f"{text}: {retried.why}")
             self._context.clock.pause(self._policy(retried).delay(failing.attempts))
             return 0

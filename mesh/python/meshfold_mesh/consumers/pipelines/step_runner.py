@@ -148,7 +148,9 @@ class StepRunner:
         self.is_probing = step.probe is not None
         graph.head.probe = step.probe
         if step.is_dead_letter:
-            reason = self._last_error or f"its process has ended {TRIES_MAX} times while it alone was handled"
+            reason = (
+                self._last_error or f"the process crashed {TRIES_MAX} times while handling only this event"
+            )
             await self._in_loop(
                 partial(self._dead_letter, events, events[0].route.schema.description, reason)
             )

@@ -141,7 +141,7 @@ class TaskActors:
                 except Exception as error:
                     raise WiringError(
                         f"an actor cannot start: {error_text(error)}",
-                        fix="remove the cause; the consumer tries again",
+                        fix="fix the cause; the consumer retries automatically",
                         item=self._graph.name,
                         because="start",
                     ) from error

@@ -73,7 +73,7 @@ class TaskHeader(msgspec.Struct, array_like=True):
         if _HEAD not in saved:
             name = spec.name.consumer
             raise WiringError(
-                f"the checkpoint of {name} is that of a handler or a sink",
+                f"the checkpoint of {name} belongs to a handler or a sink",
                 fix="pass another name=",
                 item=name,
             )
@@ -84,7 +84,7 @@ class TaskHeader(msgspec.Struct, array_like=True):
             raise StoreDamaged(f"the state in {path} is not valid: {error}", path=path, offset=0) from None
         if head.shape != spec.shape:
             raise WiringError(
-                f"the saved state of {spec.name.consumer} is that of {head.shape}, not of {spec.shape}",
+                f"the saved state of {spec.name.consumer} belongs to {head.shape}, not to {spec.shape}",
                 fix="declare it as before, or under a new name",
                 item=spec.name.consumer,
             )

@@ -40,8 +40,7 @@ __all__ = ("CurrentBatch", "TaskInputs")
 #: Seconds between two checks of a full dead-letter store.
 FULL_S: Final = 0.2
 TOO_LATE: Final = (
-    "it was redriven after its window had closed: `meshfold consumer seek --to first` computes the"
-    " windows anew"
+    "it was redriven after its window had closed: `meshfold consumer seek --to first` recomputes the windows"
 )
 
 

@@ -212,7 +212,7 @@ class QueueConsumer(Generic[T]):
     async def _flush(self) -> None:
         self.closed = True
         self._close_by_s = self._loop.time() + CLOSE_S
-        self._notify(error=WiringError("this consumer was closed", fix="make a new one", item=self.member))
+        self._notify(error=WiringError("this consumer was closed", fix="create a new one", item=self.member))
         with contextlib.suppress(TimeoutError, MeshfoldError):
             async with asyncio.timeout_at(self._close_by_s):
                 await self._settlements.flush()

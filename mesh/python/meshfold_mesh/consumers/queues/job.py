@@ -157,7 +157,7 @@ class Job(Generic[T]):
         if len(data) > JOB_BYTES_MAX:
             raise TooLarge(
                 f"the result has {len(data)} bytes, above the limit of {JOB_BYTES_MAX}",
-                fix="store it elsewhere, and return where",
+                fix="store it elsewhere, and return a reference to it",
                 item=self._results.text,
                 size_bytes=len(data),
                 limit_bytes=JOB_BYTES_MAX,

@@ -387,7 +387,7 @@ class QueueTask(Task):
             retryable = isinstance(error, SchemaMismatch)
             if not retryable:
                 self._rejected[job.id, query.group] = attempt
-            reason = f"the result was refused: {error.what[:REASON_CHARS_MAX]}"
+            reason = f"the result was rejected: {error.what[:REASON_CHARS_MAX]}"
             self._table.nack(outcome.ticket, retryable, reason, self._now)
             return False
         self._table.ack(outcome.ticket)

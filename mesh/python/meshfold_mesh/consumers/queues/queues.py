@@ -76,7 +76,7 @@ class Queues:
         """
         name = settings.name
         if name in self._queues and not self._queues[name].closed:
-            raise WiringError(f"this node has declared {name} already", fix="close it first", item=name)
+            raise WiringError(f"this node has already declared {name}", fix="close it first", item=name)
         consumer = None if start is None else start([GraphDefinition(queue_spec(settings))])
         if consumer is not None:
             self._server.hosted[name] = consumer

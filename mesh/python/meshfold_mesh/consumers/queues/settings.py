@@ -65,7 +65,7 @@ class QueueSettings:
             if route is not None and route.placeholders:
                 raise WiringError(
                     f"a queue cannot use {route.text}, which has placeholders",
-                    fix="let a pipeline pass its events on to one route",
+                    fix="use a pipeline to forward its events to a single route",
                     item=route.text,
                 )
         config = replace(config, retry=config.retry or DEFAULT_RETRY)
@@ -93,7 +93,7 @@ class QueueSettings:
         if given.capacity > CAPACITY_MAX or self.jobs_bytes > JOBS_BYTES_MAX:
             raise WiringError(
                 f"a queue holds at most {CAPACITY_MAX} jobs with {JOBS_BYTES_MAX} bytes in memory",
-                fix=f"use less: further jobs wait in {self.jobs.text}",
+                fix=f"use a lower limit: further jobs wait in {self.jobs.text}",
                 item="capacity",
             )
         if self.dead_letter_route is not None:
@@ -103,7 +103,9 @@ class QueueSettings:
         if not self.groups and not self.replicated:
             raise WiringError(f"{self.name} has no consumer group", fix="name one in `groups`", item="groups")
         if not to_seconds(given.lease, "lease") > 0:
-            raise WiringError(f"a lease cannot last {given.lease} s", fix="use more than 0", item="job_lease")
+            raise WiringError(
+                f"a lease cannot last {given.lease} s", fix="use a value greater than 0", item="job_lease"
+            )
         self.table()
 
     @property

@@ -100,13 +100,16 @@ class Settlement:
         try:
             self._check(self._answer.result(timeout))
         except concurrent.futures.TimeoutError:
-            raise TransportTimeout(f"no answer of the queue within {timeout} s", timeout_s=timeout) from None
+            raise TransportTimeout(
+                f"no response from the queue within {timeout} s", timeout_s=timeout
+            ) from None
 
     def _check(self, settled: SettleResponse) -> None:
         if self._ticket in settled.refused:
             raise EncodeError(
-                f"the queue has refused the result of {self._event.id}, because it does not fit its schema",
-                fix="declare `results` as the node that runs the queue does",
+                f"the queue has rejected the result of {self._event.id},"
+                " because it does not match its schema",
+                fix="declare `results` with the same schema as on the node that runs the queue",
             )
         if self._ticket in settled.expired:
             raise LeaseExpired(

@@ -127,7 +127,7 @@ class WorkQueue(Consumer, Generic[T]):
             raise WiringError(f"prefetch cannot be {prefetch}", fix=f"use 0 to {JOBS_MAX}", item="prefetch")
         if job_timeout is not None and not job_timeout > 0:
             raise WiringError(
-                f"job_timeout cannot be {job_timeout}", fix="use more than 0", item="job_timeout"
+                f"job_timeout cannot be {job_timeout}", fix="use a value greater than 0", item="job_timeout"
             )
         member = f"{name[:64]}-{secrets.token_hex(6)}"
         who = MemberQuery(self.name, group or (member if settings.replicated else settings.groups[0]), member)
@@ -137,7 +137,7 @@ class WorkQueue(Consumer, Generic[T]):
             self._consumers = [consumer for consumer in self._consumers if not consumer.closed]
             if len(self._consumers) >= CONSUMERS_MAX:
                 raise WiringError(
-                    f"this node has {CONSUMERS_MAX} consumers of {self.name} already",
+                    f"this node already has {CONSUMERS_MAX} consumers of {self.name}",
                     fix="let several threads or tasks share a consumer",
                     item=self.name,
                 )

@@ -189,7 +189,7 @@ class PayloadClient:
             await asyncio.sleep(PAUSE_S)
         raise TransportTimeout(
             f"the producer of {event.route.text} sent no payload for {timeout_s} s: {because}",
-            fix="try again when it runs; `save` continues where it stopped",
+            fix="retry when the producer is running; `save` resumes where it stopped",
             subject=event.route.text,
             timeout_s=timeout_s,
         )

@@ -62,7 +62,7 @@ class EarlierKeys:
         answer = await self._voters.ask(EARLIER_KEY, query)
         if answer.result == "given":
             if answer.keys.keys() != ({"m", "d"} if payloads else {"m"}):
-                raise FrameRejected("format", "a voter sent other keys than those that were asked for")
+                raise FrameRejected("format", "a voter sent keys that were not requested")
             keyring.add_past(route.addr, vector, answer.keys)
         elif answer.result != "not_ended" and grants == self._grants:
             self._refusals[query] = answer.result
@@ -78,11 +78,11 @@ class EarlierKeys:
         is_limited = any(self._trust.book.opens_since(identity.tag, action, route.addr) for action in actions)
         reading = " --action META_READ --action PAYLOAD_OPEN" if is_limited else ""
         return GrantDenied(
-            f"{identity.name} may not read the events of {route.text} that were stored before it"
-            " got its right",
+            f"{identity.name} may not read the events of {route.text} that were stored before it was"
+            " granted access",
             fix=f"add `reads_since = {day}` to its role in rules.toml and run `meshfold apply`,"
-            " or for a while:"
-            f" meshfold grant issue {identity.name} {route.text}{reading} --action REPLAY_READ",
+            f" or grant temporary access: meshfold grant issue {identity.name} {route.text}{reading}"
+            " --action REPLAY_READ",
             principal=identity.name,
             action="REPLAY_READ",
             route=route.text,

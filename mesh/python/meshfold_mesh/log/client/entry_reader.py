@@ -353,7 +353,7 @@ class EntryReader:
                 except MeshfoldError as error:
                     if not error.retryable:
                         raise
-                    problems.report(subject, f"a reader of the store waits: {error}")
+                    problems.report(subject, f"a reader of the store is waiting: {error}")
                     await asyncio.sleep(next_at - self._loop.time())
                     pause_s = 2 * RETRY_S if next_at - began < ELECTION_S else RETRY_S_MAX
         finally:

@@ -208,13 +208,13 @@ class JetStream:
             finally:
                 del self._waiting[reply]
         if message is None or not message.data:
-            raise TransportTimeout("JetStream does not answer", subject=subject, timeout_s=timeout_s)
+            raise TransportTimeout("JetStream does not respond", subject=subject, timeout_s=timeout_s)
         try:
             refusal = msgspec.json.decode(message.data, type=_Outcome).error
             if refusal is None:
                 return msgspec.json.decode(message.data, type=kind)
         except (ValueError, RecursionError) as error:
-            raise _error(0, f"an answer that is none ({error})") from None
+            raise _error(0, f"a malformed response ({error})") from None
         raise _error(refusal.err_code, refusal.description[:200])
 
     async def store(

@@ -139,7 +139,7 @@ class Proofs:
         """
         if self._starts.is_refused(tag, incarnation):
             if await self.attestation(address, tag, entry) is None:
-                raise FrameRejected("incarnation", "an operator had refused that copy of the node")
+                raise FrameRejected("incarnation", "an operator had rejected that copy of the node")
         elif not self.owns(address, tag):
             attestation = await self._attestation(address, tag, entry, unless_owner=True)
             if attestation is None and not self.owns(address, tag):

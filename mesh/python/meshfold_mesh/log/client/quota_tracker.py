@@ -76,7 +76,7 @@ class QuotaTracker:
                     self._asked_at = now()
                 while self._fits(size_bytes) and not self._allows(size_bytes):
                     if now() >= end:
-                        what = "the voters are behind with counting stored events"
+                        what = "the voters are lagging in their count of stored events"
                         raise StoreUnavailable(what, path="jetstream", because="unsure")
                     await asyncio.sleep(BEHIND_S)
                     self.learn(await self._query(address))

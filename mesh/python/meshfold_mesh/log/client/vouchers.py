@@ -29,7 +29,7 @@ VOUCHERS_MAX: Final = 4096
 #: A voucher is checked again for entries that were stored this many nanoseconds after the last response.
 ANSWER_NS: Final = 10 * 10**9
 #: The timeout of that check, in seconds. If the voters are unavailable, their last response remains valid.
-RECANCEL_S: Final = 1.0
+RECHECK_S: Final = 1.0
 
 Q = TypeVar("Q", bound=VouchRequest | OpenVoucher)
 T = TypeVar("T", VouchResponse, VoucherKeys)
@@ -62,7 +62,7 @@ class Vouchers:
         """
         if stored_ns - self._asked_ns.get(query, stored_ns) > ANSWER_NS:
             with contextlib.suppress(*TRANSIENT, FrameRejected):
-                self._answers[query] = await self._voters.ask_once(SITE_OPEN, query, RECANCEL_S)
+                self._answers[query] = await self._voters.ask_once(SITE_OPEN, query, RECHECK_S)
             self._asked_ns[query] = max(stored_ns, time.time_ns())
         answer = await self._query(SITE_OPEN, query)
         self._asked_ns.setdefault(query, max(stored_ns, time.time_ns()))
@@ -79,7 +79,7 @@ class Vouchers:
                 # A forged response says nothing about the voucher.
                 await asyncio.sleep(PENDING_S)
         if answer.refused:
-            raise FrameRejected(answer.refused, "the voters refuse the voucher")
+            raise FrameRejected(answer.refused, "the voters have rejected the voucher")
         self._answers[query] = answer
         if len(self._answers) > VOUCHERS_MAX:
             oldest = next(iter(self._answers))

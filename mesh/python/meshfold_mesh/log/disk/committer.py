@@ -134,7 +134,7 @@ class Committer:
             except MeshfoldError as error:
                 complete = False
                 self.error = error
-                self.scope.report(PROBLEM, f"durable routes wait, and no checkpoint is saved: {error}")
+                self.scope.report(PROBLEM, f"durable routes are blocked, and no checkpoint is saved: {error}")
             for output in self.outputs:
                 output.outbox.notify()
             return complete

@@ -201,7 +201,7 @@ class StoredFrameOpener:
             if not may_skip or (first_key is not None and first_key <= header.key_epochs):
                 raise refusal
             if not deduplicator.unreadable:
-                _log.warning("a reader begins behind some stored events: %s", refusal)
+                _log.warning("a reader skips some stored events at its start: %s", refusal)
         is_shredded = self._sealing.keyring.is_shredded(route.addr, unpack_vector(header.key_epochs))
         deduplicator.add_unreadable(route, header, is_forged=why == "gone" and not is_shredded)
 

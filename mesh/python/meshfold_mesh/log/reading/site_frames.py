@@ -81,7 +81,7 @@ class SiteFrames:
         """Raise `FrameRejected` if a batch has a fencing token that the voters of its site have not seen."""
         highest = crossing.voucher.token
         if highest is not None and EntryHeader.unwrap(whole.meta)[0].token > highest:
-            raise FrameRejected("fence", "nobody has won that token")
+            raise FrameRejected("fence", "no election has issued that token")
 
     @staticmethod
     def moved(batch: Batch, crossing: Crossing) -> Batch:

@@ -144,8 +144,8 @@ async def _is_stalled(queue: QueueNote) -> bool:
 
 def _stall_text(queue: QueueNote) -> str:
     if queue.kind == "observer":
-        return f"the observer {queue.name} has not returned for {STALLED_S:g} s: find out what it waits for"
-    return f"nothing was taken from {queue.name} for {STALLED_S:g} s: read that stream"
+        return f"the observer {queue.name} has not returned for {STALLED_S:g} s: check what it is blocked on"
+    return f"no event was consumed from {queue.name} for {STALLED_S:g} s: read that stream"
 
 
 class StreamReader(GraphReader):

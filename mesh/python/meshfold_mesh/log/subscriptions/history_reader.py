@@ -69,16 +69,16 @@ class HistoryReader:
                 await self._read(log_reader, take, timeout_s)
             except TimeoutError:
                 raise TransportTimeout(
-                    f"the store has sent nothing of {self._route.text} for {timeout_s:g} s",
-                    fix="`meshfold status` shows whether the broker and the voters run",
+                    f"the store has sent no events of {self._route.text} for {timeout_s:g} s",
+                    fix="`meshfold status` shows whether the broker and the voters are running",
                     timeout_s=timeout_s,
                 ) from None
         gaps = self._gaps.within(self._span, following)
         is_refused = any(gap.reason in ("no_key", "schema") for gap in gaps)
         if is_refused and not self._has_events:
             raise self._refusal or GrantDenied(
-                f"this node may read nothing of {self._route.text} in this time,"
-                " because its right began later",
+                f"this node may read nothing of {self._route.text} in this time range,"
+                " because its permission was granted later",
                 fix="add `reads_since` to its role in rules.toml, and run `meshfold apply`",
                 action="REPLAY_READ",
                 route=self._route.text,
@@ -90,13 +90,15 @@ class HistoryReader:
         state = await self._log.state(self._route)
         if state is None:
             raise WiringError(
-                f"nothing is stored of {text}",
+                f"no events of {text} are stored",
                 fix="`meshfold route ls` lists the stored routes; a route is stored if it has `retention`",
                 item=text,
             )
         if state.delivery == "latest":
             raise WiringError(
-                f"{text} keeps only its latest values, so it has no history", fix="read it", item=text
+                f"{text} keeps only its latest values, so it has no history",
+                fix="use node.read or node.stream to get the latest values",
+                item=text,
             )
 
     async def _read(self, log_reader: LogReader, take: TakeEvents, timeout_s: float) -> None:

@@ -76,7 +76,9 @@ class OutboxRecovery:
     def start(self) -> None:
         """Keep the events of all recorded routes in the store until they expire."""
         self._log.outboxes.is_loading = True
-        self._scope.retrying("earlier outboxes", self._load, problem="the outboxes of earlier runs wait")
+        self._scope.retrying(
+            "earlier outboxes", self._load, problem="the outboxes of earlier runs cannot be loaded yet"
+        )
 
     async def _load(self) -> None:
         store = self._committer.store

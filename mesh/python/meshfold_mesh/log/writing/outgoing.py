@@ -339,7 +339,7 @@ class DurablePublisher(Publisher):
         return TransportTimeout(
             f"the events of {self.route.text} have not reached the level `{level}` after {timeout_s} s:"
             f" {self._blocking_error(level)}",
-            fix="they are still on their way, so do not publish them again",
+            fix="they are still pending, so do not publish them again",
             subject=self.route.text,
             timeout_s=timeout_s,
         )

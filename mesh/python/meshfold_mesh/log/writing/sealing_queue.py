@@ -93,7 +93,10 @@ class SealingQueue:
             self._reported += lost
             what = f"{lost} events of {self._route.text} were dropped before they were stored"
             raise QueueFull(
-                what, fix="`counters` has the reasons", route=self._route.text, capacity=TAP_EVENTS_MAX
+                what,
+                fix="see the `counters` of the publisher for the reasons",
+                route=self._route.text,
+                capacity=TAP_EVENTS_MAX,
             )
 
     def counters(self) -> EdgeCounters:

@@ -47,7 +47,7 @@ async def check_token(log: DurableLog, log_reader: LogReader, batch: Batch) -> N
             await asyncio.sleep(RETRY_S)
             continue
         if state is None or batch.token > state.token:
-            raise FrameRejected("fence", f"nobody has won the token {batch.token}")
+            raise FrameRejected("fence", f"no election has issued the token {batch.token}")
 
 
 async def load_values(refusals: Refusals, log: DurableLog, log_reader: LogReader) -> LatestTable:

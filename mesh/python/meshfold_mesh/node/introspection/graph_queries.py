@@ -46,7 +46,7 @@ def answer_graph_queries(
         command = command_of(asked.command, dict(asked.fields))
         if type(command) in _OWN_CALLS:
             raise WiringError(
-                f"a node does not answer `{asked.command}` about its graph",
+                f"a node does not support `{asked.command}` as a graph query",
                 fix=f"use the call {_OWN_CALLS[type(command)]}",
                 item="command",
             )
@@ -84,7 +84,7 @@ def _refuse_large_payloads(page: QueryResponse) -> None:
     for row in page.rows:
         if isinstance(row, PayloadRow) and len(row.payload) > VALUE_BYTES_MAX:
             raise TooLarge(
-                f"the payload has {len(row.payload)} bytes, and an answer takes {VALUE_BYTES_MAX}",
+                f"the payload has {len(row.payload)} bytes, but a response is limited to {VALUE_BYTES_MAX}",
                 fix="read the route",
                 item=row.event,
             )

@@ -219,7 +219,9 @@ class Inspector:
         identity = identity or await self._discovery.find(name=name)
         if identity is None:
             names = ", ".join(sorted(member.name for member in (await self._discovery.everyone()).living))
-            raise ConfigError(f"no node named {name!r} in this mesh", fix=f"here are: {names}", item=name)
+            raise ConfigError(
+                f"no node named {name!r} in this mesh", fix=f"the known nodes are: {names}", item=name
+            )
         return await self._requester.ask(identity, call, request, timeout_s)
 
     async def ask_all(

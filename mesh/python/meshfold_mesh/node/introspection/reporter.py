@@ -293,26 +293,30 @@ class Reporter:
         control = self._voter.control
         if control is not None and (trouble := control.log.trouble()) is not None:
             fix = "make room, or replace the disk" if control.log.disk_trouble() else ""
-            yield Problem(ProblemKind.CONTROL_LOG, name, "", f"voter {name} takes no part: {trouble}", fix)
+            yield Problem(
+                ProblemKind.CONTROL_LOG, name, "", f"voter {name} is not participating: {trouble}", fix
+            )
 
     def _member_problems(self) -> Iterator[Problem]:
         trust = self._trust
         for name in self._voter.silent_members():
             if failure := trust.directory.failure(name):
-                text = f"{name} has failed and ended: {failure}"
+                text = f"{name} has failed and stopped: {failure}"
                 yield Problem(ProblemKind.SILENT, name, FAILED, text, "see its log, and start it again")
                 continue
             votes = any(voter.name == name for voter in trust.voters)
             command = f"voter replace {name} NEW --key-file FILE" if votes else f"node retire {name}"
             text = f"{name} is silent: check its process and its network"
-            yield Problem(ProblemKind.SILENT, name, "", text, f"if it is gone for good: `meshfold {command}`")
+            yield Problem(
+                ProblemKind.SILENT, name, "", text, f"if it is permanently gone: `meshfold {command}`"
+            )
         if self._voter.services is not None:
             yield from self._voter.services.restores.problems()
             yield from self._voter.services.control.dormancy.problems()
         for tag, why in self._opener.starts.fenced.items():
             name = trust.directory.name_of(tag)
             text = f"ALARM: two copies of {name}, both refused: {why}"
-            fix = f"choose the one that goes on: meshfold node decide {name} INCARNATION"
+            fix = f"choose the copy to keep: meshfold node decide {name} INCARNATION"
             yield Problem(ProblemKind.CLONE, name, "", text, fix)
 
     def _bridge_problems(self, authorizer: GrantFilter) -> Iterator[Problem]:
@@ -334,5 +338,5 @@ def _late_events(me: ThisNode) -> list[Problem]:
     """Report late events. This is only a warning, because the count never decreases."""
     late = sum(operator.dropped.get("late", 0) for operator in me.graph.operators())
     text = f"{me.name}: events that its operators have dropped as late since the start: {late}"
-    fix = "see `meshfold audit flow`; to take such events, allow more `out_of_orderness` or `grace`"
+    fix = "see `meshfold audit flow`; to accept such events, increase `out_of_orderness` or `grace`"
     return [Problem(ProblemKind.NODE, me.name, "late events", text, fix, "warning")] if late else []

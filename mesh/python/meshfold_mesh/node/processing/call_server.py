@@ -204,7 +204,9 @@ class CallServer(Bridge):
         """
         if type(error) not in self._logged:
             self._logged.add(type(error))
-            _log.warning("%s has raised for a call of %s", self._spec.name, self._call.text, exc_info=error)
+            _log.warning(
+                "%s raised an exception in a call of %s", self._spec.name, self._call.text, exc_info=error
+            )
 
     async def _finish(self) -> None:
         """Wait up to `CLOSE_S` for the running calls, and then cancel the rest."""

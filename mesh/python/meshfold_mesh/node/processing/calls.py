@@ -58,7 +58,9 @@ class Calls:
         with self._lock:
             if address in self._servers and self._servers[address].state != "closed":
                 raise WiringError(
-                    f"this node serves {call.text} already", fix="close that function first", item=call.text
+                    f"this node already serves {call.text}",
+                    fix="close the existing handler first",
+                    item=call.text,
                 )
             announcing = self._bridge_factory.share(call.request, False, None, None)
             server = CallServer(

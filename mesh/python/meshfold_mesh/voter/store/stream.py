@@ -56,7 +56,7 @@ STREAM_CONSUMERS_MAX: Final = 32_768
 PROMPT_S: Final = 0.3
 DEGRADED_S: Final = 180.0
 #: Seconds after which such a call to a degraded cluster is sent again. It drops calls during an election.
-RECANCEL_S: Final = 0.15
+RESEND_S: Final = 0.15
 #: If the place of a reader cannot be looked up, it begins so much earlier.
 #: The servers' clocks must agree that well.
 SLACK_NS: Final = 10 * 10**9
@@ -207,7 +207,7 @@ class StoreStream:
             return await call()
 
         if self._degraded:
-            return await first_of(*(later(at * RECANCEL_S) for at in range(int(CALL_S / RECANCEL_S))))
+            return await first_of(*(later(at * RESEND_S) for at in range(int(CALL_S / RESEND_S))))
         try:
             async with asyncio.timeout(PROMPT_S):
                 return await call()
