@@ -1,6 +1,7 @@
-"""Routes between nodes over a NATS broker.
+"""Connects the graphs of several processes over a NATS broker.
 
-Names are imported on first use, so that a command imports only what it needs.
+Start with `Node`, which publishes and consumes routes across the mesh. The names in this module are imported
+on first use, so that a command loads only what it needs.
 """
 
 from __future__ import annotations

@@ -111,7 +111,7 @@ class Registration:
                     continue
                 quiet_s = 0.0
             if self.command is not None:
-                # The voters refuse further commands until they learn that it was applied.
+                # The voters reject further commands until they learn that this one was applied.
                 pause_s = SOON_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):

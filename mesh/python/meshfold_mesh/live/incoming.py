@@ -143,7 +143,7 @@ class IncomingBridge(Bridge):
         self._accounts.make_room()
         reading_ms = self._clock.mono_ms() - self._subscribed_ms
         retained = await client.fetch(owner, self.route, self.form, after)
-        # Metadata is sent only after a reader has asked for it.
+        # Metadata is sent only after a reader has requested it.
         if retained.began is not None and (retained.began.age_ms >= reading_ms or self.form == "m"):
             retained.began = None
         return retained

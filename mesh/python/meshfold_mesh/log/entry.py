@@ -232,7 +232,7 @@ class EntryLabel(NamedTuple):
 
     @classmethod
     def check(cls, text: str, secret: bytes, subject: str, size_bytes: int) -> EntryLabel | None:
-        """Return the label in a header, or None if no writer of the route made it for such a message."""
+        """Return the label in a header, or None if no writer of the route created it for such a message."""
         try:
             label = cls(*_LABEL.unpack(base64.b64decode(text)[:-MAC_BYTES]))
         except (ValueError, struct.error):

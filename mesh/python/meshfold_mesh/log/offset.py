@@ -116,7 +116,7 @@ class PassedCount(msgspec.Struct, array_like=True, frozen=True):
     The reader uses it to determine how many events it has never seen.
     """
 
-    #: of the stream; empty for a reader that began before the route was stored
+    #: The generation of the stream. It is empty for a reader that started before the route was stored.
     generation: str
     #: the last entry that is counted, and the events of all entries up to it
     seq: int

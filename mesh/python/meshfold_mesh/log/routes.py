@@ -117,7 +117,7 @@ class DurableRoutes:
                 item=route.text,
             )
         policy = FlowPolicy("propagate", flow.credit_class if flow else None, "none", "queued", overflow)
-        # Readers of an earlier bridge do not ask again.
+        # Readers of an earlier bridge do not request the route again.
         is_first = route.address not in self._bridges.outgoing
         # This also checks the grant.
         beside = self._live.share(route, express, fence, LIVE_FLOW, on_demand=is_first, stored=True)

@@ -65,7 +65,7 @@ class DurabilityCheck:
         self._added.set()
         if not self._is_running:
             self._is_running = True
-            self._scope.spawn("asking the voters", self._run())
+            self._scope.spawn("querying the voters", self._run())
 
     async def _run(self) -> None:
         pause_s = PAUSE_S_MIN

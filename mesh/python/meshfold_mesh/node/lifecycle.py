@@ -1,7 +1,7 @@
 """`NodeLifecycle`: connects and closes a node, and gives its other parts access to the running `Session`.
 
-A node is created without network access, is entered once, and is then closed for good. It cannot be entered
-again, because its keys and sequence numbers belong to a single run.
+A node is created without network access, is entered once, and is then closed permanently. It cannot be
+entered again, because its keys and sequence numbers belong to a single run.
 """
 
 from __future__ import annotations

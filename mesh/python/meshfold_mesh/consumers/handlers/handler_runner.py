@@ -193,7 +193,7 @@ class HandlerRunner(TaskRunner):
         #: the numbers of the dead letters whose events wait for a call
         self._redriving: set[int] = set()
         #: open events that wait for room in the dead-letter store
-        self._given_up: deque[_FailedEvent] = deque()
+        self._failed_events: deque[_FailedEvent] = deque()
         self._newest: Event[Any] | None = None
         self._has_room = asyncio.Event()
         self._has_started = asyncio.Event()
@@ -402,9 +402,9 @@ class HandlerRunner(TaskRunner):
     def _dead_letter(self, event: _FailedEvent | None = None) -> None:
         """Turn this event and the waiting failed events into dead letters, as far as the store has room."""
         if event is not None:
-            self._given_up.append(event)
-        while self._given_up and self.dead.has_reserve:
-            self._inputs.add_dead_letter(*self._given_up.popleft())
+            self._failed_events.append(event)
+        while self._failed_events and self.dead.has_reserve:
+            self._inputs.add_dead_letter(*self._failed_events.popleft())
             self._finished(1)
 
     def _remove_letters(self, letters: Sequence[DeadLetterRecord]) -> None:
@@ -516,7 +516,7 @@ class HandlerRunner(TaskRunner):
         offset = self.offset()
         skipped = skipped_events(offset, self.definition.inputs, command)
         if (target := moved(offset, command)) is not offset:
-            self._given_up.clear()
+            self._failed_events.clear()
             self._inputs.move_to(target, exact=command.action != "seek_backward")
             self._state.head.skipped = []
             if self._state.partition is not None and not command.is_forward:
@@ -550,7 +550,7 @@ class HandlerRunner(TaskRunner):
         """See `TaskRunner.gauges`."""
         return self.dead.gauges() | {
             "dead_letters": self.dead_events(),
-            "waiting": self._calls.waiting + len(self._given_up),
+            "waiting": self._calls.waiting + len(self._failed_events),
         }
 
     def local_counters(self) -> dict[str, Any]:

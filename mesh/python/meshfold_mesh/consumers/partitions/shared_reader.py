@@ -51,7 +51,7 @@ RETRY_S: Final = 1.0
 class ReaderMember(Protocol):
     """A partition, as its reader sees it."""
 
-    #: of the batches in its queue
+    #: The total size of the batches in its queue.
     queued_bytes: int
 
     @property

@@ -64,7 +64,7 @@ class GraphRunner(TaskRunner):
         self._context = context
         self.definition = definition
         self.checkpoints = checkpoints
-        #: the task in its graph, as of now. Change it only within `changing`, or right after `step`
+        #: The current task in its graph. Modify it only within `changing`, or immediately after `step`.
         self.state = graph
         self.inputs = inputs
         self._steps = steps

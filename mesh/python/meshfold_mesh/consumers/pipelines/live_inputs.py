@@ -79,7 +79,7 @@ class LiveInputs:
             scope.spawn("reading a live input", self._collect(stream))
         if read_times := [route for route in routes if is_read_time(route)]:
             scope.spawn(
-                "telling the read time", publish_read_time(partial(self._notify, read_times), read_until_s)
+                "publishing the read time", publish_read_time(partial(self._notify, read_times), read_until_s)
             )
         for route in routes:
             if route.latest:

@@ -38,7 +38,7 @@ class PartitionInputs(TaskInputs):
     @property
     def caught_up(self) -> bool:
         """See `TaskInputs.caught_up`."""
-        return self._in_hand is None and self._partition.caught_up
+        return self._current is None and self._partition.caught_up
 
     @property
     def is_seeking(self) -> bool:
@@ -51,18 +51,18 @@ class PartitionInputs(TaskInputs):
         A successor then needs only one reader for them.
         """
         self._partition.stop_reading()
-        await poll_until(lambda: self._in_hand is None and self._partition.is_at_end)
+        await poll_until(lambda: self._current is None and self._partition.is_at_end)
 
-    def _offset_before(self, in_hand: CurrentBatch, read: ReaderOffset) -> ReaderOffset:
-        batch = in_hand.batch
+    def _offset_before(self, current: CurrentBatch, read: ReaderOffset) -> ReaderOffset:
+        batch = current.batch
         return read.without(
-            in_hand.stream_offset, [UnfinishedRange(batch.source, *in_hand.unfinished, batch.seq)]
+            current.stream_offset, [UnfinishedRange(batch.source, *current.unfinished, batch.seq)]
         )
 
     async def _poll(self) -> None:
         if (share := await self._partition.poll()) is not None:
-            self._in_hand = CurrentBatch(share.batch, share.stream_offset)
-            self._begin(self._in_hand, share.decoded, counts_all=not self._partition.number)
+            self._current = CurrentBatch(share.batch, share.stream_offset)
+            self._begin(self._current, share.decoded, counts_all=not self._partition.number)
 
     def _item_between_batches(self) -> WorkItem | None:
         if not self._partition.has_times:

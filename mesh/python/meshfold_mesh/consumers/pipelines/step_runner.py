@@ -76,7 +76,7 @@ class StepRunner:
         if self.has_stopped:
             return False
         if paused_s := self._graph.paused_s:
-            # A command may change what is next meanwhile, so the caller has to ask again.
+            # A command may change the next work item in the meantime, so the caller has to fetch it again.
             await asyncio.sleep(max(paused_s, SLEEP_S_MIN))
         elif item.action is not None:
             await self._in_loop(partial(self._act, item.action))

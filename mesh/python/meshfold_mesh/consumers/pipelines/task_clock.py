@@ -29,7 +29,7 @@ class TaskClock:
         return self._now
 
     def step(self) -> int:
-        """Move to the present, and return the steady time in ns."""
+        """Advance to the current time, and return the steady time in nanoseconds."""
         wall_ns, mono_ns = self._source.now()
         self._now = wall_ns, max(self._now[1], mono_ns + self._offset_ns)
         return self._now[1]

@@ -228,7 +228,7 @@ class TaskGraph:
         return self._clock.paused_s
 
     def advance(self) -> float | None:
-        """Move the clock to the present.
+        """Advance the clock to the current time.
 
         Return the seconds until the next timer, or until the end of a pause.
         """

@@ -87,7 +87,7 @@ class TaskInputs(ABC):
         self._clock = context.me.clock
         self._routes = RouteFinder(inputs)
         self._accounts = {route: Accounts(route, self._clock.mono_ns()) for route in inputs}
-        self._in_hand: CurrentBatch | None = None
+        self._current: CurrentBatch | None = None
         #: the dead letter that the last work item is from
         self._redriven: _Redriven | None = None
         #: events without a key that are counted already
@@ -108,7 +108,7 @@ class TaskInputs(ABC):
     async def _poll(self) -> None:
         """Continue reading, and possibly set the current batch. It is safe to cancel."""
 
-    async def _decode(self, in_hand: CurrentBatch) -> None:
+    async def _decode(self, current: CurrentBatch) -> None:
         """Call `_begin`, if `_poll` has not."""
         return
 
@@ -117,7 +117,7 @@ class TaskInputs(ABC):
         """Wait until the task has done what it should before it closes."""
 
     @abstractmethod
-    def _offset_before(self, in_hand: CurrentBatch, read: ReaderOffset) -> ReaderOffset:
+    def _offset_before(self, current: CurrentBatch, read: ReaderOffset) -> ReaderOffset:
         """Return the offset without the unfinished events."""
 
     def offset(self) -> ReaderOffset:
@@ -125,7 +125,7 @@ class TaskInputs(ABC):
         offset = self.reader.offset
         if offset.missed:
             self._graph.counters["missed"] = offset.missed
-        return offset if self._in_hand is None else self._offset_before(self._in_hand, offset)
+        return offset if self._current is None else self._offset_before(self._current, offset)
 
     def encoded_offset(self) -> bytes:
         """Return the offset for a checkpoint. It is empty until the first event is found."""
@@ -149,16 +149,16 @@ class TaskInputs(ABC):
         if dead.is_full:
             await asyncio.sleep(FULL_S)
             return None
-        if self._in_hand is None and not self.live.turn:
+        if self._current is None and not self.live.turn:
             if (item := self._item_between_batches()) is not None:
                 return item
             await (self._poll_until_live() if self._graph.spec.live_inputs else self._poll())
         if self.live.turn:
             self._is_live = True
             return self.live.items[0]
-        if (in_hand := self._in_hand) is not None and in_hand.items is None:
-            await self._decode(in_hand)
-        return in_hand.items[0] if in_hand is not None and in_hand.items else None
+        if (current := self._current) is not None and current.items is None:
+            await self._decode(current)
+        return current.items[0] if current is not None and current.items else None
 
     def _redriven_item(self, letter: DeadLetterRecord, item: WorkItem) -> WorkItem:
         return item
@@ -192,12 +192,12 @@ class TaskInputs(ABC):
             self.live.on_arrival = int
             self.live.begin_turn()
 
-    def _begin(self, in_hand: CurrentBatch, decoded: DecodedBatch, *, counts_all: bool = True) -> None:
+    def _begin(self, current: CurrentBatch, decoded: DecodedBatch, *, counts_all: bool = True) -> None:
         """Account for the current batch, and queue its work items.
 
         :param counts_all: False if another partition counts the events that cannot be used
         """
-        batch = in_hand.batch
+        batch = current.batch
         graph = self._graph
         usable = sum(item.size for item in decoded.items if not item.unusable)
         events = sum(item.size for item in decoded.items)
@@ -211,9 +211,9 @@ class TaskInputs(ABC):
         for item in decoded.items:
             graph.dead.remove_those_of(item.events)
         size_bytes = len(batch.meta) + len(batch.payload or b"") + FRAME_BYTES
-        in_hand.size_bytes = 1 + size_bytes * events // max(1, batch.count - batch.seen)
-        in_hand.items = deque(decoded.items)
-        self._advance(in_hand, 0)
+        current.size_bytes = 1 + size_bytes * events // max(1, batch.count - batch.seen)
+        current.items = deque(decoded.items)
+        self._advance(current, 0)
 
     def done(self, count: int) -> None:
         """Record that `count` units of the last work item are done."""
@@ -223,8 +223,8 @@ class TaskInputs(ABC):
             self._graph.dead.remove([redriven.letter])
         elif self._is_live:
             self.live.done(count)
-        elif self._in_hand is not None:
-            self._advance(self._in_hand, count)
+        elif self._current is not None:
+            self._advance(self._current, count)
         else:
             self._done_between_batches()
             self.live.begin_turn()
@@ -232,13 +232,13 @@ class TaskInputs(ABC):
     def _done_between_batches(self) -> None:
         return
 
-    def _advance(self, in_hand: CurrentBatch, count: int) -> None:
-        items = in_hand.items
+    def _advance(self, current: CurrentBatch, count: int) -> None:
+        items = current.items
         while items and count >= items[0].size:
             count -= items.popleft().size
         if not items:
-            self._in_hand = None
-            self.done_bytes += in_hand.size_bytes
+            self._current = None
+            self.done_bytes += current.size_bytes
         elif count:
             items[0] = replace(items[0], events=items[0].events[count:])
 

@@ -46,7 +46,7 @@ class UnpartitionedInputs(TaskInputs):
     @property
     def caught_up(self) -> bool:
         """See `TaskInputs.caught_up`."""
-        return not self._graph.spec.inputs or (self._in_hand is None and self._log_reader.is_drained)
+        return not self._graph.spec.inputs or (self._current is None and self._log_reader.is_drained)
 
     @property
     def is_seeking(self) -> bool:
@@ -70,10 +70,10 @@ class UnpartitionedInputs(TaskInputs):
     async def drain(self) -> None:
         """Wait for the events that its own node has just published."""
         if self._log_reader.reads_outboxes:
-            await poll_until(lambda: self._in_hand is None and not self._log_reader.has_own_rows)
+            await poll_until(lambda: self._current is None and not self._log_reader.has_own_rows)
 
-    def _offset_before(self, in_hand: CurrentBatch, read: ReaderOffset) -> ReaderOffset:
-        return read.before(in_hand.stream_offset, in_hand.batch.source, *in_hand.unfinished)
+    def _offset_before(self, current: CurrentBatch, read: ReaderOffset) -> ReaderOffset:
+        return read.before(current.stream_offset, current.batch.source, *current.unfinished)
 
     def start(self, scope: Scope) -> None:
         """With live inputs, poll in the background.
@@ -91,7 +91,7 @@ class UnpartitionedInputs(TaskInputs):
                 await self._poll()
             except MeshfoldError as error:
                 self._error = error
-            if self._in_hand is not None:
+            if self._current is not None:
                 self.live.begin_turn()
             self._wants_poll.clear()
             self._has_news.set()
@@ -103,7 +103,7 @@ class UnpartitionedInputs(TaskInputs):
             await (asyncio.sleep(0) if self.live.items else self._has_news.wait())
         if self._error is not None:
             raise self._error
-        if self._in_hand is None:
+        if self._current is None:
             self.live.begin_turn()
 
     async def _poll(self) -> None:
@@ -114,9 +114,9 @@ class UnpartitionedInputs(TaskInputs):
         elif (seeker := self._seeker) is not None:
             if await seeker.poll(log_reader):
                 self._seeker = None
-                self._in_hand = None if seeker.start is None else CurrentBatch(*seeker.start)
+                self._current = None if seeker.start is None else CurrentBatch(*seeker.start)
         elif (batch := await log_reader.poll(join=not self._log.jetstream.uplink.is_slow)) is not None:
-            self._in_hand = CurrentBatch(batch, stream_offset)
+            self._current = CurrentBatch(batch, stream_offset)
 
-    async def _decode(self, in_hand: CurrentBatch) -> None:
-        self._begin(in_hand, await self._decoder.decode(in_hand.batch))
+    async def _decode(self, current: CurrentBatch) -> None:
+        self._begin(current, await self._decoder.decode(current.batch))

@@ -188,9 +188,8 @@ class WorkQueue(Consumer, Generic[T]):
         """Remove jobs for all groups, whether waiting, running or dead letters, and return how many were
         found.
 
-        A running job is not interrupted: its `lost` becomes True, and its outcome is dropped. The queue
-        remembers the newest 10,000 ids that it did not find, and removes those jobs when it reads them from
-        the route.
+        A running job is not interrupted: its `lost` becomes True, and its outcome is dropped. The queue keeps
+        the newest 10,000 ids that it did not find, and removes those jobs when it reads them from the route.
 
         :param jobs: the ids of the jobs, which are those of their events
         :param timeout: how long to wait

@@ -56,7 +56,7 @@ class Downlink:
 class PrefetchBuffer(Protocol):
     """What has arrived from the consumer."""
 
-    #: of the messages that the reader has not taken
+    #: The total size of the messages that the reader has not taken.
     size_bytes: int
     #: whether further messages are discarded
     broken: bool
@@ -92,7 +92,7 @@ class Puller:
         self.inbox = inbox
         self._loop = asyncio.get_running_loop()
         self._scope = Scope("pulling entries", on_failure=lambda *_: self._stop(prefetched.fail))
-        #: those in flight, by their number
+        #: The batches in flight, by number.
         self._batches: dict[str, _Batch] = {}
         self._number = 0
         self._left = backlog

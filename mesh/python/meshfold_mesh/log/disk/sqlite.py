@@ -62,7 +62,8 @@ def typed_errors(path: Path, *, if_damaged: str) -> Generator[None]:
     try:
         yield
     except (sqlite3.Error, msgspec.DecodeError) as error:
-        # Of its own errors, SQLite raises the base class only for a file that is corrupt or no database.
+        # Among its own errors, SQLite raises the base class only for a file that is corrupt or not a
+        # database.
         if isinstance(error, sqlite3.Error) and type(error) not in (
             sqlite3.DatabaseError,
             sqlite3.IntegrityError,

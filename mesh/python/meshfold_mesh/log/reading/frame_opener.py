@@ -68,7 +68,7 @@ class StoredFrameOpener:
         earlier_keys: EarlierKeys,
     ) -> None:
         self._me = me
-        #: of this node
+        #: The tag of this node.
         self.tag = me.identity.tag
         self._trust = trust
         self._sealing = sealing
@@ -208,7 +208,7 @@ class StoredFrameOpener:
     async def open_bound(
         self, route: Route[Any], address: Address, frame: bytes, writer: Identity
     ) -> Opened | None:
-        """Open a frame that `DurableLog.seal` made for an address.
+        """Open a frame that `DurableLog.seal` created for an address.
 
         Wait for its key, and return None if that is gone.
 

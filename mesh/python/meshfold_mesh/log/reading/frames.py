@@ -72,7 +72,7 @@ class StoredFrames:
         self._frames: deque[StoredFrame] = deque()
         self._work = 0
         self._on_read = on_read
-        #: of the current entry
+        #: Number of events in the current entry.
         self._events = 0
 
     @property

@@ -145,7 +145,7 @@ class LocalBatches:
                 return False
         return True
 
-    async def next_reader(self, *, is_cut_off: bool) -> RowReader | None:
+    async def next_reader(self, *, is_disconnected: bool) -> RowReader | None:
         """Return the reader with the oldest row that may be read now.
 
         It raises the errors of `LocalStore`.
@@ -153,14 +153,14 @@ class LocalBatches:
         if self._outboxes.is_loading:
             return None
         self._add_readers()
-        if self._offset.since_ns is None and not await self._begin_at_newest(is_cut_off=is_cut_off):
+        if self._offset.since_ns is None and not await self._begin_at_newest(is_disconnected=is_disconnected):
             return None
         for reader in list(self._active):
-            if reader.has_to_seek(is_cut_off=is_cut_off):
+            if reader.has_to_seek(is_disconnected=is_disconnected):
                 tests = [partial(self._is_before, reader, run) for run in self._resumed_in(reader)]
-                await reader.seek(list(tests), is_cut_off=is_cut_off)
+                await reader.seek(list(tests), is_disconnected=is_disconnected)
             await reader.fill()
-            reader.resume(self._broker.read_until_s, is_cut_off=is_cut_off)
+            reader.resume(self._broker.read_until_s, is_disconnected=is_disconnected)
             if reader.is_done:
                 del self._active[reader]
         retry_before = self._now() - RETRY_S
@@ -180,12 +180,12 @@ class LocalBatches:
                 self._active[reader] = None
         self._known = len(readable)
 
-    async def _begin_at_newest(self, *, is_cut_off: bool) -> bool:
+    async def _begin_at_newest(self, *, is_disconnected: bool) -> bool:
         """Start at the newest row if the broker is unreachable, and return whether that happened.
 
         Otherwise the broker decides, because it knows the newest event of all writers.
         """
-        if not is_cut_off or not self.is_only_writer():
+        if not is_disconnected or not self.is_only_writer():
             for reader in self._readers:
                 reader.wait_for_broker(0)
             return False
@@ -327,7 +327,10 @@ class LocalBatches:
 
 
 def _is_shared_route(reader: RowReader) -> bool:
-    """The frames of that outbox have no origin, so their headers tell whose events they have."""
+    """Return whether the outbox belongs to a shared route.
+
+    Its frames have no origin, so their headers identify the producer of their events.
+    """
     return reader.rows.name == reader.route.address
 
 

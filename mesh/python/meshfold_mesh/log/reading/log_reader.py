@@ -52,7 +52,7 @@ class MergedBatches:
         now_ms: Callable[[], int],
     ) -> None:
         self._parent = scope
-        #: that of the waiting task, from the first `poll` on
+        #: The scope of the task that waits for the broker. It exists from the first `poll`.
         self._scope: Scope | None = None
         self._tag = opener.tag
         self._broker = broker
@@ -135,7 +135,7 @@ class MergedBatches:
         was_caught_up = self.caught_up
         for may_wait in (True, False):
             self._woken.clear()
-            reader = await self._own.next_reader(is_cut_off=self._is_disconnected)
+            reader = await self._own.next_reader(is_disconnected=self._is_disconnected)
             pause_s = HEARTBEAT_S
             if reader is not None and (pause_s := self._backlog_s(reader.queue[0].at_ms)) > 0:
                 reader = None

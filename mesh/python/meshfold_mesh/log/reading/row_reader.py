@@ -96,13 +96,13 @@ class RowReader:
     def _is_overdue(self) -> bool:
         return self._unsent_until is not None and self._now() > self._unsent_until
 
-    def has_to_seek(self, *, is_cut_off: bool) -> bool:
+    def has_to_seek(self, *, is_disconnected: bool) -> bool:
         """Return whether `seek` has to be called:
         at first, and again if the broker cannot decide where it begins.
         """
-        return self.after is None or (self._awaits_beginning and (is_cut_off or self._is_overdue))
+        return self.after is None or (self._awaits_beginning and (is_disconnected or self._is_overdue))
 
-    async def seek(self, tests: list[Callable[[Row], bool]], *, is_cut_off: bool) -> None:
+    async def seek(self, tests: list[Callable[[Row], bool]], *, is_disconnected: bool) -> None:
         """Find the row at which the offset continues.
 
         :param tests: for each run with unfinished events: whether a row is before these
@@ -123,7 +123,7 @@ class RowReader:
             after = await self._last_row(is_before, after)
         since_ms = (self._offset.since_ns or 0) // 10**6
         is_undecided = bool(since_ms) and not after
-        if is_undecided and not is_cut_off:
+        if is_undecided and not is_disconnected:
             after = min(rows.sent, rows.written) if self._is_overdue else rows.written
         elif is_undecided and rows.evicted[1] < since_ms:
             after = await self._last_row(lambda row: row.at_ms < since_ms, rows.written)
@@ -131,7 +131,7 @@ class RowReader:
         stored = await rows.store.rows(rows.name, after - 1, 1) if after else []
         self.after = after
         self._after_ms = stored[0].at_ms if stored else 0
-        if is_undecided and after and not is_cut_off:
+        if is_undecided and after and not is_disconnected:
             self._awaits_beginning = True
             self._unsent_until = self._now() + UNSENT_S if rows.sent < after else None
             self._offset.rows.pop(rows.name, None)
@@ -165,7 +165,7 @@ class RowReader:
         self.waits_since = self._now()
         self._lacks_ms = max(self._lacks_ms, lacks_ms)
 
-    def resume(self, broker_until_s: float | None, *, is_cut_off: bool) -> None:
+    def resume(self, broker_until_s: float | None, *, is_disconnected: bool) -> None:
         """End the wait if its reason has ended.
 
         :param broker_until_s: the broker has delivered all that it had before this time
@@ -177,7 +177,7 @@ class RowReader:
                 self._unsent_until = None
                 self.waits_since = self._now()
             return
-        has_expired = is_cut_off and self.rows.has_expired(self._lacks_ms)
+        has_expired = is_disconnected and self.rows.has_expired(self._lacks_ms)
         if has_expired or (broker_until_s is not None and broker_until_s > self.waits_since):
             self.waits_since = None
             self._lacks_ms = 0

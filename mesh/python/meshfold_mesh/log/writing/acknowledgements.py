@@ -18,7 +18,7 @@ class Acknowledgements:
     def __init__(self) -> None:
         #: the highest event number that has reached each level
         self.levels = {"processed": 0, "replicated": 0}
-        #: that of each partition, by the name of its consumer and the number of partitions
+        #: The highest acknowledged number of each partition, by consumer name and number of partitions.
         self._marks: dict[tuple[str, int], dict[int, int]] = {}
 
     def add(self, level: str, seq: int, partitions: AcknowledgingPartitions | None) -> None:

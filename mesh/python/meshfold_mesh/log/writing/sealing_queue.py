@@ -60,7 +60,7 @@ class SealingQueue:
         self._final: EdgeCounters | None = None
 
     def last_seq(self) -> int:
-        """The last event that was published since this queue was made; 0 if there is none."""
+        """The last event that was published since this queue was created, or 0 if there is none."""
         seq = self._published(self._route)
         return seq if seq > self._before_seq else 0
 

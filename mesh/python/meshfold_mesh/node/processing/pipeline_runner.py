@@ -216,7 +216,7 @@ class PipelineRunner:
             elif not any(other != route and other.addr.covers(route.addr) for other in stored):
                 readers.append(self._store.routes.replay(scope, route, graph))
         if read_times:
-            scope.spawn("telling the read time", publish_read_time(tell, partial(_read_until_s, readers)))
+            scope.spawn("publishing the read time", publish_read_time(tell, partial(_read_until_s, readers)))
 
 
 def _push(graph: Graph, event: Event[Any]) -> None:
