@@ -14,7 +14,7 @@ from typing import Final
 
 from meshfold_core.errors import FrameRejected
 from meshfold_mesh.sites.packets import SPAN_MAX, Acknowledgement, Segment
-from meshfold_mesh.sites.window import WINDOW_BYTES_MAX, CongestionWindow
+from meshfold_mesh.sites.window import WINDOW_BYTES_MAX, LinkCongestionWindow
 
 __all__ = ("InboundStream", "OutboundStream")
 
@@ -46,7 +46,7 @@ class OutboundStream:
     """The segments that the other end has not acknowledged."""
 
     def __init__(self) -> None:
-        self.window = CongestionWindow()
+        self.window = LinkCongestionWindow()
         self._deflater = zlib.compressobj(wbits=_DEFLATE_BITS, memLevel=5)
         self._next = 0
         #: by number, in that order

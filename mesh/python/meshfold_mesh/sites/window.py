@@ -1,4 +1,4 @@
-"""`CongestionWindow`: how many bytes may be on their way, from what the line has delivered lately.
+"""`LinkCongestionWindow`: how many bytes may be on their way, from what the line has delivered lately.
 
 It is what was acknowledged during one round trip and a little more. So it grows while the line has room, and
 on a full line only that little more waits in the queues of the path, ahead of the next urgent message.
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-__all__ = ("WINDOW_BYTES_MAX", "CongestionWindow")
+__all__ = ("WINDOW_BYTES_MAX", "LinkCongestionWindow")
 
 WINDOW_BYTES_MIN: Final = 8 * 1024
 WINDOW_BYTES_MAX: Final = 2 * 1024 * 1024
@@ -21,7 +21,7 @@ QUEUE_MS: Final = 250
 FIRST_ROUND_TRIP_MS: Final = 1000
 
 
-class CongestionWindow:
+class LinkCongestionWindow:
     """The rate and the round trip of one direction. Times are those of a monotonic clock."""
 
     def __init__(self) -> None:
