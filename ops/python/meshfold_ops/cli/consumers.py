@@ -219,9 +219,9 @@ def _seek(
     async def operation(client: Node) -> list[CommandResult | None]:
         return await submit_command(client, await find_consumer(client, name, node), action, since_ns, event)
 
-    answers = call.run(operation)
-    results = [result for result in answers if result is not None]
-    is_applied = len(results) == len(answers)
+    responses = call.run(operation)
+    results = [result for result in responses if result is not None]
+    is_applied = len(results) == len(responses)
     refusal = results[0].refusal if is_applied and all(result.refusal for result in results) else ""
     counts = [result.skipped for result in results]
     # Each partition counts the events of all keys.

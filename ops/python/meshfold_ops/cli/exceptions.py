@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 __all__ = ("exceptions",)
 
 
-def _lines(answers: dict[str, RecentExceptions]) -> Iterator[str]:
-    for name, response in answers.items():
+def _lines(responses: dict[str, RecentExceptions]) -> Iterator[str]:
+    for name, response in responses.items():
         for row in response.exceptions:
             often = ""
             if row.count is not None and row.age_s is not None:

@@ -159,10 +159,10 @@ async def _latest_event(node: Node, route: MeshRoute) -> QueriedEvent | None:
     """
 
     async def fetch(*names: str) -> QueriedEvent | None:
-        answers = await all_of(
+        responses = await all_of(
             node.admin.query(LATEST, LatestQuery(route.address), node=name) for name in names
         )
-        events = (response.event for response in answers if response.event is not None)
+        events = (response.event for response in responses if response.event is not None)
         return max(events, key=lambda event: (event.time, event.seq), default=None)
 
     if event := await fetch(*route.owners):

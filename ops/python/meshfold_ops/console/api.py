@@ -109,8 +109,8 @@ class _SameOriginOnly:
         if _is_loopback(own) and headers.get("origin", own) == own:
             await self._app(scope, receive, send)
         else:
-            refusal = Response("Open the console at localhost or 127.0.0.1.", HTTPStatus.FORBIDDEN)
-            await refusal(scope, receive, send)
+            rejection = Response("Open the console at localhost or 127.0.0.1.", HTTPStatus.FORBIDDEN)
+            await rejection(scope, receive, send)
 
 
 def _is_loopback(url: str) -> bool:

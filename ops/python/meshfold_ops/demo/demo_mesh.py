@@ -66,8 +66,8 @@ class DemoMesh:
         self._names = members.names
         self._voters = members.voters
         self._marks = {name: secrets.token_hex(16) for name in (*routes_of(), "pressure")}
-        sealed = [mark for name, mark in self._marks.items() if name != "heartbeat"]
-        self.tap = WireTap(sealed, self._marks["heartbeat"]) if members.is_demo else None
+        encrypted = [mark for name, mark in self._marks.items() if name != "heartbeat"]
+        self.tap = WireTap(encrypted, self._marks["heartbeat"]) if members.is_demo else None
         self._mesh = LocalMesh(self._folder, voters=self._voters, sync_interval=sync_interval)
         self.children: dict[str, NodeProcess] = {}
         #: the actions of the outsider that were denied

@@ -8,7 +8,7 @@ from meshfold_core.errors import ConfigError
 
 __all__ = ("OUTSIDER", "UpMembers", "demo_members", "empty_members")
 
-#: The node of the demonstration that has no grant.
+#: The node of the demo that has no grant.
 OUTSIDER: Final = "outsider"
 
 

@@ -26,7 +26,7 @@ READY_S = 120.0
 class NodeProcess:
     """One node process. `on_message` gets its messages. Its environment has only the given variables.
 
-    :param marks: the file with the marks of the demonstration; None for a node that only votes
+    :param marks: the file with the marks of the demo; None for a node that only votes
     """
 
     def __init__(

@@ -78,7 +78,7 @@ class Summary(Record, frozen=True, kw_only=True):
     def holds(self) -> bool:
         """Whether every lost event was counted.
 
-        In the demonstration, events must also arrive, and none be readable at the broker.
+        In the demo, events must also arrive, and none be readable at the broker.
         """
         if self.broker is None:
             return self.unexplained == 0

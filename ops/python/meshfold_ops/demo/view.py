@@ -25,7 +25,7 @@ _COLUMNS: Final = (
     Column("p99 ms", 4),
     Column("latest", 6, 12, "left"),
 )
-#: The last field of the demonstration's values, which the wire tap looks for. It may be truncated anywhere.
+#: The last field of the demo's values, which the wire tap looks for. It may be truncated anywhere.
 _MARK: Final = re.compile(r",( (m|ma|mar|mark( [0-9a-f]*)?)?)?$")
 
 

@@ -61,10 +61,10 @@ class WireTap:
     """
 
     def __init__(self, marks: Iterable[str], control: str) -> None:
-        sealed = sorted(marks)
-        self._needle = re.compile(b"|".join(re.escape(text.encode()) for text in (*sealed, control)))
+        encrypted = sorted(marks)
+        self._needle = re.compile(b"|".join(re.escape(text.encode()) for text in (*encrypted, control)))
         self._control = control.encode()
-        self._keep = max(len(text) for text in (*sealed, control)) - 1
+        self._keep = max(len(text) for text in (*encrypted, control)) - 1
         self.frames_seen = 0
         self.plaintext_found = 0
         self.control_found = 0

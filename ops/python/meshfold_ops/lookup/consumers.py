@@ -264,9 +264,9 @@ async def change_letters(
                 item=task.name,
             ) from None
 
-    answers = await all_of(map(change, tasks))
-    shared = max(response.shared for response in answers)
-    own = [(response.letters, response.events, response.unusable) for response in answers]
+    responses = await all_of(map(change, tasks))
+    shared = max(response.shared for response in responses)
+    own = [(response.letters, response.events, response.unusable) for response in responses]
     letters, changed_events, unusable = map(sum, zip(shared, *own, strict=True))
     return ChangedDeadLetters(letters, changed_events, unusable)
 

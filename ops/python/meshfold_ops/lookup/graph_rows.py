@@ -18,7 +18,7 @@ __all__ = ("WIRING", "wiring_rows")
 
 #: The commands that give the operators of a graph, their connections and their counters.
 WIRING: Final = ("topology", "buffer_stats")
-#: Pages of one answer that are read from a node.
+#: The maximum number of pages to read for one query.
 PAGES_MAX: Final = 200
 
 

@@ -173,11 +173,11 @@ def _only_stored(address: Address, stored: RouteState) -> MeshRoute:
     )
 
 
-def _merged(rows: list[tuple[str, RouteRow]], answers: Mapping[str, Rows]) -> MeshRoute:
+def _merged(rows: list[tuple[str, RouteRow]], responses: Mapping[str, Rows]) -> MeshRoute:
     node, busiest = rows[-1]
     return MeshRoute(
         **msgspec.structs.asdict(busiest),
-        schema=answers[node].schemas[busiest.schema_id],
+        schema=responses[node].schemas[busiest.schema_id],
         node=node,
         owners={name: row.published for name, row in rows if row.direction == "share"},
         readers=sorted(name for name, row in rows if row.direction == "read"),
