@@ -108,6 +108,9 @@ nav:
       - reference/consumers.md
       - reference/compatibility.md
       - reference/connectors.md
+      - reference/links.md
+      - reference/metrics.md
+      - reference/state-folder.md
       - reference/actors.md
       - reference/expressions.md
       - reference/templates.md

@@ -1,5 +1,5 @@
 # Prometheus alerting rules for nodes of a mesh. Load the file with `rule_files`; for the Prometheus operator, put `groups` into the
-# `spec` of a PrometheusRule. The metrics are described in docs/operate/telemetry.md.
+# `spec` of a PrometheusRule. The metrics are described in docs/reference/metrics.md.
 groups:
   - name: meshfold
     rules:

@@ -160,7 +160,7 @@ def test_openmetrics_links_a_route_to_a_trace() -> None:
 
 
 def test_the_guide_names_every_metric_and_no_other() -> None:
-    guide = (Path(__file__).parents[3] / "docs/operate/telemetry.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs/reference/metrics.md").read_text()
     families = text_string_to_metric_families(render([WELL]).decode())
     shown = {f"{family.name}_total" if family.type == "counter" else family.name for family in families}
     assert set(re.findall(r"meshfold_\w+", guide)) == shown

@@ -1,4 +1,4 @@
-"""The state of one end of a link between sites. docs/operate/sites.md explains the fields.
+"""The state of one end of a link between sites. docs/reference/links.md explains the fields.
 
 `LinkSummary` is the short form, for the report of the node that runs the link.
 Its size does not depend on the number of routes.

@@ -1,4 +1,4 @@
-"""`LinkTable`: one table of `[links]` in the rules. docs/operate/sites.md explains its keys."""
+"""`LinkTable`: one table of `[links]` in the rules. docs/reference/links.md explains its keys."""
 
 from __future__ import annotations
 
