@@ -104,7 +104,7 @@ def test_a_mesh_outlives_the_machine_of_any_one_voter_and_waits_for_a_majority(v
     assert after["leader"] != before["leader"] and after["term"] > before["term"]
     rotated = voters.home.ask("key", "rotate", ">", "--context", "node/context.json")
     assert rotated["epoch"] == 1
-    wait_for(lambda: f"voter {before['leader']} does not answer" in voters.status()["problems"], voters.logs)
+    wait_for(lambda: f"voter {before['leader']} does not respond" in voters.status()["problems"], voters.logs)
 
     voters.kill(after["leader"])
     refused = voters.home.meshfold("key", "rotate", ">", "--context", "node/context.json")

@@ -290,7 +290,7 @@ async def test_an_actor_that_skips_has_no_dead_letters_and_one_with_many_does_no
     await job.publish(range(1101))
     await job.has(1100)
     assert len(job.dead) == 1099
-    assert "wait in a stream" not in str((await job.mesh.status()).warnings)
+    assert "waiting in a stream" not in str((await job.mesh.status()).warnings)
 
 
 async def test_a_template_follows_its_policy_and_a_tick_with_two_inputs_is_redriven_whole(job: Job) -> None:

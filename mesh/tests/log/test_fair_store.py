@@ -92,7 +92,7 @@ async def test_a_later_share_lengthens_a_retention_and_only_a_command_shortens_i
     await store(edge, edge.share(COUNTS.with_options(retention="forever", retention_bytes=MIB)), range(5))
     await store(script, script.share(COUNTS.with_options(retention="2s", retention_events=1)), [5])
     assert "edge/line/counts is retained for ever, up to 256 MiB, and not for 2 s" in caplog.text
-    with pytest.raises(WiringError, match="only its retention"):
+    with pytest.raises(WiringError, match="only by its retention"):
         await inside(script, parts_of(script).store.routes.log.trim(COUNTS, 2))
     with pytest.raises(GrantDenied):
         await script.admin.query(DURABLE_RETENTION, SetRetention(COUNTS.address, WantedRetention(1)))
@@ -112,7 +112,7 @@ async def test_a_later_share_lengthens_a_retention_and_only_a_command_shortens_i
     assert await retention() == Retention(60)
     await edge.share(BLOBS.with_options(retention=None, latest=True)).ready()
     assert (
-        "holds a state"
+        "holds state"
         in (await mesh.command("route retention edge/line/blobs --for 2s --yes", check=False)).err
     )
 

@@ -133,7 +133,7 @@ async def test_a_log_that_was_altered_is_put_aside_and_said_so(mesh: LocalMesh) 
         assert list(path.parent.glob("audit.broken-*"))
         await parts_of(hub).diagnostics.audit.flush()
         entries = [json.loads(line) for line in path.read_bytes().splitlines() if b'"head"' not in line]
-        assert any("does not hold" in entry["because"] for entry in entries)
+        assert any("fails verification" in entry["because"] for entry in entries)
 
 
 def run_cli(*args: str) -> tuple[int, Any]:
@@ -247,7 +247,9 @@ async def test_a_copy_of_a_nodes_folder_fences_both_until_an_operator_decides(me
 
 async def test_the_same_node_twice_is_refused(mesh: LocalMesh) -> None:
     async with mesh.node("hub"):
-        with pytest.raises(ConfigError, match="in use by another process that is this node; .* are a clone"):
+        with pytest.raises(
+            ConfigError, match="in use by another process that is this node; .* count as a clone"
+        ):
             async with mesh.node("hub"):
                 pass
 

@@ -148,7 +148,7 @@ async def test_a_fleets_token_lets_in_its_number_of_nodes_each_under_a_name_of_i
         assert f"read.logical.{name}.>" in patterns
         assert not any(other in pattern for other in names if other != name for pattern in patterns)
         assert not any(".worker." in pattern for pattern in patterns)
-    with pytest.raises(ConfigError, match="has let in its 3 nodes"):
+    with pytest.raises(ConfigError, match="has already admitted its 3 nodes"):
         await mesh.join(token, "node-3")
     assert len(mesh.admitted) == 3
 
@@ -196,7 +196,7 @@ async def test_another_authority_in_the_answer_is_refused(mesh: Mesh, tmp_path: 
     assert invite is not None
     other.invites.save(msgspec.structs.replace(invite, token=token))
     async with other.open():
-        with pytest.raises(ConfigError, match="not the issuer"):
+        with pytest.raises(ConfigError, match="not from the issuer"):
             await other.join(token)
 
 

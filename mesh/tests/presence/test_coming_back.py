@@ -181,7 +181,7 @@ async def test_a_member_that_was_away_for_too_long_waits_for_an_approval(
     await mesh.advance(5)
     assert not parts_of(edge).policy_sync.is_online
     (problem,) = (await mesh.status()).problems
-    assert problem.startswith("edge was last here at 2030-01-01")
+    assert problem.startswith("edge was last online at 2030-01-01")
     assert problem.endswith("meshfold node approve edge")
     with pytest.raises(GrantExpired, match="dormant after 2"):
         await edge.admin.query(MEMBER_APPROVE, MemberSelector("edge"))

@@ -70,7 +70,7 @@ def test_a_malformed_request_or_answer_is_refused() -> None:
         for data in (b"", b"7", b'{"\xff', b'{"deep":' + b"[" * 100_000):
             with pytest.raises(FrameRejected, match="invalid request"):
                 call.decode_request(data)
-            with pytest.raises(FrameRejected, match="edge sent an invalid answer"):
+            with pytest.raises(FrameRejected, match="edge sent an invalid response"):
                 call.decode_response(data, "edge")
 
 

@@ -82,17 +82,20 @@ def test_a_node_that_answers_is_not_called_silent() -> None:
     hub = well(problems=[Problem(ProblemKind.SILENT, "edge", "", "edge is silent", "retire it")])
     assert lines(hub) == ["edge is silent; retire it"]
     (line,) = lines(hub, well("edge"))
-    assert line.startswith("hub gets no heartbeats from edge, although edge answers") and "retire" not in line
+    assert (
+        line.startswith("hub receives no heartbeats from edge, although edge responds to queries")
+        and "retire" not in line
+    )
 
 
 def test_a_leader_counts_only_with_a_majority_of_real_voters() -> None:
     claim = VoterReport([replace(CONTROL, leader="edge", term=99)], has_elections=True)
     assert groups_of({"hub": well(), "edge": well("edge", voter=claim)}, ["hub"])[0].leader == "hub"
-    assert lines(well("edge", voter=claim)) == ["no voter of the control log answers"]
+    assert lines(well("edge", voter=claim)) == ["no voter of the control log responds"]
     assert lines(well(), voters=("hub", "b", "c")) == [
-        "control has no leader: 1 of 3 voters answer",
-        "voter b does not answer",
-        "voter c does not answer",
+        "control has no leader: 1 of 3 voters respond",
+        "voter b does not respond",
+        "voter c does not respond",
     ]
     assert "elections are unknown" in lines(well(voter=VoterReport([CONTROL])))[0]
 

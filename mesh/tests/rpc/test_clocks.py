@@ -178,7 +178,7 @@ async def test_a_node_whose_clock_is_off_is_told_so_with_the_offset_and_that_it_
             told = "the clock of edge is 600 s ahead of the voters'"
             await until(lambda: told in caplog.text)
             problems = await told_by(edge)
-            assert any(told in problem and "refused" in problem for problem in problems)
+            assert any(told in problem and "rejected" in problem for problem in problems)
             set_clock(edge, 0)
             await until(lambda: "the clock of edge is right again" in caplog.text)
             assert parts_of(edge).presence.clock_check.problem() == ""

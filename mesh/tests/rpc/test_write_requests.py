@@ -244,7 +244,7 @@ async def test_a_fence_refuses_a_former_leader_and_whoever_brings_no_token(
         with pytest.raises(Fenced, match="no token"):
             await hub.request(OPEN, True, timeout=WAIT_S)
         assert edge.graph.flow.published(OPEN) == 2
-        with pytest.raises(WiringError, match="no write requests"):
+        with pytest.raises(WiringError, match="does not accept write requests"):
             edge.share(route("edge", "a", "b", schema=Schema.int()), fence=Fence(tmp_path / "fence"))
 
 
@@ -284,7 +284,7 @@ async def test_a_token_that_the_writer_did_not_win_writes_nothing_and_locks_nobo
 
 async def test_what_cannot_be_asked_says_why(mesh: LocalMesh) -> None:
     async with writing(mesh) as (edge, panel, _):
-        with pytest.raises(WiringError, match="no write requests"):
+        with pytest.raises(WiringError, match="does not accept write requests"):
             await panel.request(LAMP.desired, 1.0)
         with pytest.raises(EncodeError):
             await panel.request(cast(Any, LAMP.request), "bright")

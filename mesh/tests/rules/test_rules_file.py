@@ -107,7 +107,7 @@ def test_many_rights_are_divided_among_grants_that_can_be_signed_whatever_their_
     [
         ("[roles.a]\nreads = [\n", 2, "not TOML"),
         ("[roles.a]\n\nread = []", 3, "did you mean reads"),
-        ('[roles.a]\nreads = "a/>"', 2, "reads has to be a list"),
+        ('[roles.a]\nreads = "a/>"', 2, "reads must be a list"),
         ('[roles.a]\nreads = [\n  "a/>",\n  "a/b",\n  "c/>",\n]', 4, "'a/b' is not a route"),
         ('[roles.a]\nreads = ["gw-*/kiln/reading"]', 2, "stands for one part"),
         ('[roles.a]\nreads = ["a/oil_bar/c"]', 2, "write it as oil_5fbar"),
@@ -118,7 +118,7 @@ def test_many_rights_are_divided_among_grants_that_can_be_signed_whatever_their_
         ('[roles.a]\nruns = ["Alarm"]', 2, "not a valid name"),
         ('[roles.a]\nuntil = "2027-03-01"', 2, "a date without quotes"),
         ('[roles.a]\nstore = "much"', 2, "not a size"),
-        ("[roles.a]\nreads_since = 2026-01-01", 2, "there are none"),
+        ("[roles.a]\nreads_since = 2026-01-01", 2, "this role has none"),
         ('[roles.panel]\n[nodes]\npanels = ["p"]', 3, "did you mean panel"),
         ('[roles.a]\n[nodes]\na = ["consumers"]', 3, "cannot be named"),
         ('[roles.a]\n[[checks]]\nrole = "a"', 2, "a check needs"),
@@ -178,7 +178,7 @@ def test_the_line_of_a_refusal_allows_what_was_refused(action: Action, address: 
 
 
 def test_an_admin_fails_every_check_of_what_it_cannot_do() -> None:
-    with pytest.raises(ConfigError, match="can give itself any right"):
+    with pytest.raises(ConfigError, match="can give itself any permission"):
         parse_rules('[roles.r]\nadmin = true\n[[checks]]\nrole = "r"\ncannot = { publish = "a/>" }')
 
 

@@ -197,7 +197,7 @@ async def test_a_token_admits_so_many_sites_with_fitting_names_until_they_are_re
     await south.start("link-1")
     used = centre.root_key.with_name("north.token")
 
-    with pytest.raises(CommandFailed, match="this mesh made the token"):
+    with pytest.raises(CommandFailed, match="this mesh issued the token"):
         await centre.command(f"link join --token-file {used}")
     (tmp_path / "cut").write_text(used.read_text()[:-9])
     with pytest.raises(CommandFailed, match="not the token"):
@@ -210,7 +210,7 @@ async def test_a_token_admits_so_many_sites_with_fitting_names_until_they_are_re
     await is_refused(south, tmp_path / "many", "north", "was removed")
     await centre.command("link withdraw north")
     await centre.command(f"link invite north --out {tmp_path / 'new'}")
-    await is_refused(south, tmp_path / "many", "north", "has ended")
+    await is_refused(south, tmp_path / "many", "north", "has expired")
     assert await states(centre) == {}
 
     await north.stop("link-1")
@@ -372,7 +372,7 @@ async def test_a_token_gives_no_fingerprint_or_pinned_name_of_another_mesh_and_e
     await centre.command("link rm south --yes")
     # The name of its table gives it new keys.
     await thief.apply(f'[links.anew]\nsites = ["{centre.name}"]')
-    await is_refused(thief, leaked, "west", "has ended")
+    await is_refused(thief, leaked, "west", "has expired")
     assert list(await states(centre)) == ["north"]
 
 
@@ -398,7 +398,7 @@ async def test_a_standby_takes_over_and_status_says_when_no_link_works(simulated
     assert not (await centre.status()).problems
     assert f"no node runs the links to {centre.name}" in str((await north.status()).problems)
     await centre.advance(60)
-    assert "the link to north has heard nothing" in str((await centre.status()).problems)
+    assert "the link to north has received nothing" in str((await centre.status()).problems)
 
 
 @pytest.mark.slow

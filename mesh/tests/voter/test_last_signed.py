@@ -23,5 +23,5 @@ def test_one_damaged_byte_forgets_nothing_and_two_copies_lost_are_told(tmp_path:
         assert (found.rank, found.digest) == ((7, 300), DIGEST)
     for lost in (b"", whole[:40], bytes(len(whole) - 1) + b"\1"):
         path.write_bytes(lost)
-        with pytest.raises(StoreDamaged, match="nobody knows"):
+        with pytest.raises(StoreDamaged, match="unknown which policy"):
             LastSigned(path)

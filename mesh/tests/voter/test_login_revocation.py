@@ -286,7 +286,7 @@ async def test_a_spared_login_is_refused_after_its_moment_even_where_no_server_t
         revoker: Any = services_of(hub).login_revoker
 
         async def nobody() -> None:
-            raise TransportTimeout("no server takes the account", subject="", timeout_s=0.0)
+            raise TransportTimeout("no server accepts the account", subject="", timeout_s=0.0)
 
         with monkeypatch.context() as broken:
             broken.setattr(revoker, "_push", nobody)
@@ -359,7 +359,7 @@ def test_a_retired_key_is_named_until_its_identity_has_ended_and_many_were_retir
         assert refused_by(authority_of(mesh), key) > ends_s, "whenever it was issued"
     assert refused_by(authority, other) == 0, "the logins of a revoked grant end within a day"
     authority.revoke_logins(frozenset(), {}, ends_s + 1)
-    assert refused_by(authority, key) > ends_s, "its narrow login has no end"
+    assert refused_by(authority, key) > ends_s, "its narrow login never expires"
     later = {number.to_bytes(32, "big"): ends_s + 1 for number in range(RETIRED_KEPT)}
     authority.revoke_logins(frozenset(), {}, ends_s + 2, retired=later)
     assert authority_of(mesh).retired == later

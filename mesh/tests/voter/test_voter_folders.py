@@ -86,7 +86,7 @@ async def test_revoked_logins_reach_a_restarted_server_from_another_voter(
                 try:
                     await machines.start("guest")
                 except MeshfoldError as error:
-                    if "takes no login" in str(error):
+                    if "no longer accepts any login" in str(error):
                         break
                 else:
                     # The server did not know yet, and has thrown it out during its start.

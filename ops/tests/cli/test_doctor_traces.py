@@ -54,7 +54,7 @@ def test_a_node_that_loses_spans_fails(lost: str) -> None:
     check = spans_check({"hub": good, "edge": {**good, lost: 3}})
     assert not check.ok
     assert check.detail.startswith("edge: ")
-    assert "receiver" in check.fix
+    assert "collector" in check.fix
 
 
 def test_where_nothing_is_sent_no_receiver_is_blamed_for_spans_that_were_dropped() -> None:
@@ -62,5 +62,5 @@ def test_where_nothing_is_sent_no_receiver_is_blamed_for_spans_that_were_dropped
     alone = {"recorded": 9, "exported": 0, "failed": 0, "dropped": 3}
     check = spans_check({"hub": sending, "edge": alone})
     assert not check.ok
-    assert "receiver" not in check.fix and "OTEL_TRACES_SAMPLER" in check.fix
+    assert "collector" not in check.fix and "OTEL_TRACES_SAMPLER" in check.fix
     assert check.detail == "edge: spans were lost: 3 dropped"

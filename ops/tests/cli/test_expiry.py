@@ -28,7 +28,7 @@ async def test_what_nobody_renews_is_listed_last_and_causes_a_warning_before_it_
     # By then the voter has found the token in its folder.
     await mesh.advance(6)
     (warning,) = (await mesh.status()).warnings
-    assert warning.startswith(f"the grant {soon[:12]} of edge ends at 2030-01-14")
+    assert warning.startswith(f"the grant {soon[:12]} of edge expires at 2030-01-14")
     report = await edge.admin.query(REPORT, ReportQuery(), node="hub")
     assert not report.problems, "only an administrator learns of grants"
 
@@ -52,7 +52,7 @@ async def test_what_nobody_renews_is_listed_last_and_causes_a_warning_before_it_
 
     overdue = msgspec.structs.replace(report, expires_ms={"issuer": report.now_ms + 44 * DAY_MS})
     (problem,) = findings({"hub": overdue})
-    assert problem.text == "hub: the validity of the issuers ends in less than 45 days"
+    assert problem.text == "hub: the validity of the issuers expires in less than 45 days"
 
 
 def test_a_tls_certificate_causes_a_warning_in_the_last_sixth_of_its_time(tmp_path: Path) -> None:

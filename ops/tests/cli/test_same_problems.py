@@ -28,11 +28,11 @@ ERRORS = (
     "edge: the database refuses the login",
     "edge: plant/historian: the actor has stopped: ConnectionError: it is down",
     "edge: the audit log is lost",
-    "edge has 1 MiB left for its state",
+    "edge has 1 MiB of disk space left for its state",
 )
 WARNINGS = (
     "exceptions in observers or operators since the start",
-    f"500 events of {LEVEL.text} wait in a stream",
+    f"500 events of {LEVEL.text} are waiting in a stream",
 )
 
 

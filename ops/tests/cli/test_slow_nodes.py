@@ -23,7 +23,7 @@ def test_doctor_warns_of_events_that_wait_too_long(rate_hz: float, warns: bool) 
     row = replace(FLOW, route="a/press/load", pending=35_319, rate_hz=rate_hz)
     checks = problem_checks(backlog_problems("panel", Rows(flow=[row])), {}, [])
     (backlog,) = (check for check in checks if check.name == "backlog")
-    assert backlog.warn == ("a/press/load wait for panel" in backlog.detail) == warns
+    assert backlog.warn == ("a/press/load are waiting for panel" in backlog.detail) == warns
 
 
 @pytest.mark.slow

@@ -98,7 +98,7 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
         for number in range(3):
             edge.graph.publish(COUNTS, number)
             await shared.reached("local", WAIT_S)
-        line = f"3 batches of {COUNTS.text} still wait in the outbox of edge"
+        line = f"3 batches of {COUNTS.text} are still waiting in the outbox of edge"
         for words in (("top",), ("audit", "flow"), ("route", "show", COUNTS.text), ("doctor",)):
             assert line in (await command(mesh, *words)).out, words
         reconnected.set()
@@ -168,6 +168,6 @@ async def test_the_queue_of_a_stream_is_a_backlog_and_skipped_events_are_not_los
         assert "500 waiting, 0 lost" in (await command(mesh, "route", "show", LEVEL.text)).out
         assert json.loads((await command(mesh, "top", "--json")).out)["routes"][0]["lag"] == 500
         await eventually(lambda: parts_of(hub).bridges.readers()[0].flow("hub")[0].rate_hz < 500)
-        assert f"500 events of {LEVEL.text} wait in a stream of hub" in await found_at(
+        assert f"500 events of {LEVEL.text} are waiting in a stream of hub" in await found_at(
             hub, ProblemKind.BACKLOG
         )

@@ -1,5 +1,6 @@
-"""What the parts of a running node share: `ThisNode`, `MeshTrust`, `Sealing`,
-`BrokerConnection` and `Diagnostics`.
+"""The state that the components of a running node share.
+
+The main classes are `ThisNode`, `MeshTrust`, `Sealing`, `BrokerConnection` and `Diagnostics`.
 """
 
 __all__ = ()

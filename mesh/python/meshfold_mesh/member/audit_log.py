@@ -1,7 +1,7 @@
-"""The audit log of a node: who asked for what, whether it was allowed, why, and under which grant.
+"""A node's audit log: who requested what, whether it was allowed, why, and under which grant.
 
-Equal entries between two writes become one with a `count`; nothing else is merged.
-Entries are written every `WRITE_S` in a thread, followed by a signed head, and once more at the end.
+Identical entries between two writes are merged into one entry with a `count`. Nothing else is merged. A
+thread writes the entries every `WRITE_S` and once more at shutdown, each time followed by a signed head.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ __all__ = ("AuditLog",)
 
 FILE_BYTES_MAX: Final = 16 * 1024 * 1024
 FILES_MAX: Final = 8
-#: Seconds between two writes. A crash loses at most the entries of this time.
+#: The seconds between writes. A crash loses at most the entries of one interval.
 WRITE_S: Final = 10.0
-#: Different entries between two writes: in all, and of one party.
-#: Further ones are counted in one entry of their principal, so that nobody can hide what others do.
+#: The maximum distinct entries between two writes, in total and per party. Further entries are counted in a
+#: single entry for their principal, so that nobody can hide the actions of others by flooding the log.
 PENDING_MAX: Final = 1024
 PENDING_EACH_MAX: Final = 128
-#: Entries in one answer to `audit`.
+#: The maximum entries in one response to `audit`.
 TAIL_MAX: Final = 2000
 TAIL_BYTES_MAX: Final = 700 * 1024
 
@@ -53,8 +53,10 @@ class _Noted:
 
 
 def _party(who: str) -> str:
-    """A member and its replicas are one party, and so are all other sites:
-    whoever has one of these names can get more.
+    """Return the party that a principal's entries count against.
+
+    A member and its replicas are one party, and so are all remote sites, because whoever controls one such
+    name can create more.
     """
     return "@" if who.startswith("@") else member_of(who)
 
@@ -70,14 +72,14 @@ class AuditLog:
         self._pending: OrderedDict[_Entry, _Noted] = OrderedDict()
         #: pending entries of each party
         self._entries: Counter[str] = Counter()
-        #: entries beyond the bounds, by principal: only counted
+        #: the number of entries beyond the limits, by principal
         self._overflow: Counter[str] = Counter()
         self._writing = asyncio.Lock()
 
     def open(self, folder: Path) -> None:
         """Continue the log in `folder`.
 
-        One that does not verify is renamed, which is the first entry of the new log.
+        A log that fails verification is renamed, and the first entry of the new log records that.
         """
         self._path = folder / "audit.log"
         if not self._path.exists():
@@ -86,7 +88,9 @@ class AuditLog:
         if report.broken:
             self._path.rename(self._path.with_name(f"audit.broken-{self._clock.now_ms()}"))
             self._chain = AuditChain()
-            self.record("", "audit", "", False, f"the log of earlier runs does not hold: {report.broken}")
+            self.record(
+                "", "audit", "", False, f"the log of earlier runs fails verification: {report.broken}"
+            )
         else:
             self._chain = AuditChain(report.seq, report.prev)
 
@@ -113,7 +117,7 @@ class AuditLog:
     def start(self, scope: Scope) -> None:
         """Write every `WRITE_S` from now on, and when the scope closes.
 
-        A disk that fails is a problem, and is tried again.
+        A disk error is reported as a problem, and the write is retried.
         """
         scope.defer(self._flush_last)
         scope.every("writing", WRITE_S, self.flush, at_once=False, problem="the audit log cannot be written")
@@ -129,13 +133,13 @@ class AuditLog:
 
         :raises OSError: if they cannot be written; they stay pending
         """
-        # A cancelled caller must not let the next write begin before this one has ended.
+        # A cancelled caller must not let the next write start before this one has finished.
         await uninterrupted(self._write())
 
     async def _write(self) -> None:
         async with self._writing:
             for who, count in self._overflow.items():
-                text = f"more than {PENDING_EACH_MAX} different things in {WRITE_S:.0f} s"
+                text = f"more than {PENDING_EACH_MAX} distinct entries in {WRITE_S:.0f} s"
                 self._pending[_Entry(who, "many", "", False, text, "")] = _Noted(self._clock.now_ms(), count)
             self._overflow.clear()
             noted = self._pending
@@ -163,7 +167,7 @@ class AuditLog:
         return b"\n".join((*lines, head)) + b"\n"
 
     def _put_back(self, noted: OrderedDict[_Entry, _Noted]) -> None:
-        """Keep entries that could not be written, in front of those added since."""
+        """Requeue entries that could not be written, ahead of those that were added since."""
         added = self._pending
         self._pending = noted
         for entry, earlier in added.items():
@@ -192,16 +196,14 @@ class AuditLog:
                 raise OSError(28, "No space left on device")
             os.fsync(descriptor)
         except OSError:
-            # A line written in part would break the chain.
+            # A partially written line would break the hash chain.
             os.ftruncate(descriptor, size)
             raise
         finally:
             os.close(descriptor)
 
     def tail(self, count: int) -> tuple[list[str], bool, str]:
-        """Return the last lines, whether they begin with the first one ever,
-        and why the current file does not verify, if so.
-        """
+        """Return the last lines, whether they start at the log's beginning, and any verification error."""
         if self._path is None or not self._path.exists():
             return [], True, ""
         report = self._read_whole()

@@ -1,7 +1,7 @@
-"""What grants say about actions and routes, beyond the single decisions of the grant book.
+"""Authorization checks that go beyond the single decisions of the grant store.
 
-A grant with KEY_ADMIN counts for the routes that it names.
-What concerns the whole mesh, such as ending a membership, needs KEY_ADMIN on `>`.
+A grant with KEY_ADMIN applies to the routes that it names. An action that affects the whole mesh, such as
+removing a member, requires KEY_ADMIN on `>`.
 """
 
 from __future__ import annotations
@@ -58,9 +58,9 @@ def administers(book: GrantStore, member: Identity, patterns: Iterable[str] = EV
 
 
 def require_admin(book: GrantStore, member: Identity, to: str, patterns: Iterable[str] = EVERYTHING) -> None:
-    """Return if the member administers all of the patterns.
+    """Check that the member administers all of the patterns.
 
-    :param to: what it asks for, in words
+    :param to: a description of the requested action, for the error message
     :raises GrantDenied: if it does not
     """
     missing = [pattern for pattern in patterns if not administers(book, member, (pattern,))]
@@ -78,9 +78,9 @@ def holds_action(book: GrantStore, member: Identity, action: Action) -> bool:
 
 
 def require_action(book: GrantStore, member: Identity, action: Action, to: str) -> None:
-    """Return if the member holds a grant with the action, on any route.
+    """Check that the member holds a grant with the action, on any route.
 
-    :param to: what it asks for, in words
+    :param to: a description of the requested action, for the error message
     :raises GrantDenied: if it does not
     """
     if not holds_action(book, member, action):

@@ -1,4 +1,4 @@
-"""`BrokerConnection`: how a running node reaches the broker."""
+"""The connection of a running node to the broker."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from meshfold_mesh.transport import NatsTransport
 
 __all__ = ("BrokerConnection",)
 
-#: Seconds that a new grant may wait for a login that allows it.
+#: The maximum seconds to wait for a login that includes a new grant.
 LOGIN_S: Final = 5.0
 
 
@@ -26,13 +26,13 @@ class BrokerConnection:
     def __init__(self, me: ThisNode, voters: KnownVoters) -> None:
         self.subjects = Subjects(me.context.cluster, me.context.site)
         self.transport = _create_transport(me, self.subjects, voters)
-        #: set while the login at the broker has the rights of our grants
+        #: set while the login at the broker includes the permissions of this node's grants
         self.login_current = asyncio.Event()
 
     async def wait_for_login(self) -> None:
-        """Return when the broker allows what was granted last, or after `LOGIN_S`.
+        """Wait until the broker login includes the latest grants, or for at most `LOGIN_S`.
 
-        Before that it drops what we publish.
+        Until then, the broker drops what this node publishes under the new grants.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LOGIN_S):

@@ -70,9 +70,7 @@ class TaskName(NamedTuple):
         return f"{_PREFIX}{self.text}"
 
     def local_origin_name(self, node: bytes) -> bytes:
-        """Return the name of the producer of its outputs,
-        if it runs without failover on the node with this tag.
-        """
+        """Return the producer name of the task's outputs when it runs without failover on `node` (a tag)."""
         return f"{node.hex()}/{self.text}".encode()
 
     @property
@@ -96,9 +94,9 @@ def consumer_pattern(consumer: str) -> str:
 
 
 def default_name(text: str) -> str:
-    """Return a valid name of a consumer for any text, such as a route.
+    """Derive a valid consumer name from any string, such as a route.
 
-    Different texts give different names.
+    Different strings yield different names.
     """
     if is_valid_name(text):
         return text
@@ -116,7 +114,7 @@ def is_valid_name(name: str) -> bool:
 
 
 def require_consumer_grant(book: GrantStore, member: Identity, consumer: str, *actions: Action) -> None:
-    """Return if a member holds a grant with one of the actions on the routes of a consumer.
+    """Check that a member holds a grant with one of the actions on a consumer's routes.
 
     :raises GrantDenied: if it does not; the message names the first action
     """
@@ -126,7 +124,7 @@ def require_consumer_grant(book: GrantStore, member: Identity, consumer: str, *a
 
 
 def may_run(book: GrantStore, member: Identity, name: str) -> bool:
-    """Return whether a member may run the consumer with a name with failover."""
+    """Return whether a member may run the named consumer with failover."""
     return book.probe(member.tag, Action.OWN, _address(name, "main", "state")).allowed
 
 
@@ -140,8 +138,9 @@ def allow_running(capabilities: Iterable[Capability], name: str) -> bool:
 
 
 def may_list_consumer(book: GrantStore, member: Identity, name: str, inputs: Collection[str]) -> bool:
-    """Return whether a member may see a consumer:
-    it may read or administer all inputs, or may run or administer the name.
+    """Return whether a member may see a consumer.
+
+    It must be able to read or administer all inputs, or to run or administer the consumer's name.
     """
     held = [capability for grant in book.grants_of(member.tag) for capability in grant.capabilities]
 
@@ -158,10 +157,10 @@ def may_list_consumer(book: GrantStore, member: Identity, name: str, inputs: Col
 def require_consumer_control(
     book: GrantStore, member: Identity, name: str, inputs: Collection[str], action: str, *, failover: bool
 ) -> None:
-    """Return if a member may change a consumer, and see its dead letters.
+    """Check that a member may change a consumer and see its dead letters.
 
-    With failover it must run or administer the name.
-    Otherwise it must administer the inputs, or all routes if it has none.
+    With failover, the member must be allowed to run or administer the name. Otherwise it must administer the
+    inputs, or all routes if the consumer has no inputs.
 
     :raises GrantDenied: if it may not
     """

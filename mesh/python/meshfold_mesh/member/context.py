@@ -1,8 +1,8 @@
 """Context files, with which commands on this machine find a running mesh.
 
-A node writes one (mode 0600) to its state folder, and links it in the contexts folder. Commands use the
-newest one whose process still runs. It names the folder of the mesh's authority, so whoever can read that
-is an operator.
+A node writes a context file (mode 0600) to its state folder, and links to it from the contexts folder.
+Commands use the newest one whose process is still running. The file names the folder of the mesh's authority;
+anyone who can read that folder is an operator.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ _log = get_logger("meshfold.mesh")
 
 
 def contexts_dir() -> Path | None:
-    """Return the folder of links to context files: `$MESHFOLD_CONTEXTS`, else in the user's state folder.
+    """Return the folder of links to context files: `$MESHFOLD_CONTEXTS`, or one in the user's state folder.
 
-    None for a user without a home directory. Commands need a --context then.
+    Return None for a user without a home directory, whose commands then need `--context`.
     """
     chosen = os.environ.get("MESHFOLD_CONTEXTS")
     if chosen:
@@ -63,11 +63,11 @@ class _File(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """Where to find a mesh, and the identity records of its voters.
+    """The location of a mesh, and the identity records of its voters.
 
-    With an `authority_dir` a process can enrol under any name. With a `member`, `state_dir` is the folder of
-    that joined node. A joined voter has both. `voters` are those at founding or joining; a node's voter list
-    has the current ones.
+    With an `authority_dir`, a process can enrol under any name. With a `member`, `state_dir` is the folder of
+    that joined node. A joined voter has both. `voters` lists the voters at the time of founding or joining; a
+    node's voter list has the current ones.
     """
 
     mesh: str
@@ -81,7 +81,7 @@ class Context:
     site: str = "local"
     member: str = ""
     embedded: bool = False
-    #: a login for servers that do not know the JWTs of this mesh, and TLS; neither is in the file
+    #: a login for servers that do not use this mesh's JWTs, and the TLS files; neither is saved in the file
     login: Login | None = None
     tls: TlsFiles | None = None
     #: the app that runs on the node and its version, for `meshfold status`; neither is in the file
@@ -129,7 +129,7 @@ class Context:
 
     def _save_link(self) -> None:
         link = self._link
-        why = "this user has no home"
+        why = "this user has no home directory"
         try:
             if link is not None:
                 link.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -138,16 +138,16 @@ class Context:
                 return
         except OSError as error:
             why = f"cannot write {link}: {error.strerror}"
-        # The mesh runs all the same; only finding it takes more words.
+        # The mesh still runs; other commands just need an explicit context to find it.
         _log.warning("%s: other commands need --context %s", why, self.path)
 
     def remove(self) -> None:
-        """Take the file and its link away. Idempotent."""
+        """Delete the file and its link. Idempotent."""
         self.unlink()
         self.path.unlink(missing_ok=True)
 
     def unlink(self) -> None:
-        """Take the link away: the mesh stays, but this process no longer runs it. Idempotent."""
+        """Delete the link, because this process no longer runs the mesh. The file remains. Idempotent."""
         link = self._link
         if link is not None:
             with contextlib.suppress(OSError):
@@ -157,7 +157,7 @@ class Context:
     def load(cls, which: str | Path | None = None) -> Context:
         """Read a context.
 
-        :param which: a path or the name of a mesh; None takes the one that runs on this machine
+        :param which: a path or the name of a mesh; None selects the one that runs on this machine
         :raises ConfigError: if there is none, several meshes match, or the file cannot be used
         :raises NewerFormat: if a newer version has written its folder
         """
@@ -175,7 +175,7 @@ class Context:
                 fix="start one with `meshfold up`, or name a context file with --context",
                 item="context",
             )
-        # Of several nodes of one mesh, the one with the issuer is used, else the newest.
+        # If several nodes of one mesh run here, prefer the one with the issuer, and then the newest.
         meshes = {
             context.cluster: context
             for context in sorted(
@@ -193,13 +193,13 @@ class Context:
 
     @classmethod
     def running(cls) -> list[Context]:
-        """The contexts of this user whose processes run, newest first. Links to others are removed."""
+        """Return this user's contexts whose processes are running, newest first. Stale links are deleted."""
         alive: list[Context] = []
         contexts = contexts_dir()
         for link in contexts.glob("*.json") if contexts is not None else ():
             try:
                 if not is_trusted(link.lstat()):
-                    # The writer of a context decides which voters its commands trust.
+                    # Whoever writes a context decides which voters the commands trust.
                     _log.warning("%s belongs to another user and is not used", link)
                     continue
                 context = cls._read(link)

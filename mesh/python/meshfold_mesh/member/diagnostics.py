@@ -1,4 +1,4 @@
-"""`Diagnostics`: the problems, exceptions, spans and audit log that a running node collects."""
+"""The problems, exceptions, spans and audit log that a running node collects."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ __all__ = ("Diagnostics",)
 
 
 class Diagnostics:
-    """Where the parts of a node leave what an operator may want to know. Most parts take only one of them."""
+    """Where a node's components record information for operators. Most need only one of the attributes."""
 
     def __init__(self, me: ThisNode, directory: Directory, telemetry: TelemetrySettings) -> None:
         #: spans and latencies
         self.recorder = Recorder(me.graph, telemetry, node=me.name, mesh=me.context.mesh)
         self.audit = AuditLog(me.keys, me.clock)
         self.refusals = Refusals(me.name, directory, self.audit, self.recorder)
-        #: those of the parts of the node. The application has its own, in the graph
+        #: the problems of the node's components. The application has its own, in the graph
         self.problems = Problems(me.name)
         self.exceptions = ExceptionLog()

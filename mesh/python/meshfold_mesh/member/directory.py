@@ -1,8 +1,8 @@
 """The members of the mesh as this node knows them: verified identities, and the last heartbeat of each.
 
-Invariants: an identity is added only after the signature of a pinned issuer was verified, or from the control
-log; the table is bounded; a member is alive while its last heartbeat is younger than `MEMBER_TIMEOUT_S` and
-was not its last one.
+An identity is added only after the signature of a pinned issuer was verified, or from the control log. The
+table is bounded. A member is alive while its last heartbeat is younger than `MEMBER_TIMEOUT_S` and did not
+announce a shutdown.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from meshfold_security.identity import SKEW_MS
 
 __all__ = ("Directory", "Member")
 
-#: Producers of other sites whose names are remembered.
+#: The maximum producers of other sites whose names are remembered.
 FOREIGN_MAX = 4096
-#: Seconds between two heartbeats. A member that missed five of them counts as gone.
+#: The seconds between heartbeats. A member that misses five of them counts as offline.
 HEARTBEAT_S = 0.5
 MEMBER_TIMEOUT_S = 2.5
 MEMBERS_MAX = 16_384
@@ -34,16 +34,16 @@ MEMBERS_MAX = 16_384
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A node as this node sees it."""
+    """A member of the mesh, as this node currently sees it."""
 
-    #: from its signed identity
+    #: the name in its signed identity
     name: str
-    #: hex of the node's 8-byte tag
+    #: the node's 8-byte tag, in hex
     id: str
-    #: hex of the incarnation heard last
+    #: the id of its most recent run, in hex
     incarnation: str
     alive: bool
-    #: whether it stopped cleanly, so that nobody misses it
+    #: whether it stopped cleanly, in which case its absence is not a problem
     left: bool
     age_ms: int
 
@@ -59,7 +59,7 @@ class _Seen:
 
 
 class MemberRecords(Protocol):
-    """What the control log says of members."""
+    """The control log's records of the members."""
 
     def by_tag(self, tag: bytes) -> Identity | None:
         """The newest identity of a member."""
@@ -79,7 +79,8 @@ class Directory:
     def __init__(self, trust: Trust, clock: HybridClock) -> None:
         self._foreign: dict[bytes, str] = {}
         self.trust = trust
-        #: when the term of each issuer ends, in ms since 1970, by each of its two keys. `KnownVoters` sets it
+        #: when each issuer expires, as Unix time in milliseconds, by each of its two keys. `KnownVoters` sets
+        #: it
         self.terms: Mapping[bytes, int] = {}
         self._clock = clock
         self._identities: dict[bytes, Identity] = {}
@@ -89,17 +90,17 @@ class Directory:
         self.recorded: MemberRecords | None = None
         self._seen: dict[bytes, _Seen] = {}
         self._wraps: dict[bytes, WrapRecord] = {}
-        #: the nodes whose last heartbeat names a route: by address its owners, by `FORM ADDRESS` its users;
-        #: with since when, in ms
+        #: the nodes whose last heartbeat names a route, each with the time in ms since which it does: owners
+        #: by address, and users by `FORM ADDRESS`
         self._naming: dict[str, dict[bytes, int]] = {}
         self.pattern_uses = PatternUses()
-        #: rises when a node appears, returns, ends, or names other routes
+        #: increases when a node appears, returns, stops, or changes its routes
         self.revision = 0
 
     def pin(self, raw: bytes) -> Identity:
         """Add an identity from this node's own folder: its own, or a voter's.
 
-        It does not expire, so that a node whose clock is far ahead can still talk to its voters.
+        It does not expire, so that a node whose clock is far ahead can still communicate with its voters.
 
         :raises FrameRejected: if it is malformed
         """
@@ -111,7 +112,7 @@ class Directory:
         return self._identities[identity.tag]
 
     def add_certificates(self, raws: Iterable[bytes]) -> None:
-        """Trust further issuers. Certificates that are invalid or revoked are left out."""
+        """Trust additional issuers. Invalid and revoked certificates are ignored."""
         for raw in sorted(set(raws).difference(self.trust.certificates)):
             with contextlib.suppress(FrameRejected):
                 if IssuerCertificate.parse(raw).identity_pub not in self._revoked:
@@ -136,11 +137,11 @@ class Directory:
     def admit(self, raw: bytes) -> Identity:
         """Verify and add an identity record (ID1). Return the newest identity of that node.
 
-        A voter knows a member by its key. If the record or its issuer has ended,
-        the one in the control log counts instead.
+        A voter recognises a member by its key. If the record or its issuer has expired, the identity in the
+        control log is used instead.
 
-        :raises FrameRejected: if it is malformed, of another mesh, not signed by a pinned issuer, expired, or
-            has the tag of another key; with reason `limit` if the table is full
+        :raises FrameRejected: if the record is malformed, belongs to another mesh, is not signed by a pinned
+            issuer, has expired, or has the tag of another key; with reason `limit` if the table is full
         """
         identity = Identity.parse(raw)
         known = self._identities.get(identity.tag)
@@ -152,7 +153,7 @@ class Directory:
                 cluster=self.trust.cluster, issuers=self._issuers_for(identity, now_ms), now_ms=now_ms
             )
         except FrameRejected as error:
-            # The term of an issuer ends, too: the reason is `root` then.
+            # An issuer can expire too, in which case the reason is `root`.
             stand_in = self._stand_in(identity) if error.reason in ("time", "root") else None
             if stand_in is None:
                 raise
@@ -171,9 +172,7 @@ class Directory:
         return identity
 
     def _stand_in(self, ended: Identity) -> Identity | None:
-        """The identity that counts for the key of one that has ended:
-        a pinned one, or the one in the control log.
-        """
+        """Return the identity that replaces an expired one: a pinned one, or the one in the control log."""
         if ended.tag in self._pinned:
             other: Identity | None = self._identities[ended.tag]
         else:
@@ -224,9 +223,9 @@ class Directory:
     def heard(
         self, tag: bytes, incarnation: bytes, heartbeat: Heartbeat, difference: HeartbeatDelta | None = None
     ) -> bool:
-        """Store a heartbeat.
+        """Store a heartbeat, and return whether its incarnation is new.
 
-        Return whether the incarnation is new. An older heartbeat of the same one is ignored.
+        An older heartbeat of the same incarnation is ignored.
         """
         last = self._seen.get(tag)
         fresh = last is None or last.incarnation != incarnation
@@ -236,7 +235,7 @@ class Directory:
         if heartbeat.brief and last is not None and not fresh:
             routes_ns = last.routes_mono_ns
             if now_ns - routes_ns < MEMBER_TIMEOUT_S * 1e9:
-                # What the last whole heartbeat said of its routes still holds.
+                # The routes from the last full heartbeat still apply.
                 heartbeat = structs.replace(
                     heartbeat, routes=last.heartbeat.routes, reads=last.heartbeat.reads
                 )
@@ -265,18 +264,16 @@ class Directory:
             self._naming.setdefault(name, {})[tag] = self._clock.now_ms()
 
     def owners(self, address: str, within_s: float = MEMBER_TIMEOUT_S) -> list[bytes]:
-        """The tags of the nodes that share a route, were heard within a time, and have not closed."""
+        """Return the tags of a route's owners that were seen within `within_s` and have not closed."""
         return [tag for tag in self._naming.get(address, ()) if not self.gone(tag, within_s)]
 
     def users(self, form: str, address: str, within_s: float = MEMBER_TIMEOUT_S) -> list[bytes]:
-        """The tags of the nodes that use a route in one form, were heard within a time,
-        and have not closed.
-        """
+        """Return the tags of a route's users in `form`, seen within `within_s` and not closed."""
         tags = self.pattern_uses.users(form, address) | self._naming.get(f"{form} {address}", {})
         return [tag for tag in tags if not self.gone(tag, within_s)]
 
     def uses_since_ms(self, tag: bytes, use: str) -> int | None:
-        """Since when the heartbeats of a node name a use, by the wall clock. None if they do not."""
+        """Return the wall-clock time since which a node's heartbeats name a use, or None if they do not."""
         return self._naming.get(use, {}).get(tag) or self.pattern_uses.users(*RouteUse.parse(use)).get(tag)
 
     def shared_addresses(self) -> list[str]:
@@ -284,7 +281,7 @@ class Directory:
         return [name for name in self._naming if " " not in name]
 
     def forget(self, tag: bytes) -> None:
-        """Drop the heartbeat of a node. Its identity stays."""
+        """Discard a node's heartbeat, but keep its identity."""
         self._index(tag, _named(self.last(tag)), set())
         self._seen.pop(tag, None)
 
@@ -299,7 +296,7 @@ class Directory:
         return seen.incarnation if seen else None
 
     def alive(self, tag: bytes) -> bool:
-        """Whether a recent heartbeat of the node is there, and was not a closing one."""
+        """Return whether the node's last heartbeat is recent and did not announce a shutdown."""
         seen = self._seen.get(tag)
         return seen is not None and not seen.closed and self._age_s(seen) < MEMBER_TIMEOUT_S
 
@@ -308,32 +305,32 @@ class Directory:
         return [self._identities[tag] for tag in self._seen if self.alive(tag)]
 
     def silent(self, tag: bytes) -> bool:
-        """Whether the node was heard once and is not alive now."""
+        """Return whether the node was seen before but is not alive now."""
         return tag in self._seen and not self.alive(tag)
 
     def failure(self, name: str) -> str:
-        """Why the node with this name has ended, in its own words on one line.
+        """Return the failure with which the named node stopped, as a single line.
 
-        Empty unless its last heartbeat said so.
+        The string is empty unless the node reported a failure in its last heartbeat.
         """
         failures = (seen.heartbeat.failure for seen in self._seen.values() if seen.heartbeat.name == name)
         return "".join(char if char.isprintable() else " " for char in next(filter(None, failures), ""))
 
     def gone(self, tag: bytes, after_s: float) -> bool:
-        """Whether a node that was heard has closed, or was silent for `after_s` seconds."""
+        """Return whether a known node has closed, or has been silent for `after_s` seconds."""
         seen = self._seen[tag]
         return seen.closed or self._age_s(seen) > after_s
 
     def heard_incarnations(self, tags: Iterable[bytes]) -> dict[str, bytes]:
-        """The incarnations heard last of these nodes, by hex tag."""
+        """Return the most recently seen incarnation of each of these nodes, by hex tag."""
         return {tag.hex(): self._seen[tag].incarnation for tag in tags if tag in self._seen}
 
     def tags(self) -> list[bytes]:
-        """The tags of all nodes that were heard, alive or not."""
+        """Return the tags of all nodes that were ever seen, alive or not."""
         return list(self._seen)
 
     def members(self) -> list[Member]:
-        """Every node that was heard, by name."""
+        """Return every node that was seen, ordered by name."""
         members = [
             Member(
                 self._identities[tag].name,
@@ -352,7 +349,7 @@ class Directory:
 
 
 def _same_lists(known: Heartbeat | None, other: Heartbeat) -> bool:
-    """Whether two heartbeats have the very same lists of routes and uses."""
+    """Return whether two heartbeats share the identical list objects for routes and uses."""
     return known is not None and known.routes is other.routes and known.reads is other.reads
 
 

@@ -1,7 +1,7 @@
-"""The grace period: how long routes keep working without a voter, also over restarts of their nodes.
+"""The grace period: how long routes keep working without a voter, even if their nodes restart.
 
-A node keeps its last key packet in the file `keys`, still sealed to its wrapping key, together with the time
-at which a voter last confirmed the policy: wall clock in ms 8 | key packet
+A node keeps its last key packet in the file `keys`, still encrypted for its wrapping key, together with the
+time at which a voter last confirmed the policy: wall clock in ms 8 | key packet
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from meshfold_security.policy_record import GRACE_MS_MAX, GRACE_MS_MIN
 
 __all__ = ("SavedKeys", "check_grace")
 
-#: The time is saved so often in a grace period. After a crash the period ends that much earlier.
-#: Each save costs ext4 about nine blocks, which matters on the flash of a slow sensor.
+#: How often the time is saved during one grace period. After a crash, the period ends up to one interval
+#: early. Each save costs ext4 about nine blocks, which matters for the flash storage of a small sensor.
 SAVES: Final = 12
 
 
@@ -50,7 +50,7 @@ class SavedKeys:
         self._saved_ms = 0
 
     def keep(self, packet: bytes) -> None:
-        """Save a newer packet soon."""
+        """Save a newer packet in the background."""
         self._packet = packet
         self.save()
 
@@ -60,7 +60,7 @@ class SavedKeys:
             self.save()
 
     def save(self) -> None:
-        """Write the file soon."""
+        """Write the file in the background."""
         clock = self._me.clock
         age_ms = self._policy.age_ms(clock.mono_ms())
         if self._files.writer is not None and age_ms is not None and self._packet:
@@ -70,17 +70,16 @@ class SavedKeys:
             )
 
     def erase(self) -> None:
-        """Forget the packet, because this node may not use it any more."""
+        """Delete the packet, because this node may no longer use it."""
         self._packet = b""
         if self._files.writer is not None:
             self._files.writer.put(self._path, b"")
 
     def resume(self) -> bool:
-        """Use the saved keys for what is left of the grace period.
+        """Use the saved keys for the rest of the grace period.
 
-        Return whether there are any, and time is left.
-
-        A clock that was set back does not say how much is left, so nothing is.
+        Return whether keys were saved and time remains. If the clock was set back, the remaining time is
+        unknown and is treated as zero.
         """
         policy = self._policy
         try:

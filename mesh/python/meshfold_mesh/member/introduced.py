@@ -1,7 +1,7 @@
-"""Sealed bytes with the identity record (ID1) of their sender in front.
+"""Encrypted bytes, prefixed with the identity record (ID1) of their sender.
 
-The identity travels along because the recipient may never have heard of the sender.
-It is verified against the pinned issuers before anything else.
+The identity is included because the recipient may not know the sender yet. It is verified against the pinned
+issuers before anything else.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ __all__ = ("IdentityEnvelope", "introduce")
 
 @dataclass(frozen=True, slots=True)
 class IdentityEnvelope:
-    """Sealed bytes behind the identity record of their sender. Nothing is verified yet."""
+    """The sender's identity record and the encrypted bytes. Nothing is verified yet."""
 
     identity: bytes
     sealed: bytes
@@ -43,5 +43,5 @@ class IdentityEnvelope:
 
 
 def introduce(identity: Identity, sealed: bytes) -> bytes:
-    """Put the identity record of the sender in front of sealed bytes."""
+    """Prefix encrypted bytes with the sender's identity record."""
     return struct.pack(">H", len(identity.raw)) + identity.raw + sealed

@@ -1,7 +1,7 @@
-"""`KnownVoters`: who the voters are, as far as one node knows. The number of its voter list never goes back.
+"""Tracks the voters as one node knows them. The number of its voter list never decreases.
 
-It also knows the term of each issuer (`meshfold_security.issuer_validity`).
-Only confirmations of the list in force count, and they extend only the terms of the issuers that it names.
+It also tracks the validity period of each issuer (`meshfold_security.issuer_validity`). Only confirmations of
+the current list count, and they extend only the issuers that this list names.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from meshfold_security.voter_list import VoterList
 
 __all__ = ("KnownVoters",)
 
-#: The issuer of a removed voter ends so long after the root key signed a list without it,
-#: unless it is revoked sooner.
+#: The issuer of a removed voter expires this long after the root key signed a list without it, unless it is
+#: revoked sooner.
 FORMER_MS: Final = 86_400_000
 
 
@@ -48,7 +48,7 @@ class KnownVoters:
         self._listeners: list[Callable[[], None]] = []
         #: the newest confirmation of each voter, by its public key
         self._confirmations: dict[bytes, Confirmation] = {}
-        #: when the term of the voters' issuers ends, in ms since 1970
+        #: when the voters' issuers expire, as Unix time in milliseconds
         self.issuers_expire_ms = 0
         self._set_validity()
 
@@ -62,7 +62,7 @@ class KnownVoters:
         return tuple(replica.raw for replica in self.replicas.values())
 
     def former_issuers(self) -> list[IssuerCertificate]:
-        """The issuers that are still trusted, though no voter or learner has them."""
+        """The issuers that are still trusted, although they no longer belong to a voter or learner."""
         certificates = map(IssuerCertificate.parse, self._directory.trust.certificates)
         return [certificate for certificate in certificates if not self.has_issuer(certificate.identity_pub)]
 
@@ -75,11 +75,11 @@ class KnownVoters:
         )
 
     def on_change(self, listener: Callable[[], None]) -> None:
-        """Call `listener` after each change of the voters, learners, certificates or terms."""
+        """Call `listener` after each change to the voters, learners, certificates or validity periods."""
         self._listeners.append(listener)
 
     def state(self) -> VoterState:
-        """What is known here. It is equal at nodes that know the same."""
+        """The current state, which is equal on nodes that have the same information."""
         return VoterState(
             b"" if self.current is None else self.current.encode(),
             tuple(proposal.encode() for proposal in self.proposals),
@@ -88,7 +88,7 @@ class KnownVoters:
         )
 
     def load(self, context: Context) -> None:
-        """Take what the nodes of a state folder have saved.
+        """Load what the nodes of a state folder have saved.
 
         :raises ConfigError: if a file cannot be read or is damaged
         """
@@ -103,10 +103,10 @@ class KnownVoters:
                 ) from None
 
     def take(self, state: VoterState) -> None:
-        """Take what is newer in a state from any source.
+        """Merge whatever is newer from an untrusted state.
 
-        :raises FrameRejected: if a newer list or confirmation is malformed or does not verify;
-            nothing has changed then
+        :raises FrameRejected: if a newer list or confirmation is malformed or fails verification; nothing is
+            changed then
         """
         before = self.state()
         if state == before:
@@ -157,7 +157,7 @@ class KnownVoters:
         return newest
 
     def in_term(self, now_ms: int) -> bool:
-        """Whether the voters' issuers may sign at a time."""
+        """Return whether the voters' issuers are valid at `now_ms`."""
         return now_ms <= self.issuers_expire_ms + SKEW_MS
 
     def owes_confirmation(self, node_pub: bytes, now_ms: int) -> bool:
@@ -169,14 +169,14 @@ class KnownVoters:
         )
 
     def confirm(self, keys: NodeKeys, now_ms: int) -> None:
-        """Confirm the list in force for another term, as the voter with these keys."""
+        """Confirm the current list for another validity period, as the voter with these keys."""
         confirmation = Confirmation.issue(
             keys, self._directory.trust.cluster, self.number, now_ms + ISSUER_VALIDITY_MS
         )
         self.take(VoterState(confirmations=(confirmation.raw,)))
 
     def _first_expiry_ms(self) -> int:
-        """When the term ends that the root key has given to the voters."""
+        """Return the end of the validity period that the root key gave the voters."""
         if self.current is not None:
             return self.current.issued_ms + ISSUER_VALIDITY_MS
         certificates = map(IssuerCertificate.parse, self._directory.trust.certificates)

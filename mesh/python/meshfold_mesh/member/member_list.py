@@ -1,7 +1,7 @@
-"""The member list, which a voter publishes and other nodes copy.
+"""The member list, which a voter publishes and other nodes replicate.
 
-Each change has the next version, and only the last change of each member is kept.
-So the changes since version 0 are the whole list.
+Each change gets the next version, and only the last change of each member is retained. The changes since
+version 0 are therefore the whole list.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ __all__ = ("ListedMember", "MemberList", "MemberListDelta")
 DOMAIN: Final = b"MF1 member list"
 #: Members in one message.
 PAGE_MAX: Final = 500
-#: Seconds after which a subscriber is told that nothing has changed.
+#: The seconds after which a waiting subscriber is told that nothing has changed.
 WAIT_S: Final = 10.0
 
 
 class ListedMember(msgspec.Struct, frozen=True, array_like=True):
-    """One member. Only a living one has its identity record."""
+    """One member. The identity record is included only for a live member."""
 
     state: Literal["alive", "silent", "gone"]
     name: str = ""
@@ -61,19 +61,19 @@ class MemberListDelta(msgspec.Struct, frozen=True):
         signature = record[8:72]
         body = record[72:]
         if voter is None:
-            raise FrameRejected("member", "a member list of no voter")
+            raise FrameRejected("member", "a member list that no voter signed")
         verify(voter.node_pub, DOMAIN, voter.cluster + body, signature)
         try:
             return msgspec.json.decode(body, type=MemberListDelta)
         except (msgspec.DecodeError, ValueError) as error:
-            raise FrameRejected("format", f"a member list: {error}") from None
+            raise FrameRejected("format", f"invalid member list: {error}") from None
 
 
 class MemberList:
     """A list that is either updated by its voter, or follows the changes of another."""
 
     def __init__(self) -> None:
-        #: versions count only within one list; a voter begins a new one when it starts
+        #: versions are comparable only within one list; a voter starts a new list when it starts
         self.id = os.urandom(8).hex()
         self.version = 0
         self.entries: dict[str, ListedMember] = {}
@@ -81,7 +81,7 @@ class MemberList:
         self._changed: dict[str, int] = {}
 
     def update(self, members: Mapping[str, ListedMember]) -> None:
-        """Record what differs from these members. All others are gone."""
+        """Record the differences to `members`. Members that are not listed have left."""
         for tag, entry in {**dict.fromkeys(self.entries, ListedMember("gone")), **members}.items():
             if self.entries.get(tag) != entry:
                 self.version += 1
@@ -90,7 +90,7 @@ class MemberList:
                 self._changed[tag] = self.version
 
     def changes(self, list_id: str, version: int) -> MemberListDelta:
-        """The next changes for a copy. A copy of another list begins anew."""
+        """Return the next changes for a replica. A replica of a different list starts from the beginning."""
         since = version if list_id == self.id else 0
         tags = list(islice((tag for tag, at in self._changed.items() if at > since), PAGE_MAX))
         last = self._changed[tags[-1]] if tags else self.version

@@ -1,6 +1,6 @@
 """The credentials that a node was given as files: a TLS certificate, and a login for a NATS server.
 
-Its owner renews them.
+Meshfold does not renew them; that is up to the node's operator.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from meshfold_security.identity import utc
 
 __all__ = ("OwnFile", "own_files")
 
-#: The warning comes so long before the end, or in the last sixth of the time if that is later.
-#: Tools renew after two thirds.
+#: Warn this long before expiry, or in the last sixth of the lifetime if that is later. Tools typically renew
+#: after two thirds.
 WARN_MS: Final = 14 * 86_400_000
 WARN_PARTS: Final = 6
 
 
 class OwnFile(NamedTuple):
-    """A credential with an end. Times are ms since 1970."""
+    """A credential that expires. Times are Unix times in milliseconds."""
 
     #: its key in `Report.connection_ends_ms`
     kind: str
@@ -35,13 +35,13 @@ class OwnFile(NamedTuple):
     def problems(self, node: str, now_ms: int) -> Iterator[Problem]:
         """Yield a warning if it should have been replaced by now."""
         if self.ends_ms - now_ms < min(WARN_MS, (self.ends_ms - self.begins_ms) // WARN_PARTS):
-            text = f"{node}: its {self.name} ends at {utc(self.ends_ms)}"
+            text = f"{node}: its {self.name} expires at {utc(self.ends_ms)}"
             fix = "replace the file; the node reads it at its next connect"
             yield Problem(ProblemKind.EXPIRING, node, self.kind, text, fix, "warning")
 
 
 def own_files(context: Context) -> Iterator[OwnFile]:
-    """Yield those that can be read now, and have an end."""
+    """Yield the credentials that are currently readable and have an expiry."""
     period_s = context.tls.certificate_period_s() if context.tls is not None else None
     if period_s is not None:
         yield OwnFile("tls_certificate", "TLS certificate", period_s[0] * 1000, period_s[1] * 1000)

@@ -13,13 +13,13 @@ from meshfold_mesh.member.route_claims import RouteUse, parse_address
 
 __all__ = ("PATTERNS_MAX", "PatternUses", "is_pattern", "uses_among")
 
-#: Routes with placeholders that one node may read live.
-#: Each costs its contacts a comparison with all their routes.
+#: The maximum routes with placeholders that one node may read live. For each, its contacts must compare all
+#: their routes.
 PATTERNS_MAX: Final = 64
 
 
 def is_pattern(use: RouteUse) -> bool:
-    """Return whether a use that was checked reads a route with placeholders."""
+    """Return whether a validated use reads a route with placeholders."""
     return use.form in ("d", "m") and "_7b" in use.address and bool(parse_address(use.address).placeholders)
 
 
@@ -28,9 +28,7 @@ def _matches(use: RouteUse, address: str) -> bool:
 
 
 def uses_among(uses: Collection[RouteUse], addresses: Collection[str]) -> Iterator[RouteUse]:
-    """Yield the uses that concern some addresses,
-    with an address in the place of each route with placeholders.
-    """
+    """Yield the uses that concern `addresses`, expanding each route with placeholders to its matches."""
     yield from (use for use in uses if use.address in addresses)
     for use in islice(filter(is_pattern, uses), PATTERNS_MAX):
         yield from (RouteUse(use.form, address) for address in addresses if _matches(use, address))
@@ -44,9 +42,9 @@ class PatternUses:
         self._uses: dict[bytes, dict[RouteUse, int]] = {}
 
     def change(self, tag: bytes, gone: Iterable[str], new: Iterable[str], now_ms: int) -> None:
-        """Note what a node no longer names, and what it names now.
+        """Record the uses that a node has removed and added.
 
-        Both may also be addresses that it shares.
+        Both lists may also contain addresses that the node shares.
         """
         uses = self._uses.pop(tag, {})
         for name in gone if uses else ():

@@ -1,7 +1,8 @@
-"""Frames that wait for their key: a key rotation overtook the key packet. Bounded in number, bytes and time.
+"""Buffers frames whose key has not arrived yet, because they overtook the key packet of a rotation.
 
-Later frames of the same sender on the same route wait behind them, so that their order holds.
-A frame that waited too long is given up, and its bridge counts its events as `dropped(epoch_unknown)`.
+The buffer is bounded in number, bytes and time. Later frames from the same sender on the same route queue
+behind them, which preserves their order. A frame that waits too long is dropped, and its bridge counts its
+events as `dropped(epoch_unknown)`.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class PendingFrames:
         self._frames: deque[_Pending] = deque()
         self._count: Counter[tuple[str, bytes]] = Counter()
         self._size_bytes = 0
-        #: frames that ever waited, and those given up
+        #: the number of frames that were ever buffered, and of those that were dropped
         self.added = 0
         self.discarded = 0
 
@@ -63,7 +64,7 @@ class PendingFrames:
         retry: Callable[[Message], None],
         give_up: Callable[[Message], None],
     ) -> None:
-        """Keep a frame until `release`, or `expire`. Without room it is given up at once."""
+        """Buffer a frame until `release` or `expire`. If the buffer is full, the frame is dropped at once."""
         if len(self._frames) >= FRAMES_MAX or self._size_bytes + len(message.data) > BYTES_MAX:
             self.discarded += 1
             give_up(message)
@@ -74,9 +75,9 @@ class PendingFrames:
         self.added += 1
 
     def release(self) -> None:
-        """Try every frame again, because keys have arrived.
+        """Retry every frame, because keys have arrived.
 
-        One that still has no key keeps the time of its arrival.
+        A frame that still has no key keeps its original arrival time.
         """
         frames = self._frames
         self._frames = deque()
@@ -90,7 +91,7 @@ class PendingFrames:
                 self.added -= 1
 
     def expire(self, now_ms: int) -> None:
-        """Give up the frames that have waited too long."""
+        """Drop the frames that have waited too long."""
         while self._frames and now_ms - self._frames[0].since_ms > AGE_MS_MAX:
             frame = self._frames.popleft()
             self._count[frame.route, frame.sender] -= 1

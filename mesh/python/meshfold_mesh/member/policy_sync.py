@@ -1,8 +1,8 @@
-"""Keeps policy and keys of a node in step with the voters.
+"""Keeps a node's policy and keys in sync with the voters.
 
-Voters publish the policy on a common subject, and send key packets to each node. This part receives both,
-applies them to the keyring, and tells its listeners of each newer policy. It also restores what earlier runs
-of the node left on disk, and saves the replay windows at a clean stop.
+Voters publish the policy on a common subject, and send key packets to each node. `PolicySync` receives both,
+applies them to the keyring, and notifies its listeners of each newer policy. It also restores what earlier
+runs of the node left on disk, and saves the replay windows on a clean stop.
 """
 
 from __future__ import annotations
@@ -33,18 +33,20 @@ from meshfold_security.policy_record import GRACE_MS_MIN
 
 __all__ = ("OTHER_LIFE", "PolicySync")
 
-#: The problem that another process runs as this node. The decision about the copies ends it.
+#: The subject of the problem that another process runs as this node. It is cleared once one of the copies is
+#: chosen.
 OTHER_LIFE: Final = "other life"
 TICK_S: Final = 1.0
 #: Seconds between two requests for missing keys.
 REQUEST_KEYS_S: Final = 0.25
-#: The wall clock was set if it moved by more than this against the monotonic clock.
-#: The epochs in force depend on it.
+#: The wall clock counts as changed if it jumps by more than this relative to the monotonic clock. The current
+#: key epochs depend on it.
 CLOCK_SET_MS: Final = 1_000
-#: The voters publish the policy every 5 s. If none was received for this time, they are asked,
-#: and again after as long.
+#: The voters publish the policy every 5 s. If none arrives for this long, the node requests it, and repeats
+#: that at the same interval.
 POLICY_LATE_MS: Final = 12_000
-#: Seconds for which the replaced wrapping key still opens messages: longer than any answer may take.
+#: The seconds for which a replaced wrapping key still decrypts messages. This is longer than any response may
+#: take.
 WRAP_OVERLAP_S: Final = 120.0
 
 
@@ -66,7 +68,7 @@ class PolicySync:
         self._connection = connection
         self._diagnostics = diagnostics
         self._scope = scope
-        # Shielded, so that the folder is also released if the event loop ends before the thread begins.
+        # Shielded, so that the folder is released even if the event loop stops before the thread starts.
         scope.defer(lambda: asyncio.shield(scope.loop.run_in_executor(None, me.store.restart_state.close)))
         scope.defer(self._save)
         self.voter_list = VoterListSync(
@@ -77,7 +79,8 @@ class PolicySync:
         self._own_rank = (0, 0)
         #: frames that wait for keys
         self.pending = PendingFrames()
-        #: set when the voters should be asked for keys and policy; `Credentials` asks, and clears it
+        #: set when keys and policy should be fetched from the voters; `Credentials` fetches them and clears
+        #: it
         self.refresh_needed = asyncio.Event()
         #: set when keys are missing or the policy is late; `KeyRelay` clears it
         self.keys_wanted = asyncio.Event()
@@ -93,7 +96,7 @@ class PolicySync:
         self.subscriptions: list[Subscribed] = []
         #: set, and cleared at once, when `is_online` may have become true
         self._may_be_online = asyncio.Event()
-        #: grows whenever the node may have missed messages of the voters
+        #: increases whenever the node may have missed messages from the voters
         self.outages = 0
         connection.transport.on_event(lambda event: self._on_connection_change())
 
@@ -106,8 +109,8 @@ class PolicySync:
 
         Call it before anything is sent.
 
-        :param persistent: False for a node that only asks:
-            it changes nothing on disk, so another process may run as it
+        :param persistent: False for a node that only sends queries: it changes nothing on disk, so another
+            process may run as it
         :raises ConfigError: if another process runs as this node, or its state is damaged or another node's
         """
         me = self._me
@@ -139,7 +142,8 @@ class PolicySync:
             except FrameRejected as error:
                 raise ConfigError(
                     f"the policy this node remembers is damaged: {error}",
-                    fix="remove the file `policy` in its folder, and start it where a voter answers",
+                    fix="remove the file `policy` in the node's folder, and start the node where it can"
+                    " reach a voter",
                     item="policy",
                 ) from None
             self._apply(self._trust.policy.record)
@@ -162,14 +166,12 @@ class PolicySync:
         self._scope.every("doing what is due", TICK_S, self._tick, at_once=False)
 
     def _tick(self) -> None:
-        """Do what is due: ask for a late policy, follow a clock that was set,
-        expire frames and the old wrapping key.
-        """
+        """Request a late policy, react to a clock change, and expire frames and the old wrapping key."""
         now_ms = self._me.clock.mono_ms()
         age_ms = self._trust.policy.age_ms(now_ms)
         if age_ms is not None and min(age_ms, now_ms - self._requested_ms) > POLICY_LATE_MS:
-            # The published policy does not arrive, or is refused because a clock is wrong.
-            # The answer to a query is not.
+            # The published policy does not arrive, or is rejected because a clock is wrong. A query response
+            # would still be accepted.
             self.request_keys()
         wall_offset_ms = self._me.clock.now_ms() - now_ms
         if abs(wall_offset_ms - self._wall_offset_ms) > CLOCK_SET_MS:
@@ -193,8 +195,8 @@ class PolicySync:
     def install(self, packet: bytes, *, own: PolicyRecord | None = None) -> None:
         """Install and save the keys of a packet, and retry the frames that wait for keys.
 
-        :param own: the policy for which this voter made the packet.
-            It makes one every few seconds, and saves only the first
+        :param own: the policy for which this voter created the packet. It creates one every few seconds, and
+            saves only the first
         :raises FrameRejected: as `Keyring.install`
         """
         self._sealing.keyring.install(packet, self._trust.voters_by_tag)
@@ -211,7 +213,7 @@ class PolicySync:
                 opened.header.kind is not FrameKind.POLICY
                 or opened.sender.tag not in self._trust.voters_by_tag
             ):
-                raise FrameRejected("member", "a policy from no voter")
+                raise FrameRejected("member", "a policy from a node that is not a voter")
             self.take(opened.body)
         except FrameRejected as error:
             refusals.reject(error.reason, message.subject)
@@ -223,12 +225,12 @@ class PolicySync:
             self.request_keys()
 
     def take(self, raw: bytes, *, fresh: bool = False, confirms: bool = True) -> None:
-        """Apply a policy record if it is newer than the one in force.
+        """Apply a policy record if it is newer than the current one.
 
-        :param fresh: whether it answers a query with a nonce of ours
-        :param confirms: whether it comes from a voter, so that the grace period begins again.
-            A voter whose term has ended does not count: it may be a stolen one
-        :raises FrameRejected: as `PolicyTracker.accept`; nothing changed then
+        :param fresh: whether it is the response to a query with this node's nonce
+        :param confirms: whether it comes from a voter, which restarts the grace period. A voter whose issuer
+            has expired does not count, because it may have been stolen
+        :raises FrameRejected: see `PolicyTracker.accept`; nothing is changed then
         """
         policy = self._trust.policy
         was_stalled = not self.may_send(GRACE_MS_MIN)
@@ -269,8 +271,9 @@ class PolicySync:
             listener(record)
 
     def _erase_shredded(self, record: PolicyRecord) -> None:
-        """Erase the keys of shredded epochs, and replace the wrapping key,
-        which could open recorded key packets.
+        """Erase the keys of shredded epochs, and replace the wrapping key.
+
+        The old wrapping key could decrypt key packets that an attacker has recorded.
         """
         state = self._me.store.restart_state
         names = {
@@ -287,7 +290,7 @@ class PolicySync:
         state.writer.run(state.shredded_path, partial(self._erase_on_disk, self._erasing))
 
     def _erase_on_disk(self, names: frozenset[str]) -> None:
-        """Replace the wrapping key, and note the erased epochs. Runs in the thread of the writer."""
+        """Replace the wrapping key, and record the erased epochs. Runs in the writer's thread."""
         state = self._me.store.restart_state
         fresh = names - state.shredded()
         if fresh:
@@ -296,9 +299,10 @@ class PolicySync:
         self._scope.call_soon_threadsafe(partial(self._on_erased, names))
 
     def replace_lost_wrap(self) -> None:
-        """Announce a new wrapping key soon, because others use one that this node does not have.
+        """Announce a new wrapping key soon, because other nodes use one that this node does not have.
 
-        That is so if it was restored from an image, and has replaced its key after the image was taken.
+        This happens if the node was restored from an image, and had replaced its key after the image was
+        taken.
         """
         state = self._me.store.restart_state
         if state.writer is not None and self._old_wrap_ends_ms is None:
@@ -311,7 +315,7 @@ class PolicySync:
         self._scope.call_soon_threadsafe(partial(self._on_wrap_replaced, wrap.raw))
 
     def _announce_wrap(self, record: bytes) -> None:
-        """Have messages to this node sealed to its newest wrapping key.
+        """Have messages to this node encrypted for its newest wrapping key.
 
         A voter also sends key packets to itself.
         """
@@ -320,7 +324,7 @@ class PolicySync:
 
     def _on_wrap_replaced(self, record: bytes) -> None:
         self._announce_wrap(record)
-        # The saved packet is sealed to the replaced key.
+        # The saved packet is encrypted for the replaced key.
         self.refresh_needed.set()
         self._old_wrap_ends_ms = self._me.clock.mono_ms() + int(WRAP_OVERLAP_S * 1000)
 
@@ -328,14 +332,14 @@ class PolicySync:
         self._erasing -= names
 
     async def has_shredded(self, name: str) -> bool:
-        """Whether an epoch, named `ADDRESS EPOCH`, is erased here. Waits if that is under way."""
+        """Return whether the epoch `ADDRESS EPOCH` is erased here. Waits for an erasure in progress."""
         state = self._me.store.restart_state
         if state.writer is not None:
             await state.writer.settled()
         return name in state.shredded()
 
     def request_keys(self) -> None:
-        """Have the voters asked for keys, at most once in `REQUEST_KEYS_S`."""
+        """Trigger a request for keys, at most once per `REQUEST_KEYS_S`."""
         now_ms = self._me.clock.mono_ms()
         if now_ms - self._requested_ms >= REQUEST_KEYS_S * 1000:
             self._requested_ms = now_ms
@@ -343,21 +347,23 @@ class PolicySync:
             self.keys_wanted.set()
 
     def may_send(self, limit_ms: int | None = None) -> bool:
-        """Whether bridges may send: a voter confirmed the policy within the grace period,
-        and within `limit_ms`.
+        """Return whether bridges may send.
+
+        A voter must have confirmed the policy within the grace period, and within `limit_ms`.
         """
         return self._trust.policy.in_grace(self._me.clock.mono_ms(), limit_ms) or not self._trust.voters
 
     @property
     def is_online(self) -> bool:
-        """Whether bridges can begin: the node has reached its mesh, is connected,
-        and is within the grace period.
+        """Whether the node has reached its mesh, is connected, and is within the grace period.
+
+        Bridges can start only then.
         """
         return bool(self.subscriptions) and self._connection.transport.connected and self.may_send()
 
     @property
     def hears_voters(self) -> bool:
-        """Whether the node is online, and an answer of the voters can be expected."""
+        """Whether the node is online, and a response from the voters can be expected."""
         return self._trust.policy.was_confirmed and self.is_online and self.may_send(POLICY_LATE_MS)
 
     async def wait_until_online(self) -> None:
@@ -366,7 +372,7 @@ class PolicySync:
             await self._may_be_online.wait()
 
     async def wait_for_recovery(self, outages: int) -> None:
-        """Return when `outages` has grown beyond a number, and the node hears the voters again."""
+        """Wait until `outages` exceeds the given value and the node can reach the voters again."""
         while self.outages == outages or not self.hears_voters:
             await self._may_be_online.wait()
 
@@ -379,7 +385,7 @@ class PolicySync:
         self._may_be_online.clear()
 
     def require_fresh(self) -> None:
-        """Return if something may be sent.
+        """Check that the node may send.
 
         :raises NoQuorum: if no voter confirmed the policy within the grace period
         """

@@ -1,6 +1,6 @@
-"""What a node refused, and what was refused to it.
+"""Records what a node has rejected or denied, and what it was denied.
 
-Each refusal is counted for `status` and the metrics, written to the audit log, and recorded as a span.
+Each case is counted for `status` and the metrics, written to the audit log, and recorded as a span.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from meshfold_security import Identity
 
 __all__ = ("Refusals",)
 
-#: Denied actions of this node that `refusals` lists.
+#: The number of this node's recent denials that the `refusals` query lists.
 RECENT_MAX: Final = 256
-#: Queries that arrive many times a second. The audit log has them only if they were refused.
+#: Queries that arrive many times a second. They are written to the audit log only if they were denied.
 FREQUENT_QUERIES: Final = frozenset(
     (
         "clock",
@@ -51,14 +51,14 @@ FREQUENT_QUERIES: Final = frozenset(
 
 
 class Refusals:
-    """Counts and records refusals."""
+    """Counts and records rejected frames and denied actions."""
 
     def __init__(self, node: str, directory: Directory, audit: AuditLog, recorder: Recorder) -> None:
         self._node = node
         self._directory = directory
         self._audit = audit
         self._recorder = recorder
-        #: refused frames by reason
+        #: rejected frames by reason
         self.rejected: Counter[str] = Counter()
         #: actions denied for lack of a grant: to this node, or by it
         self.denials = 0
@@ -66,7 +66,7 @@ class Refusals:
         self.recent: deque[Denial] = deque(maxlen=RECENT_MAX)
 
     def reject(self, reason: str, where: str) -> None:
-        """Record that a frame was refused."""
+        """Record that a frame was rejected."""
         self.rejected[reason] += 1
         self._audit.record("", "frame", where, False, reason)
         self._recorder.rejected(reason, where)
@@ -84,7 +84,7 @@ class Refusals:
         self._recorder.denied(**fields)
 
     def on_decision(self, principal: bytes, action: Action, address: Address, decision: Decision) -> None:
-        """Write a decision of the grant book to the audit log."""
+        """Write a decision of the grant store to the audit log."""
         identity = self._directory.lookup(principal)
         self._audit.record(
             identity.name if identity is not None else principal.hex(),
@@ -96,10 +96,9 @@ class Refusals:
         )
 
     def on_query(self, sender: Identity, command: str, error: MeshfoldError | None) -> None:
-        """Write a query of another node to the audit log, with the error that answered it.
+        """Write another node's query to the audit log, with its error if it had one.
 
-        A query that may succeed when it is repeated has failed, and was not refused.
-        Redirects to the leader are left out.
+        A retryable error is logged as a failure, not as a denial. Redirects to the leader are not logged.
         """
         refused = error is not None and (isinstance(error, SecurityError) or not error.retryable)
         if isinstance(error, NotLeader) or (not refused and command in FREQUENT_QUERIES):
@@ -108,7 +107,7 @@ class Refusals:
         self._audit.record(sender.name, f"ask {command}", "", not refused, because[:200])
 
     def on_transport_event(self, event: TransportEvent) -> None:
-        """Count what the connection refused."""
+        """Count the denials and malformed messages that the connection reports."""
         if event.kind == "permission":
             self.denied_to_us("", "broker", event.detail)
         elif event.kind == "malformed":

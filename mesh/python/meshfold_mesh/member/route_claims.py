@@ -1,9 +1,11 @@
-"""Which of the routes that a node names it may own or use.
+"""Checks the routes that another node claims to own or use against its grants.
 
-A node may name any number of routes, and a check takes much longer than naming one. So each new route uses up
-an allowance of the node, and a route without a grant also a smaller one. Once an allowance is spent, the rest
-of the list is not checked. Granted routes are remembered, because heartbeats name them again: for as long as
-the node holds the right that allowed them, in any grant.
+A node can name any number of routes, and checking a route costs much more than naming it. Each new route is
+therefore charged to a per-node rate limit, and a route without a grant also to a smaller one. Once a limit is
+reached, the rest of the list is not checked.
+
+Granted routes are cached, because heartbeats repeat them. An entry stays for as long as any grant of the node
+contains the permission that allowed it.
 """
 
 from __future__ import annotations
@@ -26,20 +28,20 @@ __all__ = ("RouteClaims", "RouteUse", "parse_address")
 
 #: The action that each form of use needs: `m` metadata, `d` whole events, `w` write requests.
 USES: Final = {"m": Action.META_READ, "d": Action.PAYLOAD_OPEN, "w": Action.WRITE_REQUEST}
-#: Routes without a grant that are checked for one node: at once, and again each second.
+#: The rate limit for a node's routes without a grant: the burst, and the refill per second.
 REFUSED_MAX: Final = 1024
 REFUSED_PER_S: Final = 128
-#: New routes that are checked for one node: at once, and again each second.
+#: The rate limit for a node's new routes: the burst, and the refill per second.
 CHECKED_MAX: Final = 4096
 CHECKED_PER_S: Final = 2048
-#: Granted routes that are remembered of one node, and the number of nodes.
+#: The maximum cached routes per node, and the maximum nodes in the cache.
 KNOWN_EACH_MAX: Final = 3 * ROUTES_MAX
 KNOWN_NODES_MAX: Final = 1024
 
 
 @lru_cache(maxsize=2 * ROUTES_MAX)
 def parse_address(text: str) -> Address:
-    """As `Address.parse`. Cached, because heartbeats name the same routes again and again."""
+    """A cached `Address.parse`, because heartbeats name the same routes repeatedly."""
     return Address.parse(text)
 
 
@@ -49,7 +51,7 @@ class _Known:
 
     #: the capabilities of its valid grants
     permissions: frozenset[Capability] = frozenset()
-    #: with the right that allows each
+    #: each with the permission that allows it
     routes: dict[tuple[Action, str], Capability] = field(default_factory=dict[tuple[Action, str], Capability])
 
     def add(self, action: Action, address: str) -> None:
@@ -60,7 +62,7 @@ class _Known:
                 return
 
     def keep_for(self, permissions: frozenset[Capability]) -> None:
-        """Forget the claims whose right the node holds no more."""
+        """Evict the claims whose permission the node no longer holds."""
         if not self.permissions <= permissions:
             self.routes = {
                 claim: permission for claim, permission in self.routes.items() if permission in permissions
@@ -92,7 +94,7 @@ class RouteClaims:
         self._mono_ns = mono_ns
         self._refused = RateLimiter(REFUSED_MAX, REFUSED_PER_S)
         self._checked = RateLimiter(CHECKED_MAX, CHECKED_PER_S)
-        #: by node; the one that named routes last is at the end
+        #: by node, in least-recently-used order
         self._known: OrderedDict[bytes, _Known] = OrderedDict()
 
     def owned(self, owner: Identity, addresses: Iterable[str]) -> list[str]:
@@ -106,21 +108,21 @@ class RouteClaims:
     def used(self, user: Identity, uses: Iterable[str]) -> list[RouteUse]:
         """Return the uses that the node holds a grant for.
 
-        :param uses: `FORM ADDRESS` texts; those of unknown forms are left out
+        :param uses: `FORM ADDRESS` strings; those with an unknown form are ignored
         :raises FrameRejected: with reason `route` if one does not name an address
         """
         claims = (RouteUse.parse(use) for use in uses)
         return list(self._granted(user, (claim for claim in claims if claim.form in USES)))
 
     def refuse(self, node: Identity) -> None:
-        """Take one refused route off the node's allowance.
+        """Charge one denied route to the node's rate limit.
 
-        :raises FrameRejected: with reason `limit` if the allowance is spent
+        :raises FrameRejected: with reason `limit` if the limit is reached
         """
         self._refused.spend(node.tag, 1, self._mono_ns())
 
     def _known_of(self, tag: bytes) -> _Known:
-        """The remembered routes of a node, as far as its grants allow them now."""
+        """Return a node's cached routes that its grants still allow."""
         known = self._known.pop(tag, None) or _Known()
         known.keep_for(
             frozenset(permission for grant in self._book.grants_of(tag) for permission in grant.capabilities)
@@ -142,7 +144,8 @@ class RouteClaims:
             except FrameRejected:
                 return
             try:
-                # A claim is repeated in every heartbeat. It is no attempt to use the route.
+                # `probe` does not audit a denial: a claim repeats in every heartbeat, and is not an attempt
+                # to use the route.
                 allowed = self._book.probe(node.tag, action, parse_address(claim.address)).allowed
             except WiringError as error:
                 raise FrameRejected("route", str(error)) from None

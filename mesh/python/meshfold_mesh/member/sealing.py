@@ -1,4 +1,4 @@
-"""`Sealing`: what seals the frames and messages of a running node, and opens those of others."""
+"""Encrypts and signs the frames and messages of a running node, and decrypts those of other nodes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Sealing:
         self.keyring = Keyring(me.keys, me.identity)
         self.sealer = Sealer(me.keys, cluster, me.graph.incarnation, self.keyring)
         self.draft_keyring = DraftKeyring(me.keys, me.identity)
-        #: seals durable events for this node alone, while it may not seal them for the mesh
+        #: encrypts durable events for this node alone, while it may not encrypt them for the mesh
         self.draft_sealer = Sealer(me.keys, cluster, me.graph.incarnation, self.draft_keyring)
         self.opener = Opener(
             keyring=self.keyring,
@@ -45,12 +45,12 @@ class Sealing:
             keeper=trust.policy,
             starts=trust.starts,
         )
-        #: proves that a query is fresh where its stamp cannot
+        #: proves that a query is fresh when its timestamp cannot
         self.nonce = FreshnessNonce()
         self.channels = ChannelTable(me.clock.mono_ms())
 
     def seal_message(self, kind: FrameKind, recipient: Identity, body: bytes, subject: str) -> bytes:
-        """Seal a message to one node, under its newest known wrapping key, and bind it to the subject."""
+        """Encrypt a message for one node with its newest known wrapping key, and bind it to the subject."""
         recipient = self._trust.directory.lookup(recipient.tag) or recipient
         box = self.sealer.seal_box(
             kind,
@@ -63,9 +63,9 @@ class Sealing:
         return introduce(self._me.identity, box)
 
     def open_message(self, data: bytes, subject: str) -> OpenedControl:
-        """Open a message to this node.
+        """Verify and decrypt a message to this node.
 
-        If its stamp is too old or too new, `stale` says so; the caller decides.
+        If its timestamp is too old or too new, `stale` is set, and the caller decides what to do.
 
         :raises FrameRejected: if the message or the identity in front of it is not authentic
         """

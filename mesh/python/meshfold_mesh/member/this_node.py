@@ -1,4 +1,4 @@
-"""`ThisNode`: who a running node is."""
+"""The identity of a running node."""
 
 from __future__ import annotations
 
@@ -18,24 +18,22 @@ __all__ = ("ThisNode",)
 
 
 class ThisNode:
-    """The node that a part belongs to: its name, keys and grants, its graph and its clock.
+    """The node that a component belongs to: its name, keys, grants, graph and clock.
 
-    Parts call it `me`.
-
-    Identity, grants and the two records are replaced while the node runs,
-    so read them here each time and keep no copy.
+    Components refer to it as `me`. The identity, the grants and the two records are replaced while the node
+    runs, so always read them from here and never keep a copy.
     """
 
     def __init__(
         self, name: str, context: Context, enrolment: Enrolment, graph: Graph, *, quiet: bool
     ) -> None:
         self.name: Final = name
-        #: whether it only asks and reads, as commands do:
-        #: it sends no heartbeats, so it does not count as a member
+        #: whether the node only queries and reads, as commands do. It then sends no heartbeats, and does not
+        #: count as a member
         self.quiet: Final = quiet
         self.context: Final = context
         self.graph: Final = graph
-        #: stamps its messages
+        #: timestamps the node's messages
         self.clock: Final = HybridClock(SystemClock())
         #: wall clock at the start, ms
         self.started_ms: Final = self.clock.now_ms()

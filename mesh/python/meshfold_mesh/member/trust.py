@@ -1,4 +1,4 @@
-"""`MeshTrust`: whom a running node knows, and what they may do."""
+"""The nodes that a running node knows, and what they are allowed to do."""
 
 from __future__ import annotations
 
@@ -28,17 +28,15 @@ from meshfold_security.incarnations import IncarnationRegistry
 
 __all__ = ("GRANTS_SHOWN_MAX", "MeshTrust")
 
-#: Grants of another node that one heartbeat or query may show. The rest is ignored.
+#: The maximum grants that another node may present in one heartbeat or query. Further ones are ignored.
 GRANTS_SHOWN_MAX: Final = 64
 
 
 class MeshTrust:
-    """The members and voters that a node has verified, their grants, and the policy in force.
+    """The members and voters that a node has verified, their grants, and the current policy.
 
-    Parts call it `trust`.
-
-    It begins with what the enrolment and the node's folder say.
-    An own grant that does not hold is reported as a problem.
+    Components refer to it as `trust`. It is initialised from the enrolment and the node's folder. If one of
+    the node's own grants is invalid, that is reported as a problem.
     """
 
     def __init__(
@@ -76,7 +74,7 @@ class MeshTrust:
                 self.book.add(grant, me.clock.now_ms())
             except FrameRejected as error:
                 short = grant.hash.hex()[:12]
-                diagnostics.problems.report(f"grant {short}", f"grant {short} does not hold: {error}")
+                diagnostics.problems.report(f"grant {short}", f"grant {short} is not valid: {error}")
 
     @property
     def policy_epoch(self) -> int:
@@ -106,7 +104,7 @@ class MeshTrust:
         )
 
     def require_voter(self, member: Identity) -> None:
-        """Return if the member is a voter, or a learner that the root key proposed as one.
+        """Check that the member is a voter, or a learner that the root key has proposed as one.
 
         :raises GrantDenied: if it is not
         """
@@ -116,19 +114,21 @@ class MeshTrust:
             )
 
     def require_only_copy(self) -> None:
-        """:raises FrameRejected: while this node or a running voter sees two copies of it, and if an operator
-        has refused this one
+        """Check that this process is the only accepted copy of the node.
+
+        :raises FrameRejected: while this node or a running voter sees two copies of it, or if an operator has
+            rejected this copy
         """
         self.starts.check_copy(self._me.identity.tag, self._me.graph.incarnation)
         if any(is_twice and self.directory.alive(voter) for voter, is_twice in self.sees_us_twice.items()):
             raise FrameRejected("incarnation", "a voter has seen two copies of the node")
 
     def allows(self, action: Action, route: Route[Any]) -> bool:
-        """Return whether this node may take an action on a route.
+        """Return whether this node may perform an action on a route.
 
-        Outside the grace period, the dates of its grants do not count. Its clock may be wrong, or the voters
-        will renew them, and nothing is sent before they answer. So a program that starts without its mesh can
-        open its routes.
+        Outside the grace period, the validity dates of its grants are ignored: its clock may be wrong, or the
+        voters will renew the grants, and nothing is sent before they respond. This lets a program open its
+        routes when it starts without its mesh.
         """
         allowed = self.book.probe(self._me.identity.tag, action, route.addr).allowed
         return allowed or self._awaits_renewal(action, route)
@@ -142,7 +142,7 @@ class MeshTrust:
         )
 
     def require(self, action: Action, route: Route[Any]) -> None:
-        """Return if `allows` is true. A refusal is recorded.
+        """Check that `allows` is true, and record a denial otherwise.
 
         :raises GrantDenied: if it is not
         """
@@ -166,7 +166,7 @@ class MeshTrust:
                 self.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=self._me.clock.mono_ns())
 
     def add_grants(self, holder: Identity, grants: Iterable[bytes]) -> None:
-        """Add the grants that another node shows. Invalid ones are rejected, and counted."""
+        """Add the grants that another node presents. Invalid ones are rejected and counted."""
         for raw in list(grants)[:GRANTS_SHOWN_MAX]:
             if self.book.has(holder.tag, raw):
                 continue

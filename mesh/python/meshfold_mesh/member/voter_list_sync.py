@@ -1,8 +1,8 @@
-"""Keeps the voter list of a node current, and on disk.
+"""Keeps a node's voter list current and saved on disk.
 
-Voters publish the list when it changes. A node asks for it whenever it connects, and when the voters that
-it knows do not answer. These messages are not sealed: a node may know none of today's voters, and their
-content is signed.
+Voters publish the list when it changes. A node requests it whenever it connects, and when the voters that it
+knows do not respond. These messages are signed but not encrypted, because a node may not know any of the
+current voters.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ __all__ = ("VoterListSync",)
 
 #: The shortest time between two requests of this node.
 ASK_MS: Final = 500
-#: Answers to one node: at once, and again each second.
+#: The rate limit for responses to one node: the burst, and the refill per second.
 ANSWERS_MAX: Final = 32
 ANSWERS_PER_S: Final = 4
 
@@ -56,13 +56,13 @@ class VoterListSync:
         self._known.on_change(self._changed.set)
 
     async def start(self) -> None:
-        """Subscribe, and ask for the list.
+        """Subscribe, and request the list.
 
         With a login from a version that had no voter lists, this waits for the next login.
         """
         await self._subscribe()
         self._scope.when("saving", self._changed, self.save, problem="the voter list cannot be saved")
-        # A write that has begun is finished.
+        # Let a write in progress finish.
         self._scope.defer(self._saving.acquire)
         self._connection.transport.on_event(self._on_transport_event)
 
@@ -85,7 +85,7 @@ class VoterListSync:
         return hashlib.sha256(self._known.state().encode()).digest()
 
     def ask(self) -> None:
-        """Ask for the list, at most once in `ASK_MS`. Only voters that know something else answer."""
+        """Request the list, at most once per `ASK_MS`. Only voters with a different list respond."""
         now_ms = self._me.clock.mono_ms()
         if self.subscribed and now_ms - self._asked_ms >= ASK_MS:
             self._asked_ms = now_ms
@@ -99,7 +99,7 @@ class VoterListSync:
             self._refusals.reject(error.reason, message.subject)
 
     async def serve(self) -> Subscribed:
-        """Answer the requests of other nodes, until the subscription is closed."""
+        """Respond to the requests of other nodes until the subscription is closed."""
         return await self._connection.transport.subscribe(
             self._connection.subjects.voter_list_wanted(None), self._on_request
         )

@@ -1,11 +1,12 @@
-"""`WildcardRoutes`: the routes whose keys a node has to ask for by name.
+"""Tracks the routes whose keys a node must request by name.
 
-Keys are derived from those of prefixes. For `*/kiln/reading` the prefix before the `*` would open every
-route, so a node gets a key for each route that it names instead. It names those that it has needed a key for,
-and the voters send the next ones with each rotation.
+Keys are derived from the keys of their prefixes. For `*/kiln/reading`, the key of the prefix before the `*`
+would decrypt every route, so the node instead gets one key for each route that it names. It names the routes
+that it has needed a key for, and the voters send their new keys with each rotation.
 
-One query names at most `NAMED_ROUTES_MAX`. A node that needs more asks again and again, and keeps the keys of
-those that it names no more. When it misses one of these, there was a rotation, so it asks for them all.
+One query names at most `NAMED_ROUTES_MAX` routes. A node that needs more sends several queries, and retains
+the keys of the routes that it no longer names. If one of those keys is missing, a rotation has happened, so
+the node requests all of them again.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ class WildcardRoutes:
 
     def __init__(self, me: ThisNode) -> None:
         self._me = me
-        #: has the voters asked for keys
+        #: triggers a request for keys from the voters
         self.refresh: Callable[[], object] = lambda: None
         self._waiting: dict[str, None] = {}
         self._named: dict[str, None] = {}
         self._named_earlier: dict[str, None] = {}
 
     def name_next(self) -> list[str]:
-        """Return the addresses for a query for keys. If further ones wait, another query follows."""
+        """Return the addresses for the next key query. If more are waiting, another query follows."""
         for address in list(self._waiting)[: NAMED_ROUTES_MAX // 2]:
             del self._waiting[address]
             self._named[address] = None
@@ -49,9 +50,9 @@ class WildcardRoutes:
         return list(self._named)
 
     def want(self, key_class: str, address: Address) -> bool:
-        """Have the voters asked for a key that is missing, if a pattern with `*` gives it.
+        """Request a missing key from the voters, if a pattern with `*` grants it.
 
-        Return whether one does.
+        Return whether such a pattern exists.
         """
         if not any(
             has_wildcard(capability.pattern)
@@ -63,7 +64,7 @@ class WildcardRoutes:
             return False
         text = address.text
         if text in self._named:
-            # It is named last, so that it stays until its key is here.
+            # Move it to the end, so that it is not evicted before its key arrives.
             self._named[text] = self._named.pop(text)
         elif text not in self._waiting and len(self._waiting) < ROUTES_MAX:
             self._waiting[text] = None

@@ -1,3 +1,3 @@
-"""How a node takes part: heartbeats, contacts, discovery and credentials."""
+"""How a node participates in a mesh: heartbeats, contacts, discovery and credentials."""
 
 __all__ = ()

@@ -1,9 +1,8 @@
-"""The nodes with which this one exchanges heartbeats:
-owners of what it reads or writes, and users of what it owns.
+"""A node's contacts: the owners of the routes that it reads or writes, and the users of those it owns.
 
-The voters receive the heartbeats of all nodes, and introduce contacts to each other (`Discovery`). After that
-two contacts stay in touch by themselves. Each gets only the counters and grants that concern it, so traffic
-grows with the use of routes, and not with the number of nodes.
+The voters receive the heartbeats of all nodes, and introduce contacts to each other (`Discovery`). After
+that, two contacts exchange heartbeats directly. Each receives only the counters and grants that concern it,
+so traffic grows with the use of routes, not with the number of nodes.
 """
 
 from __future__ import annotations
@@ -28,11 +27,11 @@ from meshfold_security.capability import pattern_overlap
 
 __all__ = ("AddressedHeartbeat", "Contacts")
 
-#: Heartbeats go on to a silent contact for this time, because only the network may be down.
+#: Heartbeats are still sent to a silent contact for this long, because it may only be a network outage.
 SILENT_S: Final = 60.0
-#: Contacts that share one sealed heartbeat, if they use the same routes.
+#: The maximum contacts that share one encrypted heartbeat, if they use the same routes.
 RECIPIENTS_MAX: Final = 32
-#: Who gets what is worked out again after this time, because grants expire and contacts fall silent.
+#: The recipients are recomputed after this time, because grants expire and contacts go silent.
 PLAN_MS: Final = 30_000
 
 
@@ -44,9 +43,9 @@ class AddressedHeartbeat(NamedTuple):
 
 
 class _Part(NamedTuple):
-    """What concerns some contacts."""
+    """The part of the heartbeat that concerns a group of contacts."""
 
-    #: where their routes are in the whole heartbeat
+    #: the indexes of their routes in the full heartbeat
     places: list[int]
     routes: list[Tally]
     reads: list[str]
@@ -70,16 +69,16 @@ class Contacts:
         #: recipients of the last heartbeat
         self._addressed: set[bytes] = set()
         self._parts: list[_Part] = []
-        #: everything that the parts depend on, and when they were worked out
+        #: everything that the parts depend on, and when they were computed
         self._planned_for: tuple[object, ...] = ()
         self._planned_ms = 0
 
     def tags(self) -> frozenset[bytes]:
-        """The contacts that got the last heartbeat, without voters."""
+        """The contacts that received the last heartbeat, excluding voters."""
         return frozenset(self._addressed)
 
     def address(self, heartbeat: Heartbeat) -> Iterator[AddressedHeartbeat]:
-        """Cut our heartbeat down to what concerns each recipient."""
+        """Yield this node's heartbeat, filtered to what concerns each group of recipients."""
         own = self._me.identity.tag
         voters = [voter.tag for voter in self._trust.voters]
         for _, routes, reads, grants, heard, subjects in self._current_parts(heartbeat, voters):
@@ -118,7 +117,7 @@ class Contacts:
         return [*self._parts, *self._split([], self._cut(heartbeat, [], []), former)]
 
     def _plan(self, heartbeat: Heartbeat, voters: list[bytes]) -> list[_Part]:
-        """Work out who gets what."""
+        """Compute which recipients get which part of the heartbeat."""
         places = {tally.address: place for place, tally in enumerate(heartbeat.routes)}
         uses = [(text, parse_address(RouteUse.parse(text).address)) for text in heartbeat.reads]
         groups: dict[tuple[tuple[int, ...], tuple[str, ...]], list[bytes]] = {}
@@ -130,7 +129,7 @@ class Contacts:
             if shared or used:
                 groups.setdefault((tuple(shared), tuple(used)), []).append(tag)
             elif not self._trust.is_voter:
-                # It is no contact any more. A voter keeps the heartbeats of all nodes.
+                # The node is no longer a contact. A voter retains the heartbeats of all nodes anyway.
                 self._forget(tag)
         self._addressed = {tag for tags in groups.values() for tag in tags}
         parts: list[_Part] = []
@@ -151,9 +150,9 @@ class Contacts:
         )
 
     def _forget(self, tag: bytes) -> None:
-        """Drop the heartbeat of a former contact.
+        """Discard the heartbeat of a former contact.
 
-        If it is silent or retired, nobody will tell how far it got.
+        If it is silent or retired, no final counters will ever arrive from it.
         """
         directory = self._trust.directory
         identity = directory.lookup(tag)
@@ -171,7 +170,7 @@ class Contacts:
             yield _Part(places, cut.routes, cut.reads, cut.grants, heard, subjects)
 
     def _cut(self, heartbeat: Heartbeat, routes: list[Tally], reads: list[str]) -> Heartbeat:
-        """The heartbeat with these routes and uses only, and the grants for them."""
+        """Return the heartbeat with only these routes and uses, and the grants for them."""
         addresses = [parse_address(tally.address) for tally in routes]
         addresses += [parse_address(RouteUse.parse(text).address) for text in reads]
         grants = grants_about(self._me.grants.values(), addresses)
@@ -183,7 +182,7 @@ class Contacts:
         for tag in directory.tags():
             last = directory.last(tag)
             if last is not None and not directory.gone(tag, SILENT_S):
-                # Until it has seen our grant, it does not know that its placeholders concern us.
+                # Until the node has seen our grant, it does not know that its placeholders match our routes.
                 patterns = sorted(filter(is_pattern, self.audience.introduced.get(tag, ())))
                 yield tag, [*map(RouteUse.parse, last.reads), *patterns]
         for tag, uses in self.audience.introduced.items():
@@ -191,9 +190,9 @@ class Contacts:
                 yield tag, sorted(use for use in uses if use.form)
 
     def follow(self, uses: list[RouteUse], heartbeat: Heartbeat) -> Heartbeat:
-        """Record that a node uses our routes without sending heartbeats.
+        """Record that a node uses this node's routes without sending heartbeats.
 
-        Return the part of ours that concerns it.
+        Return the part of this node's heartbeat that concerns it.
         """
         uses = list(uses_among(uses, self._bridges.outgoing))
         for use in uses:

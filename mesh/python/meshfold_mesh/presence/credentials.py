@@ -1,7 +1,8 @@
-"""Keeps the credentials of a node current: grants, identity and login, and with them its keys and the policy.
+"""Keeps a node's grants, identity, login, keys and policy up to date.
 
-The node asks the voters at its start, every ten minutes, when keys are missing, and when a voter says that
-its grants changed. A node without any grant asks more often, and takes part as soon as it gets one.
+The node queries the voters at startup, every ten minutes, when keys are missing, and when a voter reports
+that its grants have changed. A node without any grant polls more often, and starts participating as soon as
+it receives one.
 """
 
 from __future__ import annotations
@@ -55,35 +56,37 @@ from meshfold_security.grant import newest_generations
 
 __all__ = ("Credentials",)
 
-#: Seconds that a starting node waits for a voter, and that a command does.
+#: The seconds that a starting node, and a command, wait for a voter.
 KEYS_WAIT_S: Final = 60.0
 COMMAND_WAIT_S: Final = 20.0
-#: Timeout of one query, in seconds. For a single voter it doubles up to the maximum:
-#: a busy voter would otherwise spend its time on queries that were given up.
+#: The timeout of one query, in seconds. With a single voter it doubles up to the maximum, because a busy
+#: voter would otherwise spend its time on queries that have already timed out.
 KEYS_ASK_S: Final = KEYS.timeout_s
 KEYS_ASK_S_MAX: Final = 16.0
 #: The same for a refresh. All nodes refresh at once when the voters change.
 REFRESH_ASK_S: Final = 2.5
-#: Seconds between two of these queries. A fiftieth of the time that has passed is added.
+#: The backoff between these queries, in seconds. A fiftieth of the elapsed time is added.
 FIRST_PAUSE_S: Final = 0.1
 #: Seconds that one of several voters waits for a majority.
 VOTERS_WAIT_S: Final = 300.0
-#: Seconds after which a starting node that no voter answers goes on with its saved keys,
-#: if the grace period allows that.
+#: If no voter responds within this many seconds, a starting node continues with its saved keys, provided that
+#: the grace period allows it.
 RESUME_S: Final = 3.0
-#: Seconds before the first repetition of a refresh that no voter answered. The pause doubles up to `RETRY_S`.
+#: The initial backoff in seconds after a refresh that no voter responded to. It doubles up to `RETRY_S`.
 FIRST_RETRY_S: Final = 0.5
 #: Seconds between two regular refreshes.
 REFRESH_S: Final = 600.0
-#: The same after a failure, or an answer that was only accepted in part: a voter's clock may have been wrong.
+#: The same after a failure, or after a response that was only partly accepted, because a voter's clock may
+#: have been wrong.
 RETRY_S: Final = 30.0
 #: The same for a node without any grant.
 GRANTLESS_S: Final = 5.0
-#: If the server refuses the login, the node asks for a new one at once,
-#: and then after pauses that double up to the maximum.
+#: If the server rejects the login, the node requests a new one immediately, and then with exponential backoff
+#: up to the maximum.
 REFUSED_S_MIN: Final = 0.5
 REFUSED_S_MAX: Final = 30.0
-#: Renewals of identities that wait for a full disk. Beyond that the oldest is dropped.
+#: The maximum identity renewals that wait to be saved while the disk is full. Beyond that, the oldest is
+#: dropped.
 UNSAVED_MAX: Final = 64
 
 
@@ -117,15 +120,15 @@ class Credentials:
         self._policy_sync = policy_sync
         self._take_part = take_part
         self._takes_part = False
-        #: whether the last refresh failed, or accepted only a part of the answer
+        #: whether the last refresh failed, or accepted only part of the response
         self._incomplete = False
         #: whether the next refresh also renews the login at the broker
         self._renew_login = False
-        #: pause before the next login, if the server refused the last one
+        #: the backoff before the next login, if the server rejected the last one
         self._refused_s = 0.0
         self._started = False
-        #: the pause before the next attempt, while no voter answers or credentials of a former issuer are
-        #: in use; else 0
+        #: the backoff before the next attempt, while no voter responds or credentials from a former issuer
+        #: are in use; otherwise 0
         self._again_s = 0.0
         self._logging_in = asyncio.Lock()
         #: what is in use and not on disk yet: hashes of grants, and the functions that save identities
@@ -142,13 +145,14 @@ class Credentials:
         responder.serve(SHREDDED, self.answer_shredded)
 
     async def begin(self, *, needs_keys: bool = True) -> None:
-        """Get the first keys. A node without a grant starts without them.
+        """Fetch the first keys. A node without a grant starts without keys.
 
-        If no voter answers, a node goes on with the keys of its last run for the rest of the grace period.
+        If no voter responds, the node continues with the keys of its last run for the rest of the grace
+        period.
 
-        :raises TransportTimeout: if the single voter does not answer
-        :raises NoQuorum: if no majority of several voters does
-        :raises MeshfoldError: the error that a voter answered with
+        :raises TransportTimeout: if the single voter does not respond
+        :raises NoQuorum: if no majority of several voters responds
+        :raises MeshfoldError: the error that a voter responded with
         """
         if not self._me.grants:
             await self._refresh(renew_login=False)
@@ -170,15 +174,15 @@ class Credentials:
         """Refresh regularly from now on."""
         self._started = True
         self._scope.spawn("refreshing", self._run())
-        # A login that has begun is finished: cancelling a connect could leave its connection open.
+        # Let a login in progress finish, because cancelling a connect could leave its connection open.
         self._scope.defer(self._logging_in.acquire)
 
     def refresh_soon(self) -> None:
-        """Ask the voters now."""
+        """Trigger a refresh now."""
         self._policy_sync.refresh_needed.set()
 
     def renew_login_soon(self) -> None:
-        """Ask the voters now, and log in again, because the rights of this node have changed."""
+        """Trigger a refresh and a new login now, because this node's permissions have changed."""
         self._renew_login = True
         self._connection.login_current.clear()
         self.refresh_soon()
@@ -189,18 +193,18 @@ class Credentials:
         if not self._connection.transport.narrow:
             self._refused_s = 0.0
             return
-        # Random, because the server may have refused many nodes at once.
+        # Add jitter, because the server may have rejected many nodes at once.
         pause_s = self._refused_s * random.uniform(0.5, 1.0)
         self._scope.call_later(pause_s, self.renew_login_soon)
         self._refused_s = min(max(2 * self._refused_s, REFUSED_S_MIN), REFUSED_S_MAX)
 
     async def _fetch_first(self) -> bool:
-        """Ask until a voter answers. Return whether the login at the broker has new rights."""
+        """Retry until a voter responds. Return whether the broker login has new permissions."""
         loop = self._scope.loop
         several = len(self._trust.voters) > 1
         wait_s = COMMAND_WAIT_S if self._me.quiet else KEYS_WAIT_S
         if self._trust.is_voter and several:
-            # Voters need a majority to begin, and may be started by hand.
+            # Voters need a majority to start, and an operator may be starting them by hand.
             wait_s = VOTERS_WAIT_S
         deadline = loop.time() + wait_s
         ask_s = KEYS_ASK_S
@@ -219,13 +223,14 @@ class Credentials:
         if len(trust.voters) > 1:
             return NoQuorum(
                 f"{me.name} got no keys within {wait_s:.0f} s: {error.what}",
-                fix=f"start the voters that are away: more than half of {len(trust.voters)} have to run",
+                fix=f"start the voters that are offline: more than half of {len(trust.voters)}"
+                " must be running",
                 group=GROUP,
             )
         voter = ", ".join(voter.name for voter in trust.voters)
         return TransportTimeout(
             f"no voter answered {me.name} within {wait_s:.0f} s",
-            fix=f"is the hub running? It is the voter {voter}",
+            fix=f"check that the hub is running. It is the voter {voter}",
             timeout_s=wait_s,
         )
 
@@ -244,7 +249,7 @@ class Credentials:
                 self._policy_sync.replace_lost_wrap()
             raise
         if answer.nonce != request.nonce:
-            raise FrameRejected("replay", "the answer to another question")
+            raise FrameRejected("replay", "the response to another request")
         return answer
 
     def _prove(self, voter: Identity, request: FetchKeys, challenge: bytes) -> FetchKeys:
@@ -262,12 +267,10 @@ class Credentials:
         return structs.replace(request, possession=ProofOfPossession(challenge, proof, incarnation))
 
     async def _install(self, answer: MemberKeys) -> bool:
-        """Apply a voter's answer: keys, policy, grants, issuers, login.
+        """Apply a voter's response: keys, policy, grants, issuers and login.
 
-        Return whether the login has new rights.
-
-        Everything is applied before anything is awaited, so that a revocation that arrives meanwhile finds
-        the new grants. Then it is saved.
+        Return whether the login has new permissions. Everything is applied before the first `await`, so that
+        a revocation that arrives in the meantime sees the new grants. It is saved afterwards.
         """
         me = self._me
         trust = self._trust
@@ -286,7 +289,7 @@ class Credentials:
         fresh = [grant for grant in grants if grant.tag == me.identity.tag and grant.hash not in me.grants]
         me.grants.update({grant.hash: grant for grant in fresh})
         self._drop_expired(confirmed=set(answer.grants))
-        # Other nodes look only at the first grants that they are shown.
+        # Other nodes consider only the first grants that are presented to them.
         last_first = sorted(me.grants.values(), key=lambda grant: -grant.not_after_ms)
         me.grants = {grant.hash: grant for grant in last_first}
         for grant in me.grants.values():
@@ -302,17 +305,17 @@ class Credentials:
         except OSError as error:
             self._incomplete = True
             problems.report(
-                "credentials", f"new credentials cannot be saved: {error}; make room, or check the disk"
+                "credentials", f"new credentials cannot be saved: {error}; free some space, or check the disk"
             )
             return False
         problems.clear("credentials")
         return changed
 
     def _drop_expired(self, *, confirmed: Collection[bytes]) -> None:
-        """Stop using and showing the grants that have expired. The next save removes their files.
+        """Stop using and presenting expired grants. The next save removes their files.
 
-        :param confirmed: records of the grants that a voter still accepts.
-            They stay, because our clock may be ahead
+        :param confirmed: the records of the grants that a voter still accepts. They are retained, because
+            this node's clock may be ahead
         """
         me = self._me
         now_ms = me.clock.now_ms()
@@ -324,7 +327,7 @@ class Credentials:
         self._drop(expired)
 
     def _drop_replaced(self, *, confirmed: Collection[bytes]) -> None:
-        """Stop showing the grants that a valid later one replaces, unless a voter has just sent them."""
+        """Stop presenting the grants that a valid later one replaces, unless a voter has just sent them."""
         me = self._me
         valid = [grant for grant in self._trust.book.grants_of(me.identity.tag) if grant.hash in me.grants]
         kept = {*confirmed, *(grant.raw for grant in newest_generations(valid))}
@@ -338,7 +341,7 @@ class Credentials:
             self._dropped_grants.update(hashes)
 
     async def _save(self, answer: MemberKeys, grace_ms: int) -> bool:
-        """Write the logins, and what else is not on disk yet. Return whether the login has new rights."""
+        """Save the logins and anything else that is unsaved. Return whether the login has new permissions."""
         while self._unsaved:
             await asyncio.to_thread(self._unsaved[0])
             self._unsaved.popleft()
@@ -350,11 +353,11 @@ class Credentials:
             changed |= await asyncio.to_thread(save_logins, answer.login, answer.narrow, grace_ms // 1000)
             self._problems.clear("login")
         except FrameRejected as error:
-            # The clock of the voter that signed it may be wrong.
-            # The rest of the answer is used, and the old login.
+            # The clock of the voter that signed it may be wrong. Use the rest of the response, and keep the
+            # old login.
             self._incomplete = True
-            self._problems.report("login", f"the login that a voter sent was not taken: {error}")
-        # Only now, so that a crash leaves a grant or the one that replaces it.
+            self._problems.report("login", f"the login that a voter sent was rejected: {error}")
+        # Remove them last, so that a crash always leaves either a grant or its replacement.
         if dropped := sorted(self._dropped_grants):
             await asyncio.to_thread(
                 self._me.store.remove, [gone for gone in dropped if gone not in self._me.grants]
@@ -404,7 +407,7 @@ class Credentials:
                 self._connection.login_current.set()
 
     async def _refresh(self, *, renew_login: bool) -> None:
-        """Ask the voters, and log in again if the rights of the login have changed."""
+        """Query the voters, and log in again if the login's permissions have changed."""
         me = self._me
         had_grants = bool(me.grants)
         self._incomplete = False
@@ -423,8 +426,8 @@ class Credentials:
             if isinstance(error, TRANSIENT):
                 self._again_s = again_s
             if isinstance(error, GrantRevoked):
-                # A node without grants cannot open the policy that revokes them,
-                # so it applies the revocation itself.
+                # A node without grants cannot decrypt the policy that revokes them, so it applies the
+                # revocation itself.
                 policy = self._trust.book.policy
                 revoked = policy.revoked | frozenset(me.grants)
                 self._trust.book.set_policy(replace(policy, revoked=revoked))
@@ -432,15 +435,16 @@ class Credentials:
                 me.grants.clear()
                 self._keyring.forget_past()
             elif type(error) is GrantDenied:
-                # No grant is left, and none will be renewed.
-                # So the node asks as often as one that never had any.
+                # No grant is left and none will be renewed, so the node polls as often as one that never had
+                # any.
                 self._drop_expired(confirmed=())
-            # For a node without a grant this error is the normal answer.
+            # For a node without a grant, this error is the normal response.
             self._incomplete = True
             if had_grants:
                 self._problems.report("keys", f"keys and grants not refreshed: {error}")
             if renew_login and not self._connection.transport.narrow:
-                # The last grant may be revoked: the broker must not allow more than what is left.
+                # The last grant may have been revoked, and the broker must not allow more than the remaining
+                # grants do.
                 with contextlib.suppress(MeshfoldError):
                     await self._log_in()
 
@@ -461,9 +465,9 @@ class Credentials:
             self._takes_part = True
 
     def _on_policy(self, record: PolicyRecord) -> None:
-        """Drop our grants that a newer policy revokes.
+        """Drop this node's grants that a newer policy revokes.
 
-        Refresh if it has other voters or another grace period.
+        Refresh if the policy has different voters or a different grace period.
         """
         me = self._me
         if self._started and self._terms != (record.voters, record.grace_ms):
@@ -481,12 +485,12 @@ class Credentials:
             self.renew_login_soon()
 
     async def answer_granted(self, sender: Identity, request: Empty) -> Empty:
-        """Answer `granted`: a voter has a new grant for this node, or one of its grants has expired."""
+        """Handle `granted`: a voter has a new grant for this node, or one of its grants has expired."""
         self._trust.require_voter(sender)
         self.renew_login_soon()
         return NOTHING
 
     async def answer_shredded(self, sender: Identity, request: ShreddedEpoch) -> ErasureStatus:
-        """Answer `shredded`: whether an epoch is erased here."""
+        """Handle `shredded`: report whether an epoch is erased here."""
         self._trust.require_voter(sender)
         return ErasureStatus(await self._policy_sync.has_shredded(request.name))

@@ -1,4 +1,4 @@
-"""Finds other nodes: asks the voters who owns and uses the routes of this one, and who is alive."""
+"""Discovers other nodes by querying the voters: who owns and uses this node's routes, and who is alive."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from meshfold_security import Identity
 
 __all__ = ("Discovery",)
 
-#: Seconds between two queries for contacts while a used route has no owner: first, and at most.
+#: The initial and maximum seconds between contact queries while a used route has no owner.
 SEEK_S: Final = HEARTBEAT_S
 SEEK_S_MAX: Final = 5.0
 #: Seconds between two queries otherwise.
@@ -46,7 +46,7 @@ _View = TypeVar("_View", bound=ContactPage | MemberChanges | FoundMember)
 
 
 class Discovery:
-    """Asks the voters on behalf of one node."""
+    """Runs the discovery queries of one node."""
 
     def __init__(
         self,
@@ -105,7 +105,7 @@ class Discovery:
                 waiting.set_result(None)
 
     def seek(self) -> None:
-        """Ask the voters soon, because this node uses or owns one more route.
+        """Query the voters soon, because this node uses or owns an additional route.
 
         Call it in the node's event loop.
         """
@@ -117,7 +117,7 @@ class Discovery:
             self.seek()
 
     async def announced(self, address: str) -> None:
-        """Return when the voters were told that this node shares a route or has a use, or did not answer."""
+        """Wait until the voters know that this node shares or uses a route, or have failed to respond."""
         if not self._started or self._scope.closing:
             return
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -140,7 +140,8 @@ class Discovery:
                 except FrameRejected as error:
                     self._refusals.reject(error.reason, "a voter's answer about contacts")
                 except MeshfoldError:
-                    # No voter answers. The known contacts stay in touch, and the voters are asked again.
+                    # No voter responds. The known contacts keep exchanging heartbeats, and the query is
+                    # retried.
                     pass
             for waiter in waiting:
                 if not waiter.done():
@@ -152,7 +153,7 @@ class Discovery:
 
     async def _find_contacts(self) -> None:
         if not self._me.quiet:
-            # The voters should know what we use and own before they are asked who else does.
+            # The voters must know what this node uses and owns before it queries who else does.
             await self._heartbeats.beat()
         await self._introductions.run_round()
         introduced = self._contacts.audience.introduced
@@ -162,7 +163,7 @@ class Discovery:
             await self._heartbeats.beat()
 
     async def _follow(self, owner: bytes) -> None:
-        """Ask an owner for its heartbeat, because it sends none to a node that sends none."""
+        """Poll an owner for its heartbeat, because owners send none to a node that sends none itself."""
         identity = self._trust.directory.lookup(owner)
         assert identity is not None
         with contextlib.suppress(MeshfoldError):
@@ -184,9 +185,9 @@ class Discovery:
     async def _ask_any(
         self, call: Call[RequestT, _View], request: RequestT, timeout_s: float | None = None
     ) -> _View:
-        """The answer of the first voter whose clock is right, or else of any.
+        """Return the response of the first voter whose clock is correct, or else of any voter.
 
-        Each voter receives all heartbeats.
+        Any voter can respond, because each receives all heartbeats.
         """
         answer = None
         for left in reversed(range(len(self._trust.voters))):
@@ -203,9 +204,9 @@ class Discovery:
         return answer
 
     async def find(self, *, name: str = "", id: str = "") -> Identity | None:
-        """Return the member with a `name`, or the living one with an `id`; None if there is none.
+        """Return the member with a `name`, or the live member with an `id`; None if there is none.
 
-        :raises TransportTimeout: if no voter answers
+        :raises TransportTimeout: if no voter responds
         :raises GrantDenied: if this node holds no grant
         """
         member = await self._ask_any(FIND_MEMBER, FindMember(name, id))
@@ -214,14 +215,14 @@ class Discovery:
     async def find_task(self, producer: bytes) -> ProducingTask:
         """Return the task with a producer id, and the node that has run it last.
 
-        Raises as `VoterClient.ask`.
+        Raises the same errors as `VoterClient.ask`.
         """
         return await self._voter_client.ask(CONSUMER_PRODUCER, FindProducer(producer))
 
     async def everyone(self) -> Membership:
         """Return the members as the voters know them.
 
-        If no voter answers, those that this node or its folder knows.
+        If no voter responds, return those that this node or its folder knows.
 
         :raises GrantDenied: if this node holds no grant
         """

@@ -1,7 +1,7 @@
-"""Receives the heartbeats of other nodes, and applies what their senders are entitled to say.
+"""Receives the heartbeats of other nodes, and applies what their senders are authorised to report.
 
-What a sender may say is checked for each whole heartbeat, and again when its grants or the policy change.
-Of changes, only the routes that are new are checked.
+The authorisation is checked for each full heartbeat, and again when the sender's grants or the policy change.
+For a delta, only the new routes are checked.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ from meshfold_security.rate_limiter import RateLimiter
 
 __all__ = ("HeartbeatReceiver",)
 
-#: Reasons for which a frame is refused whose stamp is too far from our clock.
+#: The rejection reasons for a frame whose timestamp is too far from this node's clock.
 WRONG_TIME: Final = frozenset(("clock", "age"))
-#: Bytes of heartbeats that are decoded of one node: at once, and again each second.
-#: Decoding takes longer than sending a copy. The counters of 20,000 routes may change twice a second.
+#: The rate limit for decoding one node's heartbeats, in bytes: the burst, and the refill per second. Decoding
+#: costs more than sending a copy. The limit allows the counters of 20,000 routes to change twice a second.
 READ_BYTES_MAX: Final = 32 * 1024 * 1024
 READ_BYTES_PER_S: Final = 4 * CONTROL_BYTES_MAX
-#: Checking a route of a heartbeat again counts as so many bytes.
+#: Rechecking one route of a heartbeat is charged as this many bytes.
 RECHECK_BYTES: Final = 32
 #: A heartbeat is checked again after this time, because grants expire.
 RECHECK_MS: Final = 60_000
@@ -59,8 +59,8 @@ class _Followed:
     stream: HeartbeatReader
     #: bytes of its first message, which has the grants
     size: int
-    #: the sender's standing when it was entitled to all of the heartbeat, and until when that counts;
-    #: None if it was not
+    #: the sender's authorisation state when the whole heartbeat passed the check, and until when that is
+    #: valid; None if it did not pass
     standing: object = None
     until_ms: int = 0
 
@@ -169,7 +169,7 @@ class HeartbeatReceiver:
                 followed.sender.tag, followed.incarnation, now_ms << 16, now_ms, mono_ms
             )
         except FrameRejected:
-            # Only a signed stamp shows whether the pulse was late, or a clone runs.
+            # Only a signed timestamp can show whether the pulse was late or a clone is running.
             self._ask_for_whole(message.subject)
         else:
             self._advance(followed, mono_ms)
@@ -194,9 +194,9 @@ class HeartbeatReceiver:
             del self._followed[message.subject]
 
     def _ask_for_whole(self, subject: str) -> None:
-        """Ask the sender on a subject for a whole heartbeat.
+        """Request a full heartbeat from the sender on a subject.
 
-        That needs no signature: it changes nothing but the size.
+        The request needs no signature, because it affects only the size of the next heartbeat.
         """
         subjects = self._connection.subjects
         with contextlib.suppress(TransportClosed):
@@ -206,7 +206,8 @@ class HeartbeatReceiver:
     def _advance(self, followed: _Followed, mono_ms: int, *, paid: bool = False) -> None:
         """Apply the newest heartbeat of a stream, if it is complete.
 
-        :param paid: whether all of it came in one message, which was taken off the sender's allowance
+        :param paid: whether all of it came in one message, which was already charged to the sender's rate
+            limit
         """
         difference = followed.stream.difference
         if difference is None:
@@ -234,7 +235,7 @@ class HeartbeatReceiver:
             followed.until_ms = mono_ms + RECHECK_MS
 
     def _is_still_entitled(self, followed: _Followed, difference: HeartbeatDelta, mono_ms: int) -> bool:
-        """Whether the sender was entitled to all of its last heartbeat, and is to what this one adds."""
+        """Return whether the sender is authorised for its last heartbeat and for the additions."""
         trust = self._trust
         sender = followed.sender
         if mono_ms >= followed.until_ms or followed.standing != trust.book.standing_of(sender.tag):
@@ -247,7 +248,7 @@ class HeartbeatReceiver:
             owned = trust.claims.owned(sender, difference.shared)
             used = trust.claims.used(sender, difference.reads)
         except FrameRejected:
-            # The check of the whole heartbeat refuses it, and counts that.
+            # The check of the full heartbeat will reject and count it.
             return False
         return len(owned) == len(difference.shared) and len(used) == len(difference.reads)
 
@@ -278,7 +279,7 @@ class HeartbeatReceiver:
         return sender, opened.header, heartbeat
 
     def apply(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> bool:
-        """Check and apply the heartbeat of another incarnation than ours.
+        """Check and apply a heartbeat from any incarnation other than this process.
 
         Return whether all of it was accepted.
         """
@@ -325,12 +326,13 @@ class HeartbeatReceiver:
             self._bridges.producer_ended(sender.tag, incarnation, clean=True)
 
     def _entitled(self, sender: Identity, heartbeat: Heartbeat) -> Heartbeat:
-        """The heartbeat without what only others may say: the same object if it has nothing of that.
+        """Return the heartbeat without the parts that its sender may not report.
 
-        Only the owner of a route has its counters and schema, only a node that may use a route is its user,
-        and only a voter knows the state of the control log.
+        The same object is returned if nothing was removed. Only a route's owner may report its counters and
+        schema, only a node that may use a route counts as its user, and only a voter may report the state of
+        the control log.
 
-        :raises FrameRejected: with reason `route` if it names something else than a route
+        :raises FrameRejected: with reason `route` if the heartbeat names something that is not a route
         """
         claims = self._trust.claims
         owned = set(claims.owned(sender, (route.address for route in heartbeat.routes)))
@@ -353,7 +355,7 @@ class HeartbeatReceiver:
             self._record_start(sender, incarnation, heartbeat.start)
             is_twin = me.is_ours(sender) and me.start_record is not None
             if is_twin and not opener.starts.is_refused(sender.tag, incarnation):
-                alarm = f"ALARM: another process is this node, in its life {incarnation.hex()}"
+                alarm = f"ALARM: another process is this node, in its run {incarnation.hex()}"
                 self._diagnostics.problems.report(OTHER_LIFE, alarm)
         if sender.tag in self._trust.voters_by_tag:
             self._trust.sees_us_twice[sender.tag] = me.identity.tag in heartbeat.clones
@@ -380,7 +382,7 @@ class HeartbeatReceiver:
         starts.add_start(record, clock.mono_ms(), wall_ms=clock.now_ms(), may_restore=may_restore)
 
     def mark_silent(self) -> None:
-        """Record that producers which fell silent have ended without a clean stop."""
+        """Record that producers that went silent have stopped uncleanly."""
         directory = self._trust.directory
         for tag in directory.tags():
             heartbeat = directory.last(tag)

@@ -1,4 +1,4 @@
-"""Successive heartbeats to the same recipients carry only what has changed.
+"""Delta encoding of heartbeats: successive ones to the same recipients carry only what has changed.
 
 | form | sent when | content |
 |---|---|---|
@@ -7,8 +7,8 @@
 | pulse | nothing changed | the next link of a hash chain whose anchor was signed last |
 
 A message names at most a page of routes. The others follow at once as changes, and the heartbeat counts when
-all have arrived. A recipient that cannot follow, because it has just started or lost a message, asks for a
-whole heartbeat.
+all have arrived. A recipient that cannot apply a delta, because it has just started or lost a message,
+requests a whole heartbeat.
 """
 
 from __future__ import annotations
@@ -31,14 +31,15 @@ __all__ = ("NAMES_MAX", "PULSE", "RESYNC", "HeartbeatReader", "HeartbeatWriter")
 #: A signed heartbeat begins with a smaller number.
 PULSE: Final = b"MP\x01"
 RESYNC: Final = b"MR\x01"
-#: Age at which the signature is renewed. Pulses are accepted only while the signed heartbeat would be.
+#: The age at which a heartbeat is signed again. Pulses are accepted only as long as the signed heartbeat
+#: would be.
 SIGN_MS: Final = CLOCK_MS_MAX // 3
-#: Routes and uses in one heartbeat.
+#: The maximum routes and uses in one heartbeat.
 NAMES_MAX: Final = 2 * ROUTES_MAX + WRITTEN_MAX
 
 
 def _fixed(heartbeat: Heartbeat) -> tuple[object, ...]:
-    """What only a whole heartbeat can change."""
+    """Return the fields that only a full heartbeat can change."""
     return (
         heartbeat.name,
         heartbeat.pid,
@@ -52,7 +53,7 @@ def _fixed(heartbeat: Heartbeat) -> tuple[object, ...]:
 
 
 class HeartbeatWriter:
-    """The sender's side. A list that is the same object as in the last heartbeat is not looked at."""
+    """The sender's side. A list that is the same object as in the last heartbeat is not compared."""
 
     def __init__(self) -> None:
         self._last: Heartbeat | None = None
@@ -86,7 +87,7 @@ class HeartbeatWriter:
         return self._in_pages(changes)
 
     def _in_pages(self, heartbeat: Heartbeat) -> list[Heartbeat]:
-        """Cut a heartbeat into messages, each of which continues the one before."""
+        """Split a heartbeat into messages, each of which continues the previous one."""
         contents = list(zip_longest(pages(heartbeat.routes), pages(heartbeat.reads), pages(heartbeat.gone)))
         messages: list[Heartbeat] = []
         for routes, reads, gone in contents or [([], [], [])]:
@@ -118,7 +119,7 @@ def _changes(last: Heartbeat, now: Heartbeat, base: bytes) -> Heartbeat:
     if last.routes is not now.routes:
         known = {route.address: route for route in last.routes}
         routes += [route for route in now.routes if known.pop(route.address, None) != route]
-        # What is left was not named again.
+        # The remaining names were not repeated, so they have been removed.
         gone += known
     if last.reads is not now.reads:
         reads += sorted(set(now.reads).difference(last.reads))
@@ -140,9 +141,9 @@ class _Collected:
 
 
 class HeartbeatReader:
-    """The recipient's side, from the first message of a whole heartbeat on.
+    """The recipient's side, starting with the first message of a full heartbeat.
 
-    :param signed_ms: the stamp of its frame
+    :param signed_ms: the timestamp of that message's frame
     """
 
     __slots__ = (
@@ -173,8 +174,8 @@ class HeartbeatReader:
     def take_changes(self, changes: Heartbeat, signed_ms: int) -> bool:
         """Apply verified changes. Return False if they follow a message that was lost.
 
-        :raises FrameRejected: with reason `limit` if the heartbeat names too many routes;
-            only a whole one is followed then
+        :raises FrameRejected: with reason `limit` if the heartbeat names too many routes; after that, only a
+            full heartbeat is accepted
         """
         if changes.base != self._anchor:
             return False
@@ -229,7 +230,7 @@ class HeartbeatReader:
     def take_pulse(self, pulse: bytes, now_ms: int) -> bool:
         """Apply a pulse.
 
-        Return False if it is not a new one of the last signed heartbeat, or that is too old.
+        Return False if it is not a new pulse of the last signed heartbeat, or that heartbeat is too old.
 
         :param now_ms: the wall clock
         """

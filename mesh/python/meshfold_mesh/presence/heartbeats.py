@@ -1,9 +1,8 @@
-"""Heartbeats: twice a second a node says that it is alive, which grants it holds,
-and how far each shared route got.
+"""Sends heartbeats: twice a second, a node reports that it is alive, its grants and its route counters.
 
-The voters receive whole heartbeats, contacts only what concerns them (`Contacts`). The permissions of the
-broker let nobody else subscribe. They are sealed under a key that all members have, and carry only what has
-changed (`heartbeat_stream`).
+The voters receive full heartbeats, and contacts receive only what concerns them (`Contacts`). The broker's
+permissions let nobody else subscribe. Heartbeats are encrypted with a key that all members have, and carry
+only what has changed (`heartbeat_stream`).
 """
 
 from __future__ import annotations
@@ -38,15 +37,15 @@ from meshfold_security.rate_limiter import RateLimiter
 
 __all__ = ("Heartbeats",)
 
-#: Heartbeats before their time that other nodes can cause: at once, and again each second.
+#: The rate limit for early heartbeats that other nodes can trigger: the burst, and the refill per second.
 EARLY_MAX: Final = 16
 EARLY_PER_S: Final = 2
-#: Routes in the whole heartbeats that the recipients on a subject can ask for.
-#: Half of what they read, so they still hear us.
+#: The rate limit, in routes, for the full heartbeats that the recipients on a subject can request. It is half
+#: of what they decode, so that they do not drop this node's heartbeats.
 RESYNC_NAMES_MAX: Final = 4 * NAMES_MAX
 RESYNC_NAMES_PER_S: Final = 8192
 DELAYS_MAX: Final = 30
-#: Members that a voter names as clones. The others follow when an operator has decided on these.
+#: The maximum members that a voter reports as clones. The others follow once an operator has resolved these.
 CLONES_MAX: Final = 256
 
 
@@ -77,7 +76,8 @@ class Heartbeats:
         self._counter = 0
         #: how many ms late the event loop was at the last heartbeats
         self.delays_ms: deque[int] = deque([0], DELAYS_MAX)
-        #: why the node ends, if it has failed. It then reports no clean stop, so that the voters miss it
+        #: the failure that stops the node, if any. The node then reports no clean stop, so that the voters
+        #: report it as missing
         self.failure = ""
         self._last: Heartbeat | None = None
         self._beating: asyncio.Task[object] | None = None
@@ -120,9 +120,9 @@ class Heartbeats:
             self.beat_soon()
 
     def beat_soon(self) -> None:
-        """Send a heartbeat before its time, because a node waits for it.
+        """Send a heartbeat early, because a node is waiting for it.
 
-        Does nothing if that happened too often.
+        This does nothing if the rate limit is reached.
         """
         if self._soon is None:
             with contextlib.suppress(FrameRejected):
@@ -130,9 +130,9 @@ class Heartbeats:
                 self._soon = self._scope.call_soon(self._try_beat)
 
     def resync(self, subject: str) -> None:
-        """Send the next heartbeat on a subject whole, because a recipient cannot follow.
+        """Send the next heartbeat on a subject in full, because a recipient has lost track.
 
-        Does nothing if that happened too often.
+        This does nothing if the rate limit is reached.
         """
         for subjects in [subjects for subjects in self._streams if subject in subjects]:
             with contextlib.suppress(FrameRejected):
@@ -159,7 +159,7 @@ class Heartbeats:
             self._streams[subjects] = stream
 
     def _compose(self, counter: int, closing: bool) -> Heartbeat:
-        """The whole heartbeat. `Contacts` cuts it down for each recipient."""
+        """Build the full heartbeat. `Contacts` filters it for each recipient."""
         me = self._me
         return Heartbeat(
             name=me.identity.name,
@@ -184,7 +184,7 @@ class Heartbeats:
     def _seal(self, heartbeat: Heartbeat) -> bytes:
         own = self._me.identity.tag
         subject = self._connection.subjects.node("h", own)
-        # Sealed for the sender's own subject, so that all recipients get the same bytes.
+        # Bind the frame to the sender's own subject, so that all recipients get the same bytes.
         frame = self._sealer.seal_members(
             FrameKind.HEARTBEAT,
             encode(heartbeat),
@@ -195,10 +195,11 @@ class Heartbeats:
         return introduce(self._me.identity, frame)
 
     async def answer(self, sender: Identity, request: FollowOwner) -> FollowOwnerResponse:
-        """Answer `heartbeat`: our last one, as far as it concerns a node that uses our routes and
-        sends none itself.
+        """Handle `heartbeat`: return the part of the last heartbeat that concerns the sender.
 
-        :raises FrameRejected: with reason `route` if it names something else than a route
+        The sender uses this node's routes, but sends no heartbeats itself.
+
+        :raises FrameRejected: with reason `route` if the request names something that is not a route
         """
         uses = self._trust.claims.used(sender, request.uses)
         part = self._contacts.follow(uses, self._last or self._compose(0, False))
@@ -212,9 +213,9 @@ class Heartbeats:
                 self._beat(closing=not self.failure)
 
     def _send_failure(self) -> None:
-        """Tell the voters, and nobody else, why this node ends.
+        """Report to the voters, and to nobody else, why this node is stopping.
 
-        It has no routes, because they may be the cause.
+        This heartbeat lists no routes, because they may be the cause of the failure.
         """
         if not self.failure or not self._connection.transport.connected:
             return

@@ -1,7 +1,7 @@
-"""Asks the voters for the contacts of a node, a page of routes at a time.
+"""Queries the voters for a node's contacts, one page of routes at a time.
 
-Each round asks about the routes that are new, about the used ones that have no owner, and about the next page
-of all routes in turn. So a node whose routes stay the same sends one query in a round, however many it has.
+Each round covers the new routes, the used routes that have no owner, and the next page of all routes in
+rotation. A node whose routes do not change therefore sends one query per round, however many routes it has.
 """
 
 from __future__ import annotations
@@ -54,27 +54,28 @@ class Introductions:
         self._ask = ask
         #: the names for which a voter has listed all contacts
         self._answered: set[str] = set()
-        #: where the page begins whose turn is next
+        #: the start of the next page in the rotation
         self._turn = 0
-        #: whether a voter has left out routes in the last round
+        #: whether a voter omitted routes in the last round
         self._incomplete = False
 
     def ask_again(self, name: str) -> None:
-        """Ask about a name in the next round."""
+        """Include a name in the next round."""
         self._answered.discard(name)
 
     def ask_all_again(self) -> None:
-        """Ask about all routes in the next round."""
+        """Include all routes in the next round."""
         self._answered.clear()
 
     def unsettled(self) -> bool:
-        """Whether the next round should follow soon:
-        a voter has left out routes, or a used one has no living owner.
-        """
+        """Whether the next round is due soon: a voter omitted routes, or a used route has no live owner."""
         return self._incomplete or bool(self._without_owner())
 
     def _without_owner(self) -> set[str]:
-        """Placeholders need none: a new producer asks the voters itself."""
+        """Return the used routes that have no owner.
+
+        Routes with placeholders need none, because a new producer queries the voters itself.
+        """
         owners = self._trust.directory.owners
         return {str(use) for use in self._bridges.uses() if not owners(use.address) and not is_pattern(use)}
 
@@ -90,11 +91,11 @@ class Introductions:
         return [name for name in names if name not in self._answered]
 
     async def run_round(self) -> None:
-        """Ask the voters, and introduce the contacts that they name.
+        """Query the voters, and introduce the contacts that they return.
 
-        If none answers, introduce the saved ones.
+        If no voter responds, introduce the saved contacts.
 
-        :raises MeshfoldError: the error that a voter answered with
+        :raises MeshfoldError: the error that a voter responded with
         """
         asked: list[str] = []
         rows: list[Contact] = []
@@ -130,7 +131,7 @@ class Introductions:
     def _introduce(self, asked: list[str], rows: list[Contact]) -> None:
         """Verify and save contacts.
 
-        They replace those that were introduced for the names that were asked about.
+        They replace the earlier contacts for the names that were queried.
         """
         introduced = self._still_introduced(set(asked))
         identities: dict[bytes, bytes] = {}
@@ -151,7 +152,7 @@ class Introductions:
         )
 
     def _still_introduced(self, asked: set[str]) -> dict[bytes, set[RouteUse]]:
-        """The contacts for routes that this node still has, and has not asked about."""
+        """Return the contacts for the routes that this node still has but did not query."""
         used = {RouteUse.parse(use).address for use in self._bridges.reads() if use not in asked}
         kept = {
             tag: {

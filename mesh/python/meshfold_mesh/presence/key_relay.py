@@ -1,8 +1,8 @@
-"""A node that cannot reach the voters gets new keys through a contact that can.
+"""Lets a node that cannot reach the voters fetch new keys through a contact that can.
 
-Otherwise the next key rotation would end the routes between the two. The contact needs no trust: the voters
-sign the policy, and seal the key packet to its recipient. It could pass on an old policy, so a relayed one
-does not extend the grace period.
+Without this, the next key rotation would interrupt the routes between the two nodes. The contact need not be
+trusted, because the voters sign the policy and encrypt the key packet for its recipient. The contact could
+relay an old policy, however, so a relayed policy does not extend the grace period.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ from meshfold_security.rate_limiter import RateLimiter
 
 __all__ = ("KeyRelay",)
 
-#: Contacts that are asked in one attempt.
+#: The maximum contacts that are queried in one attempt.
 ASKED_MAX: Final = 3
 #: Seconds between two attempts.
 PAUSE_S: Final = 1.0
-#: Queries that are passed on for one node: at once, and again each second.
+#: The rate limit for the queries that are relayed for one node: the burst, and the refill per second.
 RELAYED_MAX: Final = 4
 RELAYED_PER_S: Final = 1
 
 
 class KeyRelay:
-    """Asks the contacts of one node for its keys, and fetches theirs."""
+    """Requests a node's keys through its contacts, and relays their requests in turn."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class KeyRelay:
         responder.serve(RELAY_KEYS, self.answer)
 
     def start(self, scope: Scope) -> None:
-        """Ask from now on, whenever keys or the policy are missing and a voter is not heard."""
+        """From now on, query contacts whenever keys or the policy are missing and a voter is unreachable."""
         scope.when(
             "asking contacts for keys", self._policy_sync.keys_wanted, partial(self._ask_contacts, scope)
         )
@@ -105,11 +105,13 @@ class KeyRelay:
             self._refusals.reject(reason, f"keys from {contact.name}")
 
     async def answer(self, sender: Identity, request: RelayKeys) -> KeyDelivery:
-        """Answer `relay_keys` with what the voters have for the sender. Raises as `VoterClient.ask_once`.
+        """Handle `relay_keys`: fetch the sender's keys from the voters.
 
-        :raises FrameRejected: with reason `limit` if the sender asks too often
+        Raises the same errors as `VoterClient.ask_once`.
+
+        :raises FrameRejected: with reason `limit` if the sender exceeds its rate limit
         """
         self._relayed.spend(sender.tag, 1, self._me.clock.mono_ns())
         if self._policy_is_late():
-            raise NoQuorum(f"{self._me.name} does not hear the voters either", group=GROUP)
+            raise NoQuorum(f"{self._me.name} cannot reach the voters either", group=GROUP)
         return await self._voter_client.ask_once(KEYS_OF, KeysOf(sender.raw, request.wrap))

@@ -1,6 +1,6 @@
-"""This node's copy of the member list.
+"""This node's replica of the member list.
 
-It is fetched whole when it is first needed; after that only changes are sent.
+The full list is fetched when it is first needed. After that, only changes are sent.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ __all__ = ("MemberSubscriber", "Membership")
 
 #: A subscription ends if it was not renewed for this time.
 SUBSCRIBED_S: Final = 30.0
-#: Queries until the copy is complete. They begin anew if another voter answers.
+#: The maximum queries to complete the replica. They start over if a different voter responds.
 PAGES_MAX: Final = 4 * MEMBERS_MAX // PAGE_MAX
 
 
@@ -29,9 +29,9 @@ class Membership(NamedTuple):
     """The members of the mesh."""
 
     living: list[Identity]
-    #: names of those that are not heard any more, and did not close
+    #: the names of the members that have gone silent without closing
     silent: list[str]
-    #: False if no voter answered, so that members may be missing
+    #: False if no voter responded, in which case members may be missing
     complete: bool = True
 
 
@@ -61,9 +61,9 @@ class MemberSubscriber:
         self._following: asyncio.Task[object] | None = None
 
     def subscribe(self) -> None:
-        """Have changes sent for the next `SUBSCRIBED_S`.
+        """Subscribe to changes for the next `SUBSCRIBED_S`.
 
-        Meanwhile `everyone` sends no query, and may be a second behind.
+        During that time, `everyone` sends no query, and its result may be up to a second old.
         """
         self._until_s = self._scope.loop.time() + SUBSCRIBED_S
         if self._following is None or self._following.done():
@@ -77,7 +77,7 @@ class MemberSubscriber:
                 try:
                     self._take(await self._ask(self._position(wait=True), WAIT_S + ALIVE.timeout_s))
                 except MeshfoldError:
-                    # `everyone` asks again, and raises the error if it lasts.
+                    # `everyone` queries again, and raises the error if it persists.
                     self._voter = b""
                     self._awaited = ""
         self._awaited = ""
@@ -86,10 +86,10 @@ class MemberSubscriber:
         return MemberListVersion(self._list.id, self._list.version, wait)
 
     def _take(self, answer: MemberChanges) -> bool:
-        """Apply an answer. Return whether the copy has caught up."""
+        """Apply a response. Return whether the replica has caught up."""
         record = answer.changes
         voters = self._known_voters.by_tag
-        # The voter may have been removed while it answered.
+        # The voter may have been removed while it was responding.
         complete = record[:8] in voters and self._list.apply(MemberListDelta.verified(record, voters))
         self._voter = record[:8] if complete else b""
         return complete
@@ -97,7 +97,7 @@ class MemberSubscriber:
     async def everyone(self) -> Membership:
         """Return the members.
 
-        :raises TransportTimeout: if no voter answers
+        :raises TransportTimeout: if no voter responds
         :raises GrantDenied: if this node holds no grant
         :raises FrameRejected: if the list or an identity is not authentic
         """

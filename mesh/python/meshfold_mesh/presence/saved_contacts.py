@@ -1,8 +1,7 @@
-"""The contacts that the voters introduced, in the file `contacts`.
+"""The contacts that the voters introduced, saved in the file `contacts`.
 
-With it, nodes find each other while no voter answers.
-
-Of two contacts, at least the one that started later was told of the other. Its heartbeat introduces it.
+The file lets nodes find each other while no voter responds. Of any two contacts, at least the one that
+started later was introduced to the other, and its heartbeat introduces it in turn.
 """
 
 from __future__ import annotations
@@ -28,9 +27,9 @@ CONTACTS_MAX: Final = 256
 
 
 def _read(path: Path) -> dict[str, Contact]:
-    """The rows of a file by tag.
+    """Read the file's rows by tag.
 
-    A missing or damaged file has none: the voters introduce the contacts again.
+    A missing or damaged file counts as empty, because the voters introduce the contacts again.
     """
     try:
         return msgspec.json.decode(path.read_bytes(), type=dict[str, Contact])
@@ -48,7 +47,7 @@ class SavedContacts:
         self.rows = _read(self._files.folder / FILE)
 
     def add(self, rows: dict[str, Contact]) -> None:
-        """Save rows soon, if they say something new. Contacts that are away stay."""
+        """Save the rows in the background if they changed. Offline contacts are retained."""
         if any(self.rows.get(tag) != row for tag, row in rows.items()):
             older = [item for item in self.rows.items() if item[0] not in rows]
             self.rows = dict([*older, *rows.items()][-CONTACTS_MAX:])
@@ -56,9 +55,7 @@ class SavedContacts:
                 self._files.writer.put(self._files.folder / FILE, msgspec.json.encode(self.rows))
 
     def nearby(self) -> list[Identity]:
-        """The nodes of this state folder and their contacts,
-        which can be asked while no voter says who is alive.
-        """
+        """Return the nodes of this state folder and their contacts, to query while no voter is available."""
         identities = list[Identity]()
         for folder in (self._me.context.state_dir, *self._me.context.state_dir.glob("nodes/*")):
             own = [path.read_bytes() for path in folder.glob("identity")]

@@ -1,6 +1,6 @@
-"""Logs a warning when a node hears no majority of the voters, and another one when they are back.
+"""Logs a warning when a node loses contact with a majority of the voters, and another when it returns.
 
-While the node runs on its grace period, that is one of its problems, so `meshfold status` shows it.
+While the node runs on its grace period, it reports that as a problem, which `meshfold status` shows.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ from meshfold_security import Identity
 __all__ = ("VoterWatch",)
 
 CHECK_S: Final = 1.0
-#: Seconds without a heartbeat after which a voter counts as away. One that has closed does at once.
+#: The seconds without a heartbeat after which a voter counts as offline. A voter that has closed counts as
+#: offline immediately.
 OFFLINE_S: Final = 5.0
-#: While bytes have arrived within so many seconds, heartbeats may be queued behind them.
+#: If bytes arrived within this many seconds, heartbeats may still be queued behind them.
 RECEIVING_S: Final = 3.0
 
 _log = get_logger("meshfold.mesh")
@@ -37,11 +38,11 @@ class VoterWatch:
         self._trust = trust
         self._transport = transport
         self._problems = problems
-        #: when the server was last found disconnected; the voters need some time after that to be heard again
+        #: when the connection was last seen down; after that, the voters' heartbeats need some time to resume
         self._disconnected_s = -OFFLINE_S
-        #: since when they are away; None if they are heard
+        #: since when the voters are offline; None if they are reachable
         self._offline_s: float | None = None
-        #: the answer to a ping that was sent since their heartbeats are overdue
+        #: the result of a ping that was sent after their heartbeats became overdue
         self._pong: asyncio.Future[bool] | None = None
 
     def start(self, scope: Scope) -> None:
@@ -97,14 +98,14 @@ class VoterWatch:
             self._offline_s = now_s
 
     def _may_be_queued(self) -> bool:
-        """Whether heartbeats may still be in transit behind bulk data. Then a ping is, too."""
+        """Return whether heartbeats may still be queued behind bulk data, in which case a ping is too."""
         if self._pong is None:
             self._pong = self._transport.ping()
             self._pong.add_done_callback(lambda _: self._watch())
         return not self._pong.done() and self._transport.silent_s < RECEIVING_S
 
     def _is_offline(self, voter: Identity) -> bool:
-        """Whether another voter was heard once, and is not heard now."""
+        """Return whether another voter was seen before but is silent now."""
         directory = self._trust.directory
         return (
             not self._me.is_ours(voter)

@@ -1,3 +1,6 @@
-"""What nodes say to each other: calls, messages, subjects and reports. No network, no clock."""
+"""The wire protocol between nodes: calls, messages, subjects and reports.
+
+This package only declares and converts data. It uses neither the network nor a clock.
+"""
 
 __all__ = ()

@@ -1,8 +1,8 @@
-"""`Call`: the declaration of a command that one node sends to another.
+"""The declaration of a command that one node sends to another.
 
-Nodes of different versions can be mixed, because unknown fields are ignored in answers and in requests that
-only ask. A request that changes the mesh is refused if it has an unknown field: the field might have
-limited the change.
+Nodes of different versions can share a mesh, because unknown fields are ignored in responses and in read-only
+requests. A request that changes the mesh is rejected if it has an unknown field, because that field might
+have restricted the change.
 """
 
 from __future__ import annotations
@@ -28,27 +28,27 @@ __all__ = (
 
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
-#: A number of things, an index or a version.
+#: A count, an index or a version.
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 class Record(msgspec.Struct, frozen=True):
-    """The base class of answers, of requests that only ask, and of their parts.
+    """The base class of responses, read-only requests and their nested records.
 
     Unknown fields are ignored.
     """
 
 
 class ChangeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The base class of requests that change the mesh, and of their parts. Unknown fields are refused.
+    """The base class of requests that change the mesh, and of their nested records.
 
-    Fields with their default are not sent, so an older node refuses only a request that uses what it
-    does not know.
+    Unknown fields are rejected. Fields that have their default value are not sent, so an older node rejects a
+    request only if it actually uses a newer feature.
     """
 
 
 class Empty(Record, frozen=True):
-    """A request or an answer without fields."""
+    """A request or response without fields."""
 
 
 NOTHING: Final = Empty()
@@ -56,33 +56,32 @@ NOTHING: Final = Empty()
 
 @dataclass(frozen=True, eq=False)
 class Call(Generic[RequestT, ResponseT]):
-    """A command, with the types of its request and of its answer.
+    """A command, with its request and response types.
 
-    :raises TypeError: if the types do not treat unknown fields as `changes_mesh` demands
+    :raises TypeError: if the types do not handle unknown fields as `changes_mesh` requires
     """
 
     name: str
     request: type[RequestT]
     answer: type[ResponseT]
     _: KW_ONLY
-    #: `node`: the node that is asked. `voter`: any voter. `leader`: the voter that leads;
-    #: the others raise `NotLeader`.
+    #: Who handles it. `node`: the addressed node. `voter`: any voter. `leader`: the leading voter; the others
+    #: raise `NotLeader`.
     answered_by: Literal["node", "voter", "leader"]
-    #: seconds to wait for one node, unless the caller gives another time
+    #: the default timeout for one node, in seconds
     timeout_s: float
-    #: whether executing the same request twice does no harm;
-    #: if not, it is never sent again once it may have arrived
+    #: whether the call is idempotent; if not, it is never retried once it may have arrived
     repeatable: bool
-    #: whether it changes grants, keys, members or other state that nodes share;
-    #: then `request` is a `ChangeRequest`
+    #: whether it changes grants, keys, members or other shared state; if so, `request` is a `ChangeRequest`
     changes_mesh: bool
-    #: whether the answer is about routes; it then carries the grants of its sender,
-    #: against which it is checked
+    #: whether the response describes routes; if so, it carries its sender's grants and is checked against
+    #: them
     about_routes: bool = False
-    #: whether its handler limits the requests that it works on; they then take no place from other commands
+    #: whether its handler limits its own concurrency, so that its requests do not count against the limit for
+    #: other commands
     has_own_limits: bool = False
-    #: whether it is sent several times a second; it then leaves out the grants that its secure channel has
-    #: carried before
+    #: whether it is sent several times a second; if so, it omits the grants that its secure channel has
+    #: already carried
     is_frequent: bool = False
 
     def __post_init__(self) -> None:
@@ -90,7 +89,7 @@ class Call(Generic[RequestT, ResponseT]):
             base = "ChangeRequest" if self.changes_mesh else "Record"
             raise TypeError(f"the request of `{self.name}` must be a {base}")
         if _rejects_unknown_fields(self.answer):
-            raise TypeError(f"the answer of `{self.name}` must be a Record")
+            raise TypeError(f"the response of `{self.name}` must be a Record")
 
     def decode_request(self, data: bytes | msgspec.Raw) -> RequestT:
         """Decode a request from JSON.
@@ -104,7 +103,7 @@ class Call(Generic[RequestT, ResponseT]):
             raise FrameRejected("format", f"invalid request `{self.name}`: {error!s:.200}") from None
 
     def decode_response(self, data: bytes | msgspec.Raw, sender: str) -> ResponseT:
-        """Decode an answer of the node named `sender` from JSON.
+        """Decode a response from the node named `sender` from JSON.
 
         :raises FrameRejected: with reason `format` if it is malformed
         """
@@ -112,17 +111,17 @@ class Call(Generic[RequestT, ResponseT]):
             return msgspec.json.decode(data, type=self.answer)
         except (ValueError, RecursionError) as error:
             raise FrameRejected(
-                "format", f"{sender} sent an invalid answer to `{self.name}`: {error!s:.200}"
+                "format", f"{sender} sent an invalid response to `{self.name}`: {error!s:.200}"
             ) from None
 
 
 @dataclass(frozen=True, slots=True)
 class Responses(Generic[ResponseT]):
-    """What all nodes answered to one call."""
+    """The responses of all nodes to one call."""
 
-    #: by name of the node, in alphabetical order
+    #: by node name, in alphabetical order
     answers: dict[str, ResponseT]
-    #: a text for each node that did not answer: its name, a colon and the reason
+    #: one string for each node that did not respond: its name, a colon and the reason
     silent: tuple[str, ...] = ()
 
 

@@ -1,8 +1,8 @@
-"""What nodes, voters and commands say to each other about consumers, of whichever kind.
+"""The messages about consumers that nodes, voters and commands exchange.
 
-Each task reports its progress to the voters, so that it can be listed while it does not run. A command to
-skip, seek or reset waits there, too, until a checkpoint of the task has its effect. Dead letters are in the
-checkpoint, so only a running task answers about them.
+Each task reports its progress to the voters, so that it can be listed while it is not running. The voters
+also hold a skip, seek or reset command until a checkpoint of the task includes its effect. Dead letters are
+stored in the checkpoint, so only a running task can respond to queries about them.
 """
 
 from __future__ import annotations
@@ -59,10 +59,10 @@ __all__ = (
     "task_label",
 )
 
-#: Dead letters in one answer, and in one request.
+#: The maximum dead letters in one response, and in one request.
 LETTERS_SHOWN_MAX: Final = 100
 LETTERS_NAMED_MAX: Final = 1000
-#: Tasks in one `consumer_show`.
+#: The maximum tasks in one `consumer_show` query.
 TASKS_SHOWN_MAX: Final = 32
 INPUTS_MAX: Final = 64
 OUTPUTS_MAX: Final = 64
@@ -74,12 +74,12 @@ _Task = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9]{1,16}\Z")]
 
 
 def task_label(name: str, task: str) -> str:
-    """Return how a task is shown: `NAME/TASK`, or only `NAME` if the consumer has no other."""
+    """Return a task's display name: `NAME/TASK`, or just `NAME` if it is the consumer's only task."""
     return name if task in ("main", "queue") else f"{name}/{task}"
 
 
 class InputCount(Record, frozen=True):
-    """A number of events from the beginning of a route, as the voters count in a generation of the stream."""
+    """A number of events since the start of a route, as the voters count them in one stream generation."""
 
     route: Name
     generation: _Id = ""
@@ -91,46 +91,46 @@ _Inputs = Annotated[list[InputCount], msgspec.Meta(max_length=INPUTS_MAX)]
 
 
 class ConsumerCommand(Record, frozen=True):
-    """Where a task is to continue."""
+    """A command that changes where a task resumes."""
 
     id: _Id
     action: SeekAction
-    #: by the broker's clock; 0 is the first entry
+    #: a time on the broker's clock; 0 means the first entry
     since_ns: Count = 0
-    #: for `skip`: only this event, which becomes a dead letter
+    #: for `skip`: the single event to skip, which becomes a dead letter
     event: _Id = ""
-    #: for a forward seek past all that is stored: how much that was
+    #: for a forward seek past all stored events: how many were stored
     stored: _Inputs = []
-    #: when the voters got it, as Unix time
+    #: the Unix time at which the voters received it
     at_ms: Count = 0
 
     @property
     def is_forward(self) -> bool:
-        """Whether the command only passes over events, so that the consumer's state stays valid."""
+        """Whether the command only skips events, so that the consumer's state remains valid."""
         return self.action in ("skip", "seek_forward")
 
 
 class CommandResult(Record, frozen=True):
-    """What has become of a `ConsumerCommand`."""
+    """The result of a `ConsumerCommand`."""
 
     id: _Id = ""
-    #: the events that it has skipped; None if that is not known
+    #: the number of skipped events, or None if it is not known
     skipped: Count | None = 0
     #: why it had no effect
     refusal: Annotated[str, msgspec.Meta(max_length=256)] = ""
 
 
 class TaskProgress(Record, frozen=True):
-    """How far a task has come."""
+    """The progress of a task."""
 
-    #: the events that it has read or missed, also those of other partitions
+    #: the events that it has read or missed, including those of other partitions
     inputs: _Inputs
-    #: those of them that are not done, such as the jobs in a queue
+    #: how many of those are not finished, such as the jobs in a queue
     queued: Count = 0
     missed: Count = 0
-    #: events in dead letters
+    #: the number of events in dead letters
     dead: Count = 0
-    #: whether it has read all that is stored
+    #: whether it has read all stored events
     caught_up: bool = False
     #: the last command in its checkpoint
     command: CommandResult = CommandResult()
@@ -141,37 +141,38 @@ class TaskProgress(Record, frozen=True):
 
 
 class RegisterTask(ChangeRequest, frozen=True):
-    """The query `consumer_register`: the sender runs a task, or has run it last."""
+    """The query `consumer_register`: the sender runs a task, or was the last node to run it."""
 
     name: ElectionName
     task: _Task
     kind: ConsumerKind
-    #: of its lease; 0 without failover
+    #: the fencing token of its lease; 0 without failover
     token: Count
     #: a `TaskProgress` as MessagePack, so that a later version may add fields
     progress: Annotated[bytes, msgspec.Meta(max_length=96 * 1024)]
 
 
 class SetTasks(ChangeRequest, frozen=True):
-    """The query `consumer_tasks`: a consumer with failover has only these tasks from now on.
+    """The query `consumer_tasks`: replace the set of tasks of a consumer with failover.
 
-    Each gets the command that waits.
+    Each new task inherits the pending command.
     """
 
     name: ElectionName
     tasks: Annotated[list[_Task], msgspec.Meta(min_length=1, max_length=64)]
-    #: of a lease that the sender holds; higher than those of all earlier runs
+    #: the fencing token of a lease that the sender holds, which is higher than those of all earlier runs
     token: Count
 
 
 class MoveTask(ChangeRequest, frozen=True):
-    """The query `consumer_move`: a checkpoint moves between the sender's disk and the broker,
-    and with it the command that waits.
+    """The query `consumer_move`: move a checkpoint between the sender's disk and the broker.
+
+    The pending command moves with it.
     """
 
     #: with the token of the sender's lease
     task: RegisterTask
-    #: `nowhere`: the sender removes the one on its disk
+    #: `nowhere` means that the sender deletes the checkpoint on its disk
     to: Literal["broker", "disk", "nowhere"]
 
 
@@ -184,33 +185,34 @@ class PendingCommand(Record, frozen=True):
 class ListTasks(Record, frozen=True):
     """The query `consumer_list`: the tasks whose inputs the sender may read, or that it may control."""
 
-    #: only those of the consumers with this name
+    #: list only the tasks of consumers with this name
     name: str = ""
-    #: as in the last page
+    #: the `after` of the previous page
     after: str = ""
 
 
 class ListedTask(Record, frozen=True):
-    """A task, as it has last reported to the voters."""
+    """A task, as it last reported itself to the voters."""
 
     name: ElectionName
     task: _Task
     kind: ConsumerKind
     failover: bool
-    #: the node that has run it last. Without failover, that has its checkpoint on its disk
+    #: the node that ran it last. Without failover, that node has the checkpoint on its disk
     node: Name
-    #: the id of the producer of its outputs
+    #: the producer id of its outputs
     producer: bytes
     progress: TaskProgress
     command: ConsumerCommand | None
-    #: all that its inputs have stored, also what has expired. A route that was never stored is left out
+    #: the number of events ever stored on each input, including expired ones. A route that was never stored
+    #: is omitted
     stored: _Inputs
     #: whether its node may run it with failover, and so could move its checkpoint to the broker
     may_fail_over: bool = False
 
 
 class TaskPage(Record, frozen=True):
-    """Some tasks. `after` is empty in the last page."""
+    """One page of tasks. `after` is empty on the last page."""
 
     tasks: Page[ListedTask]
     after: str
@@ -220,20 +222,20 @@ class ConsumerName(ChangeRequest, frozen=True):
     """Names a consumer, as for the queries `consumer_cancel` and `consumer_unregister`."""
 
     name: ElectionName
-    #: empty for the one with failover
+    #: empty for a consumer with failover
     node: Name = ""
 
 
 class SubmitCommand(ChangeRequest, frozen=True):
-    """The query `consumer_command`, for each task of a consumer.
+    """The query `consumer_command`, which applies to every task of a consumer.
 
-    It is refused while another command waits.
+    It is rejected while another command is pending.
     """
 
     consumer: ConsumerName
     id: _Id
     action: SeekAction
-    #: None: behind the newest entry
+    #: None means after the newest entry
     since_ns: Count | None = 0
     event: _Id = ""
 
@@ -245,9 +247,9 @@ class FindProducer(Record, frozen=True):
 
 
 class ProducingTask(Record, frozen=True):
-    """The node that has run it last, with its id in hex, and `NAME/TASK` if the sender may list it.
+    """The node that last ran the task, its id in hex, and `NAME/TASK` if the sender may list the task.
 
-    All are empty if there is none.
+    All fields are empty if there is no such task.
     """
 
     node: Name = ""
@@ -256,24 +258,25 @@ class ProducingTask(Record, frozen=True):
 
 
 class ShowTasks(Record, frozen=True):
-    """The query `consumer_show`, to a node. It raises `NotLeader` if it runs none of them."""
+    """The query `consumer_show`, to a node. The node raises `NotLeader` if it runs none of the tasks."""
 
     #: each with the name of its consumer
     tasks: Annotated[list[tuple[ElectionName, _Task]], msgspec.Meta(max_length=TASKS_SHOWN_MAX)]
-    #: how many dead letters of the first one to list, the newest ones
+    #: how many of the first task's newest dead letters to list
     letters: Annotated[int, msgspec.Meta(ge=0, le=LETTERS_SHOWN_MAX)] = 0
     #: list only the dead letter with this id, and its value
     event: _Id = ""
 
 
 class DeadLetterRow(Record, frozen=True):
-    """A dead letter. Reason and value are empty for a member that may not open its route.
+    """A dead letter. Its reason and value are empty for a member that may not decrypt its route.
 
-    :param event: the id of its event, or of the first one
-    :param events: how many it stands for. It is more than one for a batch that cannot be decoded
-    :param at_ms: when it was given up, as Unix time
-    :param attempts: how often it has failed; 0 if it was never delivered
-    :param group: the group of a queue in which it has failed
+    :param event: the id of its event, or of its first event
+    :param events: the number of events that it represents, which is more than one for a batch that cannot be
+        decoded
+    :param at_ms: the Unix time in milliseconds at which it became a dead letter
+    :param attempts: the number of failed attempts; 0 if it was never delivered
+    :param group: for a queue, the group in which it failed
     """
 
     event: _Id
@@ -297,7 +300,7 @@ class QueueDetails(Record, frozen=True):
 
 
 class RunningTask(Record, frozen=True):
-    """The present state of a task."""
+    """The current state of a task."""
 
     name: ElectionName
     task: _Task
@@ -310,15 +313,15 @@ class RunningTask(Record, frozen=True):
 
 
 class RunningTasks(Record, frozen=True):
-    """Those of the requested tasks that the node runs."""
+    """The requested tasks that the node is running."""
 
     tasks: Annotated[list[RunningTask], msgspec.Meta(max_length=TASKS_SHOWN_MAX)]
 
 
 class SyncTask(ChangeRequest, frozen=True):
-    """The query `consumer_sync`: tells the node of a task that a command waits at the voters.
+    """The query `consumer_sync`: notify a task's node that a command is pending at the voters.
 
-    It answers with the last result.
+    The node responds with the last result.
     """
 
     name: ElectionName
@@ -330,22 +333,20 @@ class ChangeDeadLetters(ChangeRequest, frozen=True):
 
     name: ElectionName
     task: _Task
-    #: identifies the request, so that it happens once although it is sent again
+    #: an idempotency key, so that a retried request takes effect only once
     request: Annotated[str, msgspec.Meta(min_length=1, max_length=32)]
     action: Literal["redrive", "discard"]
-    #: the ids of `DeadLetterRow`; None is all
+    #: ids from `DeadLetterRow`; None selects all
     events: Annotated[list[_Id], msgspec.Meta(max_length=LETTERS_NAMED_MAX)] | None = None
 
 
 class ChangedDeadLetters(Record, frozen=True):
-    """How many dead letters were changed, with their events,
-    and how many stay because they cannot be redriven.
-    """
+    """The number of changed dead letters, of their events, and of those that cannot be redriven."""
 
     letters: Count = 0
     events: Count = 0
     unusable: Count = 0
-    #: the same three numbers for the letters that each partition has. The others leave them out
+    #: the same three numbers for the dead letters that every partition holds, which the other fields exclude
     shared: tuple[Count, Count, Count] = (0, 0, 0)
 
 

@@ -20,48 +20,49 @@ __all__ = (
 
 
 class FindContacts(Record, frozen=True):
-    """Asks for the users of routes that the sender owns, and the owners of routes that it uses."""
+    """Requests the users of the routes that the sender owns, and the owners of the routes that it uses."""
 
     owns: Page[RouteName]
     #: as `FORM ADDRESS`
     uses: Page[RouteName]
-    #: leave out the contacts up to this tag
+    #: skip the contacts up to this tag
     after: bytes = b""
 
 
 class Contact(Record, frozen=True):
-    """A contact as a voter introduces it. Identity and grants are verified at each use."""
+    """A contact that a voter introduces. Its identity and grants are verified on every use."""
 
     identity: bytes
     grants: list[bytes]
-    #: which of the routes it owns, and how it uses the others, as `FORM ADDRESS`
+    #: which of the requested routes it owns, and how it uses the others, as `FORM ADDRESS`
     owns: list[str]
     uses: list[str]
 
 
 class ContactPage(Record, frozen=True):
-    """As many contacts as fit into an answer, in the order of their tags."""
+    """As many contacts as fit in one response, ordered by tag."""
 
     contacts: list[Contact]
     #: the `after` of the next page; empty on the last one
     next: bytes
-    #: False if routes were left out, because the sender has no grant for them or names too many
-    #: new ones at once
+    #: False if routes were omitted, because the sender has no grant for them or named too many new ones at
+    #: once
     complete: bool
-    #: whether the voter's clock is wrong. Then it may refuse all heartbeats, and another voter knows more.
+    #: whether the voter's clock is wrong, in which case it may reject all heartbeats and another voter knows
+    #: more
     wrong_clock: bool
 
 
 class FollowOwner(Record, frozen=True):
-    """Asks an owner for its heartbeat. The sender uses its routes, and sends no heartbeats itself."""
+    """Requests an owner's heartbeat. The sender uses the owner's routes, but sends no heartbeats itself."""
 
     uses: Page[RouteName]
-    #: of the sender
+    #: the sender's incarnation
     incarnation: bytes
 
 
 class FollowOwnerResponse(Record, frozen=True):
-    """The last heartbeat of an owner, as far as it concerns the routes that were named."""
+    """An owner's last heartbeat, restricted to the requested routes."""
 
     heartbeat: Heartbeat
     incarnation: bytes

@@ -1,4 +1,4 @@
-"""Calls that read and change the keys of applications in the control log."""
+"""Calls that read and change application keys in the control log."""
 
 from __future__ import annotations
 
@@ -43,26 +43,26 @@ class LogValue(Record, frozen=True):
 
 
 class LogCommand(ChangeRequest, frozen=True):
-    """A change of one key."""
+    """A change to one key."""
 
     #: the name of an `Op`
     op: str
     key: str
-    #: makes a repetition harmless
+    #: an idempotency key, which makes a retry harmless
     id: Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
     value: bytes = b""
-    #: that the key must have, for `COMPARE_AND_SET`
+    #: for `COMPARE_AND_SET`: the version that the key must have
     version: Count = 0
 
 
 class CommitResult(Record, frozen=True):
-    """The index of a change; None if the key had another version."""
+    """The log index of a change, or None if the key had a different version."""
 
     index: Count | None
 
 
 class WatchLog(Record, frozen=True):
-    """Asks for the changes after an index, of the keys that begin with a prefix."""
+    """Requests the changes after an index to the keys with a prefix."""
 
     prefix: str
     after: Count
@@ -77,14 +77,14 @@ class LogChange(Record, frozen=True, array_like=True):
 
 
 class ChangePage(Record, frozen=True):
-    """All changes that were asked for, up to an index."""
+    """All requested changes up to an index."""
 
     changes: list[LogChange]
     upto: Count
 
 
 class ReadSnapshot(Record, frozen=True):
-    """Asks for the keys that begin with a prefix: for the first page, or the one that follows a cursor."""
+    """Requests the keys with a prefix: the first page, or the page after a cursor."""
 
     prefix: str
     cursor: str = ""
@@ -107,7 +107,7 @@ class SnapshotPage(Record, frozen=True):
 
 
 class OwnerUsage(Record, frozen=True):
-    """What the keys of one owner take up."""
+    """The storage that the keys of one owner use."""
 
     owner: str
     size_bytes: Count = msgspec.field(name="bytes")
@@ -115,7 +115,7 @@ class OwnerUsage(Record, frozen=True):
 
 
 class LogUsage(Record, frozen=True):
-    """What applications keep in the log."""
+    """The storage that applications use in the log."""
 
     owners: list[OwnerUsage]
 

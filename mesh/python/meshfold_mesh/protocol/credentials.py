@@ -1,4 +1,4 @@
-"""Calls by which a member gets its keys, grants and login: from the voters, or through a contact."""
+"""Calls with which a member fetches its keys, grants and login from the voters or through a contact."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ __all__ = (
     "ShreddedEpoch",
 )
 
-#: Routes whose keys a node may ask for by name, in one query.
+#: The maximum routes whose keys a node may request by name in one query.
 NAMED_ROUTES_MAX: Final = 512
 
 
 class Challenge(Record, frozen=True):
-    """What a proof of possession for one voter has to sign."""
+    """The challenge that a proof of possession for one voter must sign."""
 
     challenge: bytes
 
@@ -47,25 +47,25 @@ class ProofOfPossession(ChangeRequest, frozen=True):
 
 
 class FetchKeys(ChangeRequest, frozen=True):
-    """Registers the sender as a member, and asks for what its grants entitle it to."""
+    """Registers the sender as a member, and requests everything that its grants entitle it to."""
 
     grants: list[bytes]
-    #: is repeated in the answer
+    #: echoed in the response
     nonce: bytes = b""
     #: whether the sender also wants a new login at the broker
     login: bool = False
-    #: None only if a voter asks itself
+    #: None only if a voter queries itself
     possession: ProofOfPossession | None = None
     #: addresses that the sender uses under a pattern with `*`
     routes: Annotated[list[RouteName], msgspec.Meta(max_length=NAMED_ROUTES_MAX)] = []
 
     def signed_part(self) -> bytes:
-        """What the proof of possession signs."""
+        """The bytes that the proof of possession signs."""
         return msgspec.json.encode((self.nonce, self.grants))
 
 
 class KeyDelivery(Record, frozen=True):
-    """The keys of one member, sealed to it, with the signed policy and voter list that they belong to."""
+    """The keys of one member, encrypted for it, with the signed policy and voter list that they belong to."""
 
     packet: bytes
     policy: bytes
@@ -77,24 +77,24 @@ class MemberKeys(KeyDelivery, frozen=True):
 
     nonce: bytes
     grants: list[bytes]
-    #: empty if none was asked for
+    #: empty unless a login was requested
     login: str
     identity: bytes
-    #: the login that only allows to ask for another one; empty if none was asked for
+    #: a restricted login that only permits requesting a new one; empty unless a login was requested
     narrow: str
     #: identity records
     voters: list[bytes]
 
 
 class RelayKeys(Record, frozen=True):
-    """Asks a contact to fetch the keys of the sender."""
+    """Requests that a contact fetch the sender's keys on its behalf."""
 
     #: record of the sender's newest wrapping key; empty if it is the one in its identity
     wrap: bytes
 
 
 class KeysOf(Record, frozen=True):
-    """Names the member whose keys the sender passes on."""
+    """Names the member whose keys the sender relays."""
 
     identity: bytes
     #: as in `RelayKeys`
@@ -131,7 +131,7 @@ RELAY_KEYS: Final = Call(
     repeatable=True,
     changes_mesh=False,
 )
-#: A voter tells a node that its grants have changed. A node that does not answer finds out later.
+#: A voter notifies a node that its grants have changed. A node that misses this finds out later.
 GRANTED: Final = Call(
     "granted", Empty, Empty, answered_by="node", timeout_s=1.0, repeatable=True, changes_mesh=False
 )

@@ -1,4 +1,4 @@
-"""Calls that tell who is alive, find a member, and compare clocks."""
+"""Calls that list the live members, find a member or route, and compare clocks."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ __all__ = (
 )
 
 
-#: Routes in a `FoundRoute`.
+#: The maximum similar routes in a `FoundRoute`.
 SIMILAR_MAX: Final = 64
 
 _Ms = Annotated[int, msgspec.Meta(ge=-(2**62), le=2**62)]
@@ -35,27 +35,28 @@ class MemberListVersion(Record, frozen=True):
 
     list_id: str
     version: Count
-    #: answer only when there are changes, or after some seconds
+    #: long polling: respond only when there are changes, or after a few seconds
     wait: bool = False
 
 
 class MemberChanges(Record, frozen=True):
-    """The signed changes of the member list since a position."""
+    """The signed changes to the member list since a version."""
 
     changes: bytes
-    #: then the voter may refuse all heartbeats, and another one knows more
+    #: whether the voter's clock is wrong, in which case it may reject all heartbeats and another voter knows
+    #: more
     wrong_clock: bool
 
 
 class FindMember(Record, frozen=True):
-    """Names a member, or a living one by its id in hex."""
+    """Identifies a member by name, or a live member by its id in hex."""
 
     name: str = ""
     id: str = ""
 
 
 class FoundMember(Record, frozen=True):
-    """An identity record, which the asker has to verify; empty if there is no such member."""
+    """An identity record, which the requester must verify. It is empty if there is no such member."""
 
     identity: bytes
     #: as in `MemberChanges`
@@ -69,9 +70,9 @@ class FindRoute(Record, frozen=True):
 
 
 class FoundRoute(Record, frozen=True):
-    """Whether a living node shares the route.
+    """Whether a live node shares the route.
 
-    If not, shared ones that differ in one part, and that the sender may read.
+    If none does, this lists shared routes that differ in one segment and that the sender may read.
     """
 
     is_shared: bool
@@ -84,7 +85,7 @@ class ClockReading(Record, frozen=True):
     """The wall clock of a node."""
 
     now_ms: _Ms
-    #: how far it is ahead of most others; None if it was set since the last comparison
+    #: how far it is ahead of most other nodes; None if the clock was set after the last comparison
     ahead_ms: _Ms | None = 0
 
 

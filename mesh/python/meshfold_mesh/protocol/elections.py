@@ -38,10 +38,10 @@ _Ms = Annotated[int, msgspec.Meta(ge=0, le=2**32)]
 
 
 class Campaign(ChangeRequest, frozen=True):
-    """Asks for the lease of an election."""
+    """Requests the lease of an election."""
 
     name: str
-    #: the same in each request of one candidate, so that a repetition wins the same lease
+    #: the same in every request of one candidate, so that a retry wins the same lease
     claim: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{16}\Z")]
     lease_s: float
 
@@ -50,7 +50,7 @@ class WonLease(Record, frozen=True):
     """A lease, with the times of a `LeaseTiming`."""
 
     token: _Token
-    #: the voter's signature that the candidate won this token
+    #: the voter's signature, which proves that the candidate won this token
     proof: bytes
     lease_ms: _Ms
     keep_alive_ms: _Ms
@@ -58,7 +58,7 @@ class WonLease(Record, frozen=True):
 
 
 class CampaignResult(Record, frozen=True):
-    """The lease that the candidate won. Otherwise who leads, and when to ask again."""
+    """The lease that the candidate won, or else the current leader and when to retry."""
 
     lease: WonLease | None = None
     leader: str = ""
@@ -70,7 +70,7 @@ class HeldLease(ChangeRequest, frozen=True):
 
     name: str
     token: _Token
-    #: tag of the voter that signed the token; if that one was removed, the lease is not extended
+    #: the tag of the voter that signed the token; if that voter was removed, the lease is not extended
     signer: bytes = b""
 
 
@@ -81,7 +81,7 @@ class ResignResponse(Record, frozen=True):
 
 
 class GroupName(Record, frozen=True):
-    """Names an election. `GROUP_LEADER` also takes `control`, the group of the voters."""
+    """Names an election. `GROUP_LEADER` also accepts `control`, the voters' Raft group."""
 
     name: str
 
@@ -93,7 +93,7 @@ class StepDown(ChangeRequest, frozen=True):
 
 
 class Leader(Record, frozen=True):
-    """The leader of an election, with its id in hex. The name is None if nobody leads."""
+    """The leader of an election, with its id in hex. The name is None if there is no leader."""
 
     name: str | None = None
     id: str = ""
@@ -101,7 +101,7 @@ class Leader(Record, frozen=True):
 
 
 class GroupRow(Record, frozen=True, omit_defaults=True):
-    """Who leads the control log or an election."""
+    """The leader of the control log or of an election."""
 
     group: str
     kind: Literal["log", "election"]
@@ -113,7 +113,7 @@ class GroupRow(Record, frozen=True, omit_defaults=True):
 
 
 class CandidateReport(ChangeRequest, frozen=True):
-    """Says that the sender is a candidate for a consumer."""
+    """Reports that the sender is a candidate for a consumer."""
 
     consumer: str
     #: how long the sender counts as a candidate; 0 when it leaves
@@ -122,7 +122,7 @@ class CandidateReport(ChangeRequest, frozen=True):
 
 
 class CandidateReports(Record, frozen=True):
-    """The last report of each candidate of a consumer, by name of its node."""
+    """The last report of each candidate for a consumer, by node name."""
 
     reports: dict[str, bytes]
 
@@ -173,7 +173,7 @@ GROUP_LEADER: Final = Call(
     repeatable=True,
     changes_mesh=False,
 )
-#: The answer has the leader that stepped down. A repetition would make its successor step down, too.
+#: The response names the leader that stepped down. A retry would make its successor step down, too.
 GROUP_STEP_DOWN: Final = Call(
     "group_step_down",
     StepDown,

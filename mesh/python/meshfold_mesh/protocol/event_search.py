@@ -1,5 +1,6 @@
-"""The search for retained events on all nodes: by route, trace or correlation id,
-and for the effects of an event.
+"""The messages that search all nodes for retained events.
+
+A search selects by route, trace id or correlation id, or finds the effects of an event.
 """
 
 from __future__ import annotations
@@ -19,13 +20,14 @@ _EventIds = Annotated[list[_EventId], msgspec.Meta(max_length=EVENTS_MAX)]
 
 
 class FindEvents(Record, frozen=True):
-    """Asks for the newest retained events that fit, on the routes whose metadata the sender may read."""
+    """Requests the newest matching retained events on the routes whose metadata the sender may read."""
 
     route: Name | None = None
     #: in hex
     trace: Name | None = None
     correlation: Annotated[str, msgspec.Meta(max_length=4096)] | None = None
-    #: instead of those: the events that have one of these as a parent, or as the beginning of their causes
+    #: an alternative to the filters above: the events that have one of these as a parent or as their root
+    #: cause
     caused_by: _EventIds = []
     limit: Annotated[int, msgspec.Meta(ge=1, le=EVENTS_MAX)] = EVENTS_MAX
 
@@ -39,33 +41,33 @@ class FoundEvent(Record, frozen=True):
     node: Name
     task: Name | None
     operator: Name | None
-    #: ns since 1970
+    #: Unix time in nanoseconds
     time: Int64
-    #: those of `caused_by` that are its parents
+    #: the events in `caused_by` that are its parents
     parents: _EventIds
 
 
 class FoundEvents(Record, frozen=True):
-    """The events of one node, in the order of their times."""
+    """The matching events of one node, ordered by time."""
 
     events: Annotated[list[FoundEvent], msgspec.Meta(max_length=EVENTS_MAX)]
-    #: whether older ones were left out
+    #: whether older events were omitted
     more: bool
 
 
 class FoundLineage(Record, frozen=True):
-    """What `NodeDiagnostics.find_lineage` returns."""
+    """The result of `NodeDiagnostics.find_lineage`."""
 
-    #: each with its causes, in the order of their times
+    #: the matching events, each with its causes, ordered by time
     events: list[Cause]
-    #: whether older ones were left out
+    #: whether older events were omitted
     more: bool
-    #: the nodes that did not answer, each with the reason
+    #: the nodes that did not respond, each with the reason
     silent: list[str]
 
 
 class Effect(Record, frozen=True, kw_only=True):
-    """An event with what it has caused. `NodeDiagnostics.effects` returns it."""
+    """An event and the tree of events that it caused, as `NodeDiagnostics.effects` returns it."""
 
     event: str
     #: as in `Cause`
@@ -75,11 +77,11 @@ class Effect(Record, frozen=True, kw_only=True):
     operator: str | None
     time: int | None
     effects: list[Effect]
-    #: False if the event above it in the tree is not its parent,
-    #: because those in between are no longer retained
+    #: False if the event above it in the tree is an indirect ancestor, because the events in between are no
+    #: longer retained
     direct: bool = True
-    #: at the root: whether effects were left out because there are too many,
-    #: and the nodes that did not answer
+    #: set on the root: whether effects were omitted because there are too many, and the nodes that did not
+    #: respond
     truncated: bool = False
     silent: list[str] = []
 

@@ -1,6 +1,6 @@
-"""The types of the numbers and texts in reports.
+"""The bounded number and string types that reports use.
 
-A member may lie, so each has bounds, within which no sum or quotient fails.
+A member can send false values, so each type has bounds within which no sum or quotient fails.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ __all__ = (
 INT64_MAX: Final = 2**63 - 1
 TEXT_CHARS_MAX: Final = 4096
 
-#: A whole number. It may be negative, because some are differences of what two nodes have counted.
+#: An integer. It may be negative, because some values are differences between the counts of two nodes.
 Int64 = Annotated[int, msgspec.Meta(ge=-INT64_MAX - 1, le=INT64_MAX)]
 #: A rate or a duration.
 Measure = Annotated[float, msgspec.Meta(ge=0, le=1e18)]
-#: Of a node, a route, a task or a reason.
+#: The name of a node, a route, a task or a reason.
 Name = Annotated[str, msgspec.Meta(max_length=1024)]
-#: The name of an election, a consumer or a task. Its characters are limited,
-#: so that a member cannot hide a sentence in it.
+#: The name of an election, a consumer or a task. The character set is restricted, so that a member cannot
+#: inject a sentence into messages.
 ElectionName = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9._/-]{1,128}\Z")]
 _VERSION_CHARS: Final = r"A-Za-z0-9_.:+!~/@-"
 _VERSION_CHARS_MAX: Final = 96
-#: A version, or the name of an app. It is one word, for the same reason.
+#: A version or the name of an app. It is a single word, for the same reason.
 VersionText = Annotated[str, msgspec.Meta(pattern=rf"\A[{_VERSION_CHARS}]{{0,{_VERSION_CHARS_MAX}}}\Z")]
 Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
 Counts = Annotated[dict[Name, Int64], msgspec.Meta(max_length=256)]
@@ -51,6 +51,6 @@ def as_version_text(text: str) -> str:
 def clamp(number: int) -> int:
     """Return the nearest `Int64`.
 
-    Otherwise a producer that claims huge counters would spoil the reports of its readers.
+    Without this, a producer that claims huge counters would make the reports of its readers invalid.
     """
     return max(-INT64_MAX, min(number, INT64_MAX))

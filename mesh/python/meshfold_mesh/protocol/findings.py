@@ -1,4 +1,7 @@
-"""`findings`: from the reports of nodes to their problems. Nothing else decides what a problem is."""
+"""Derives problems from the reports of nodes.
+
+This module is the only place that decides what counts as a problem.
+"""
 
 from __future__ import annotations
 
@@ -24,27 +27,32 @@ __all__ = ("DISK_BYTES_MIN", "backlog_problems", "bridge_problem", "findings")
 DISK_BYTES_MIN: Final = 256 * 1024 * 1024
 #: Heartbeats are sent every half second, so this allows for five lost ones.
 ECHO_S_MAX: Final = 3.0
-#: An event loop that is later than this endangers leases.
+#: An event loop delay above this endangers leases.
 DELAY_MS_MAX: Final = 500
 #: Seconds after which an election with candidates and no leader is a problem.
 LEADERLESS_S: Final = 5.0
 #: A bridge is stuck if it has pending events and sent none for this long.
 STALL_S_MAX: Final = 5.0
-#: A reader is behind if its waiting events would take longer than this at its rate.
+#: A reader is lagging if its pending events would take longer than this at its current rate.
 BACKLOG_S_MAX: Final = 10
-#: A queue inside a node is a backlog if it has more events than this, and more than arrive in a second.
+#: A queue inside a node has a backlog if it holds more events than this, and more than arrive in one second.
 WAITING_MAX: Final = 10
 DAY_MS: Final = 86_400_000
-#: For each kind in `Report.expires_ms`: its name, so many days before its end it should have been renewed,
-#: and what to do then.
+#: For each kind in `Report.expires_ms`: its display name, how many days before expiry it should have been
+#: renewed, and the advice.
 _OVERDUE: Final = {
-    "issuer": ("the validity of the issuers", 45, "start the voters that are away, and check their clocks"),
-    "identity": ("its identity", 45, "check that it reaches a voter"),
+    "issuer": (
+        "the validity of the issuers",
+        45,
+        "start the voters that are offline, and check their clocks",
+    ),
+    "identity": ("its identity", 45, "check that it can reach a voter"),
     "join_token": ("the last token of a fleet", 7, "if more nodes are to join, run `meshfold invite` again"),
 }
-#: Nodes that a problem names for each version.
+#: The maximum nodes that a problem lists for each version.
 NAMES_MAX: Final = 5
-#: The kinds that a node may list. It must not pass its words off as a conclusion of the asker.
+#: The kinds that a node may report. A node must not be able to present its own text as a conclusion of the
+#: requester.
 _LISTED_KINDS: Final = frozenset(
     (
         ProblemKind.NODE,
@@ -65,14 +73,13 @@ _LISTED_KINDS: Final = frozenset(
 def findings(
     reports: Mapping[str, Report], silent: Iterable[str] = (), voters: Collection[str] | None = None
 ) -> list[Problem]:
-    """Return the problems that some reports show, each once:
-    errors first, and then in the order of their texts.
+    """Return the distinct problems in the reports, errors first and then sorted by text.
 
-    :param reports: by the name of their node
-    :param silent: the nodes that did not answer, each as its name, a colon and the reason
-    :param voters: the names of the voters, from their signed identities. Only they may speak of other nodes.
-        None if these are the reports of one's own nodes: then they are believed, and nothing is concluded
-        about the rest of the mesh
+    :param reports: the reports by node name
+    :param silent: the nodes that did not respond, each as its name, a colon and the reason
+    :param voters: the voters' names, taken from their signed identities. Only voters may report problems of
+        other nodes. Pass None for the reports of your own nodes: they are then trusted, and no conclusions
+        are drawn about the rest of the mesh
     """
     problems = [
         Problem(ProblemKind.UNANSWERED, text.partition(":")[0], "", f"no response from {text}")
@@ -97,9 +104,9 @@ def findings(
 
 
 def _distinct(problems: list[Problem]) -> Iterator[Problem]:
-    """Yield each problem once, as an error if any report says so.
+    """Yield each problem once, as an error if any report rates it as one.
 
-    Those that would read the same get their subjects.
+    If several problems have the same text, their subjects are appended.
     """
     unique: dict[tuple[str, str], Problem] = {}
     for problem in problems:
@@ -115,15 +122,18 @@ def _distinct(problems: list[Problem]) -> Iterator[Problem]:
 
 
 def _listed(problem: Problem, sender: str, answering: Collection[str], *, believed: bool) -> Problem:
-    """Return a problem of a report as the asker should see it."""
+    """Return a reported problem in the form that the requester should see."""
     if problem.kind not in _LISTED_KINDS:
         problem = structs.replace(problem, kind=ProblemKind.NODE)
     if not believed:
-        # It may be false, so it stands under the name of its sender.
+        # The text may be false, so attribute it to its sender.
         text = f"{sender}: {problem.text.removeprefix(f'{sender}: ')}"
         return structs.replace(problem, node=sender, text=text)
     if problem.kind == ProblemKind.SILENT and problem.node != sender and problem.node in answering:
-        text = f"{sender} gets no heartbeats from {problem.node}, although {problem.node} answers"
+        text = (
+            f"{sender} receives no heartbeats from {problem.node},"
+            f" although {problem.node} responds to queries"
+        )
         return structs.replace(
             problem, text=text, fix="unless it has just started, check the network between them"
         )
@@ -131,7 +141,7 @@ def _listed(problem: Problem, sender: str, answering: Collection[str], *, believ
 
 
 def _of_connection(report: Report) -> Iterator[Problem]:
-    """A connection alone is not enough: the node's own heartbeats must come back through the broker."""
+    """Yield connection problems. A node is healthy only if its own heartbeats return through the broker."""
     name = report.name
     if not report.grants:
         yield Problem(
@@ -140,7 +150,12 @@ def _of_connection(report: Report) -> Iterator[Problem]:
     if not report.connected:
         yield Problem(ProblemKind.BROKER, name, "", f"{name}: not connected to the broker")
     if report.echo_age_s is None:
-        yield Problem(ProblemKind.PROGRESS, name, "", f"{name}: none of its heartbeats came back yet")
+        yield Problem(
+            ProblemKind.PROGRESS,
+            name,
+            "",
+            f"{name}: none of its heartbeats has come back through the broker yet",
+        )
     elif report.echo_age_s > ECHO_S_MAX:
         text = f"{name}: its last heartbeat came back {report.echo_age_s:.1f} s ago"
         yield Problem(ProblemKind.PROGRESS, name, "", text, "check the broker, and the load of the node")
@@ -149,11 +164,13 @@ def _of_connection(report: Report) -> Iterator[Problem]:
 def _of_machine(report: Report) -> Iterator[Problem]:
     name = report.name
     if report.disk is not None and report.disk.free < DISK_BYTES_MIN:
-        text = f"{name} has {report.disk.free // 2**20} MiB left for its state"
-        yield Problem(ProblemKind.DISK, name, "", text, "free some space")
+        text = f"{name} has {report.disk.free // 2**20} MiB of disk space left for its state"
+        yield Problem(ProblemKind.DISK, name, "", text, "free some disk space")
     if report.delay_ms > DELAY_MS_MAX:
         text = f"the event loop of {name} was {report.delay_ms} ms late"
-        fix = "move calls that block to a thread, run apps outside the voters, or relieve the machine"
+        fix = (
+            "move blocking calls to a thread, run apps outside the voters, or reduce the load on the machine"
+        )
         yield Problem(ProblemKind.LOAD, name, "", text, fix, "warning")
 
 
@@ -164,12 +181,12 @@ def _of_credentials(report: Report) -> Iterator[Problem]:
             continue
         left_ms = report.expires_ms[kind] - report.now_ms
         if left_ms < days * DAY_MS:
-            when = f"ends in less than {left_ms // DAY_MS + 1} days" if left_ms >= 0 else "has ended"
+            when = f"expires in less than {left_ms // DAY_MS + 1} days" if left_ms >= 0 else "has expired"
             yield Problem(ProblemKind.EXPIRING, name, kind, f"{name}: {what} {when}", fix, "warning")
 
 
 def _of_link(name: str, link: LinkSummary) -> Iterator[Problem]:
-    """A site may be away for as long as the rules say: its events wait."""
+    """Yield the problems of a link. A site may be offline for as long as the rules allow."""
     start = f"{name}: the link to {link.site}"
     fix = f"see `meshfold link show {link.site}`"
     waiting = link.outgoing.backlog + link.incoming.backlog
@@ -177,19 +194,19 @@ def _of_link(name: str, link: LinkSummary) -> Iterator[Problem]:
         if link.state == "waiting" and link.reason:
             yield Problem(ProblemKind.LINK, name, link.site, f"{start} has never worked: {link.reason}", fix)
         elif link.overdue_s:
-            text = f"{start} has heard nothing for {duration_text(int(link.silent_s) * 1000)}"
-            text += f", and {waiting} events wait" if waiting else ""
+            text = f"{start} has received nothing for {duration_text(int(link.silent_s) * 1000)}"
+            text += f", and {waiting} events are waiting" if waiting else ""
             text += f" ({link.reason})" if link.reason else ""
-            fix = "check that site and its line, or raise `offline_max` in rules.toml"
+            fix = "check that site and its network connection, or raise `offline_max` in rules.toml"
             yield Problem(ProblemKind.LINK, name, link.site, text, fix)
     elif link.state == "lagging":
-        text = f"{start} is lagging: {waiting} events wait"
+        text = f"{start} is lagging: {waiting} events are waiting"
         yield Problem(ProblemKind.LINK, name, link.site, text, fix, "warning")
     elif link.state != "current":
         text = f"{start} is {link.state}" + (f": {link.reason}" if link.reason else "")
         yield Problem(ProblemKind.LINK, name, link.site, text, fix)
     if missed := link.outgoing.missed + link.incoming.missed:
-        text = f"{start} has given up {missed} events"
+        text = f"{start} has dropped {missed} events"
         yield Problem(ProblemKind.LINK, name, f"{link.site} missed", text, fix, "warning")
 
 
@@ -209,7 +226,7 @@ def _of_dead_letters(report: Report) -> Iterator[Problem]:
 
 
 def _of_losses(report: Report) -> Iterator[Problem]:
-    """These counters never fall, so they give warnings."""
+    """Yield warnings, not errors, because these counters never decrease."""
     name = report.name
     if report.failures:
         text = f"exceptions in observers or operators since the start: {report.failures} at {name}"
@@ -231,20 +248,20 @@ def _of_losses(report: Report) -> Iterator[Problem]:
             )
         if late := counters["late"]:
             text = f"{name}: {task}: events dropped as late since the consumer was first declared: {late}"
-            fix = "to take such events, allow more `idle`, `out_of_orderness` or `grace`"
+            fix = "to accept such events, increase `idle`, `out_of_orderness` or `grace`"
             yield Problem(ProblemKind.TASKS, name, f"{task} late", text, fix, "warning")
     spans = Counter(report.spans)
-    fates = {"not taken by the receiver": spans["failed"], "dropped": spans["dropped"]}
+    fates = {"not accepted by the collector": spans["failed"], "dropped": spans["dropped"]}
     if lost := ", ".join(f"{count} {fate}" for fate, count in fates.items() if count):
-        fix = "sample less with OTEL_TRACES_SAMPLER"
-        # A node that exported nothing and failed at nothing may have no receiver: its own buffer was full.
+        fix = "lower the sampling rate with OTEL_TRACES_SAMPLER"
+        # A node with neither exports nor failures may have no collector at all; only its own buffer was full.
         if spans["failed"] or spans["exported"]:
-            fix = f"check the receiver of traces, or {fix}"
+            fix = f"check the trace collector, or {fix}"
         yield Problem(ProblemKind.SPANS, name, "", f"{name}: spans were lost: {lost}", fix, "warning")
 
 
 def _of_versions(reports: Mapping[str, Report]) -> Iterator[Problem]:
-    """Differences are warnings, because every upgrade has them for a while."""
+    """Yield version differences as warnings, because every rolling upgrade has them for a while."""
     programs: dict[str, dict[str, list[str]]] = {}
     for name, report in sorted(reports.items()):
         programs.setdefault("Meshfold", {}).setdefault(report.version, []).append(name)
@@ -265,16 +282,16 @@ def _some(names: list[str]) -> str:
 def _of_voters(reports: Mapping[str, Report], voters: Collection[str]) -> Iterator[Problem]:
     answering = responding_voters(reports, voters)
     if not answering:
-        yield Problem(ProblemKind.VOTERS, "", GROUP, "no voter of the control log answers")
+        yield Problem(ProblemKind.VOTERS, "", GROUP, "no voter of the control log responds")
         return
     for name in sorted(set(voters) - set(answering)):
-        yield Problem(ProblemKind.VOTERS, name, GROUP, f"voter {name} does not answer")
+        yield Problem(ProblemKind.VOTERS, name, GROUP, f"voter {name} does not respond")
     leader = control_of(groups_of(reports, voters)).leader
     if leader is None:
-        text = f"{GROUP} has no leader: {len(answering)} of {len(voters)} voters answer"
+        text = f"{GROUP} has no leader: {len(answering)} of {len(voters)} voters respond"
         yield Problem(ProblemKind.VOTERS, "", GROUP, text)
     elif not any(voter.has_elections for voter in answering.values()):
-        text = f"the leaders of elections are unknown: no majority answered {leader} in time"
+        text = f"the leaders of elections are unknown: no majority responded to {leader} in time"
         yield Problem(ProblemKind.VOTERS, leader, "elections", text, "try again")
 
 
@@ -292,7 +309,7 @@ def _of_elections(
                     name,
                     group.group,
                     text,
-                    "check that the voters run and are not overloaded",
+                    "check that the voters are running and are not overloaded",
                 )
     taken = {group.group for group in groups}
     for voter in responding_voters(reports, voters).values():
@@ -302,7 +319,7 @@ def _of_elections(
 
 
 def _idle_task(saved: SavedTask, reports: Mapping[str, Report], *, all_answered: bool) -> Problem:
-    """Removing the state is advised only if no node can still want it."""
+    """Return the problem of an idle task. It advises deleting the state only if no node can still need it."""
     consumer = saved.task.rpartition("/")[0]
     if declaring := ", ".join(name for name, report in reports.items() if consumer in report.declares):
         text = f"no node is known to run {saved.task}, which is declared by {declaring}"
@@ -318,17 +335,18 @@ def _idle_task(saved: SavedTask, reports: Mapping[str, Report], *, all_answered:
         " start a node that declares the consumer"
     )
     fix = (
-        "only if the consumer has ended for good, remove its state:"
+        "only if the consumer is no longer needed, remove its state:"
         f" `meshfold route purge {saved.changelog} --yes`"
     )
     return Problem(ProblemKind.IDLE_TASK, "", saved.task, text, fix if all_answered else "")
 
 
-# The rows of routes do not fit a report. So their node applies the following to them, and lists the result.
+# Route rows are too large for a report, so each node applies the following functions to its own rows and
+# reports the results.
 
 
 def bridge_problem(node: str, subject: str, state: str, stalled_s: float) -> Problem | None:
-    """Return the problem of a bridge that has failed, or is stuck.
+    """Return the problem of a bridge that has failed or is stuck, if any.
 
     :param subject: its name, such as `bridge out edge/host/cpu`
     """
@@ -341,25 +359,30 @@ def bridge_problem(node: str, subject: str, state: str, stalled_s: float) -> Pro
             ProblemKind.BRIDGE,
             node,
             subject,
-            f"{node}: {subject}: events wait, none left for {stalled_s:.1f} s",
+            f"{node}: {subject}: events are waiting, but none was sent for {stalled_s:.1f} s",
         )
     return None
 
 
 def backlog_problems(node: str, rows: Rows) -> list[Problem]:
-    """Return warnings for the routes of a node whose events wait, and move slowly or not at all."""
+    """Return warnings for a node's routes whose pending events drain slowly or not at all."""
     texts: dict[str, str] = {}
     for row in rows.flow:
         if not row.ended and row.pending > BACKLOG_S_MAX * max(1, row.rate_hz):
-            texts[f"{row.pending} events of {row.route} wait for {node}, which gets {row.rate_hz:.1f}/s"] = (
-                row.route
-            )
+            texts[
+                (
+                    f"{row.pending} events of {row.route} are waiting for {node},"
+                    f" which receives {row.rate_hz:.1f}/s"
+                )
+            ] = row.route
         if row.lag_s > BACKLOG_S_MAX or row.lag_unknown:
             texts[f"{reader_of(row)} reads {row.route} {lag_text(row)}"] = row.route
     texts |= {backlog.text: backlog.route for backlog in backlogs_of({node: rows})}
     rates = {row.route: row.rate_hz for row in rows.flow}
     for queue in rows.queues:
         if queue.waiting > max(WAITING_MAX, rates.get(queue.route, 0)):
-            texts[f"{queue.waiting} events of {queue.route} wait in a {queue.kind} of {node}"] = queue.route
+            texts[f"{queue.waiting} events of {queue.route} are waiting in a {queue.kind} of {node}"] = (
+                queue.route
+            )
     fix = "see `meshfold top --sort lag`"
     return [Problem(ProblemKind.BACKLOG, node, route, text, fix, "warning") for text, route in texts.items()]

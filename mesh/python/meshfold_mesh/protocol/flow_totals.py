@@ -1,4 +1,7 @@
-"""The sums of the accounting. Whatever shows figures of several rows gets them from here."""
+"""Aggregates the rows of the flow accounting.
+
+Everything that displays totals over several rows computes them here.
+"""
 
 from __future__ import annotations
 
@@ -27,16 +30,16 @@ __all__ = (
     "totals_of",
 )
 
-#: The sections of rows from which an audit is made.
+#: The row sections that an audit needs.
 ACCOUNTING: Final = ("flow", "queues", "outboxes")
-#: A reader of the store that is fewer seconds behind counts as up to date.
+#: A reader of the store with fewer seconds of lag counts as up to date.
 LAG_S_MIN: Final = 2.0
 #: Reasons for which a reader skips events on purpose. Such events do not count as lost.
 SKIPPED: Final = ("coalesced", "sampled")
 
 
 class Traffic(Record, frozen=True, kw_only=True):
-    """What arrives on some routes."""
+    """The incoming traffic on a set of routes."""
 
     routes: Int64 = 0
     rate_hz: Measure = 0.0
@@ -46,20 +49,20 @@ class Traffic(Record, frozen=True, kw_only=True):
 
 
 class FlowTotals(Traffic, frozen=True, kw_only=True):
-    """The sums of one reader. Their size depends on the number of producers, not of routes."""
+    """The totals of one reader. Their size depends on the number of producers, not of routes."""
 
     lost: Int64 = 0
     unknown_tail: Int64 = 0
     unexplained: Int64 = 0
-    #: by the name of each producer that runs
+    #: by name, for each running producer
     producers: dict[Name, Traffic] = {}
 
 
 class ReaderTotals(Record, frozen=True, kw_only=True):
-    """What one reader has got of one route, from all its producers. See `FlowRow`."""
+    """The totals of one reader for one route, across all its producers. See `FlowRow`."""
 
     route: str
-    #: None stands for a shared route that nobody reads
+    #: None for a shared route that has no reader
     reader: str | None
     published: int = 0
     offered: int = 0
@@ -68,24 +71,24 @@ class ReaderTotals(Record, frozen=True, kw_only=True):
     unexplained: int = 0
     unknown_tail: int = 0
     rate_hz: float = 0.0
-    #: by reason. The drops of queues inside the node are included, as `REASON (KIND)`
+    #: by reason, including the drops of queues inside the node as `REASON (KIND)`
     dropped: dict[str, int] = {}
-    #: the same without what was skipped on purpose or came later, and their sum
+    #: the same without events that were skipped on purpose or fetched later, and their sum
     losses: dict[str, int] = {}
     lost: int = 0
     latency_ms: dict[str, float] = {}
     credit: int | None = None
-    #: `pending`, and the events that wait inside the node
+    #: `pending` plus the events that are queued inside the node
     lag: int = 0
     refetched: int = 0
     lag_s: float = 0.0
     lag_unknown: bool = False
-    #: the names of those that run
+    #: the names of the running producers
     producers: list[str] = []
 
 
 class OutboxBacklog(Record, frozen=True):
-    """Batches in the outbox of a node that the broker has not stored yet. No reader knows of their events."""
+    """Batches in a node's outbox that the broker has not stored yet, so that no reader knows about them."""
 
     route: str
     batches: int
@@ -93,21 +96,21 @@ class OutboxBacklog(Record, frozen=True):
 
     @property
     def text(self) -> str:
-        """A sentence about it."""
-        return f"{self.batches} batches of {self.route} still wait in the outbox of {self.node}"
+        """A sentence that describes the backlog."""
+        return f"{self.batches} batches of {self.route} are still waiting in the outbox of {self.node}"
 
 
 class FlowAudit(Record, frozen=True):
-    """The accounting of every route at every reader. `NodeDiagnostics.audit_flow` returns it."""
+    """The flow accounting of every route at every reader, as `NodeDiagnostics.audit_flow` returns it."""
 
-    #: a row for each reader and each incarnation of a producer, by route
+    #: one row per reader and producer run, ordered by route
     routes: list[FlowRow]
     #: the readers inside the nodes that have dropped events or have a backlog
     local: list[QueueRow]
     outboxes: list[OutboxBacklog]
     #: the number of events for which `offered = delivered + dropped + pending` does not hold
     unexplained: int
-    #: the nodes that did not answer, each as its name, a colon and the reason
+    #: the nodes that did not respond, each as its name, a colon and the reason
     silent: list[str]
 
 
@@ -141,9 +144,9 @@ def reader_of(row: FlowRow | QueueRow) -> str:
 
 
 def lag_text(row: FlowRow | ReaderTotals | Traffic) -> str:
-    """Return how far a reader of the store is behind, such as `19 min behind`.
+    """Return the lag of a reader of the store, such as `19 min behind`.
 
-    The text is empty if it is up to date.
+    The string is empty if the reader is up to date.
     """
     if row.lag_unknown:
         return "an unknown time behind"
@@ -151,9 +154,9 @@ def lag_text(row: FlowRow | ReaderTotals | Traffic) -> str:
 
 
 def refetched_text(row: FlowRow | ReaderTotals) -> str:
-    """Return a text such as `, of which 2 came later`.
+    """Return a suffix such as `, of which 2 came later`.
 
-    It counts dropped events that were then fetched as latest values.
+    It counts dropped events that were later fetched as latest values.
     """
     return f", of which {row.refetched} came later" if row.refetched else ""
 
@@ -163,8 +166,8 @@ def readings_of(
 ) -> list[ReaderTotals]:
     """Add up the rows of each route and reader.
 
-    :param queues: they count for a reader that has rows in `flow`
-    :param by_task: whether a task is a reader of its own. Otherwise it counts for its node
+    :param queues: queue rows, which are added to the readers that have rows in `flow`
+    :param by_task: whether each task counts as a separate reader, instead of as part of its node
     """
 
     def key(row: FlowRow | QueueRow) -> tuple[str, str]:
@@ -208,9 +211,10 @@ def _reading(reader: str, flow: Sequence[FlowRow], queues: Sequence[QueueRow]) -
 def totals_of(flow: Sequence[FlowRow], queues: Sequence[QueueRow] = ()) -> FlowTotals:
     """Add up the rows of one reader.
 
-    It measures the rate of a whole route, so the running producers get equal shares.
+    A reader measures only the rate of a whole route, so that rate is divided equally among the running
+    producers.
 
-    :param queues: their backlogs and losses are added
+    :param queues: queue rows, whose backlogs and losses are added
     """
     rates = {row.route: row.rate_hz for row in flow}
     running = _by_running_producer(flow)

@@ -29,7 +29,7 @@ __all__ = (
     "ShowGrant",
 )
 
-#: Why a node has a grant.
+#: The reason why a node has a grant.
 GrantSource = Literal["invitation", "rules", "temporary"]
 
 
@@ -45,25 +45,25 @@ class GrantRow(Record, frozen=True):
     """A grant in a listing."""
 
     id: str
-    #: name of its holder, or the beginning of its key
+    #: the holder's name, or a prefix of its key
     subject: str
     capabilities: Annotated[list[CapabilityRow], msgspec.Meta(min_length=1)]
     not_before_ms: int
     not_after_ms: int
     revoked: bool
     source: GrantSource
-    #: when the right ends; None if it has no end. The voters renew the grant until then
+    #: when the permission expires, or None if it never does. The voters renew the grant until then
     ends_ms: int | None
 
 
 class GrantList(Record, frozen=True):
-    """The grants that the asker holds or administers."""
+    """The grants that the requester holds or administers."""
 
     grants: list[GrantRow]
 
 
 class ShowGrant(Record, frozen=True):
-    """Names a grant by its id, or the beginning of it."""
+    """Identifies a grant by its id or a prefix of the id."""
 
     id: str
 
@@ -82,13 +82,13 @@ class GrantLink(Record, frozen=True):
     not_before_ms: int
     not_after_ms: int
     policy_epoch: int
-    #: links that may follow
+    #: the number of further delegations that are allowed
     depth_left: int
     capabilities: list[LinkCapability]
 
 
 class GrantDetails(Record, frozen=True):
-    """A grant link by link."""
+    """A grant with every link of its delegation chain."""
 
     id: str
     revoked: bool
@@ -99,12 +99,12 @@ class IssueGrant(ChangeRequest, frozen=True):
     """A grant that an issuer has signed."""
 
     grant: bytes
-    #: begin a new key epoch first, so that it opens nothing that was published before
+    #: rotate the key first, so that the grant decrypts nothing that was published earlier
     fresh: bool = False
 
 
 class KeyAccess(Record, frozen=True):
-    """Since when the keys of a pattern open events; 0 is from the beginning."""
+    """The time from which the keys of a pattern decrypt events; 0 means all events."""
 
     pattern: str
     since_ms: int
@@ -121,7 +121,7 @@ class GrantIssued(Record, frozen=True):
 
 
 class RevokeGrant(ChangeRequest, frozen=True):
-    """Names a grant by its whole id."""
+    """Identifies a grant by its full id."""
 
     id: str
 

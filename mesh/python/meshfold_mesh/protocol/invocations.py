@@ -1,6 +1,6 @@
-"""The command that carries the calls of applications (`Node.call`).
+"""The command that carries application calls (`Node.call`).
 
-Their values travel in it, encoded by their schemas.
+It contains their values, encoded with their schemas.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from meshfold_mesh.protocol.raised_errors import RaisedError
 
 __all__ = ("INVOKE", "TIMEOUT_S_MAX", "InvocationOutcome", "InvocationRequest", "TypedValue")
 
-#: The longest time that a call may take.
+#: The maximum timeout of a call.
 TIMEOUT_S_MAX: Final = 3600.0
 
 _Milliseconds = Annotated[int, msgspec.Meta(ge=-(2**62), le=2**62)]
@@ -31,12 +31,12 @@ class TypedValue(Record, frozen=True, omit_defaults=True):
 
 
 class InvocationRequest(Record, frozen=True, omit_defaults=True):
-    """Asks a node to run the function that serves an address."""
+    """Requests that a node run the function that serves an address."""
 
     address: RouteName
     request: TypedValue
-    #: how long the caller still waits, and until when by the server's wall clock,
-    #: as far as the caller knows that
+    #: the caller's remaining timeout, and its deadline on the server's wall clock as far as the caller can
+    #: estimate it
     left_s: Annotated[float, msgspec.Meta(ge=0, le=TIMEOUT_S_MAX)]
     deadline_ms: _Milliseconds
     #: the caller's span, as in the W3C header
@@ -44,9 +44,10 @@ class InvocationRequest(Record, frozen=True, omit_defaults=True):
 
 
 class InvocationOutcome(Record, frozen=True, omit_defaults=True):
-    """What became of a call.
+    """The outcome of a call.
 
-    Only after `not_served`, `busy` and `late` may it be sent again: the function has not run.
+    A call may be retried only after `not_served`, `busy` or `late`, because only then did the function not
+    run.
     """
 
     state: Literal["answered", "raised", "cancelled", "not_served", "busy", "late"]

@@ -33,7 +33,7 @@ class EpochRow(Record, frozen=True):
     #: an address, or a prefix that ends in `>`
     node: str
     epoch: int
-    #: of the nodes from the root down to this one
+    #: the epochs of the tree nodes from the root down to this one
     epochs: list[int]
     since_ms: int
     policy_epoch: int
@@ -42,12 +42,12 @@ class EpochRow(Record, frozen=True):
 
 
 class EpochList(Record, frozen=True):
-    """The nodes of the key tree whose epoch was ever raised; of shreddable routes also the former epochs."""
+    """The nodes of the key tree that were ever rotated, with the former epochs of shreddable routes."""
 
     epochs: list[EpochRow]
     policy_epoch: int
     suite: int
-    #: when the root of the key tree is rotated for its age, in ms since 1970
+    #: when the root of the key tree is due for rotation, as Unix time in milliseconds
     next_rotation_ms: int
 
 
@@ -63,7 +63,7 @@ class Rotation(Record, frozen=True):
     node: str
     epoch: int
     since_ms: int
-    #: key packets that were sent for it
+    #: the number of key packets that were sent for it
     packets: int
 
 
@@ -81,9 +81,7 @@ class ShredKey(ChangeRequest, frozen=True):
 
 
 class Shredding(Record, frozen=True):
-    """A shredded epoch, with the names of the grantees that have erased it,
-    and of those that have not said so.
-    """
+    """A shredded epoch, with the grantees that have confirmed its erasure and those that have not."""
 
     route: str
     epoch: int
@@ -92,19 +90,19 @@ class Shredding(Record, frozen=True):
 
 
 class FetchEarlierKey(Record, frozen=True):
-    """Names the address of a route, and the key epochs that a frame of it has."""
+    """Names the address of a route, and the key epochs of one of its frames."""
 
     route: str
     epochs: Annotated[tuple[Annotated[int, Meta(ge=0, le=65_535)], ...], Meta(min_length=7, max_length=7)]
-    #: whether the key of the payloads is needed besides that of the metadata
+    #: whether the payload key is needed in addition to the metadata key
     payloads: bool
 
 
 class EarlierKey(Record, frozen=True):
-    """The keys of a route for an epoch that has ended, or why there are none.
+    """The keys of a route for a past epoch, or the reason why there are none.
 
-    `before_permission`: it ended before the sender got its right. `gone`: the key was shredded, or the voters
-    have never had it. `not_ended`: the key comes in a key packet, if it exists.
+    `before_permission`: the epoch ended before the sender received its permission. `gone`: the key was
+    shredded, or the voters never had it. `not_ended`: the key, if it exists, is delivered in a key packet.
     """
 
     result: Literal["given", "before_permission", "gone", "not_ended"]
@@ -124,7 +122,7 @@ EARLIER_KEY: Final = Call(
 KEY_LIST: Final = Call(
     "key_ls", Empty, EpochList, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=False
 )
-#: A repetition begins one more epoch, which loses nothing.
+#: A retry only starts one more epoch, which is harmless.
 KEY_ROTATE: Final = Call(
     "key_rotate",
     RotateKey,
@@ -143,7 +141,7 @@ KEY_DECLARE: Final = Call(
     repeatable=True,
     changes_mesh=True,
 )
-#: The voter waits for a confirmation of every grantee that runs.
+#: The voter waits for a confirmation from every running grantee.
 KEY_SHRED: Final = Call(
     "key_shred",
     ShredKey,

@@ -1,6 +1,6 @@
-"""Who leads the control log and each election, from the reports of the voters.
+"""Determines the leaders of the control log and of each election from the voters' reports.
 
-Other nodes only speak for themselves.
+The report of any other node is trusted only about that node itself.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ __all__ = ("GroupState", "control_of", "groups_of", "responding_voters")
 
 
 class GroupState(Record, frozen=True, omit_defaults=True):
-    """A `GroupRow` as the voters know it together, or an election that has only `candidates`."""
+    """The voters' combined view of a `GroupRow`, or an election that has only `candidates`."""
 
     group: str
     kind: Literal["log", "election"]
@@ -32,9 +32,9 @@ class GroupState(Record, frozen=True, omit_defaults=True):
 
 
 def responding_voters(reports: Mapping[str, Report], voters: Collection[str]) -> dict[str, VoterReport]:
-    """Return what the voters that keep the control log have reported, by name.
+    """Return the reports of the voters that hold the control log, by name.
 
-    :param voters: their names, from their signed identities
+    :param voters: the voters' names, taken from their signed identities
     """
     return {
         name: report.voter
@@ -54,7 +54,7 @@ def groups_of(reports: Mapping[str, Report], voters: Collection[str]) -> list[Gr
     groups = {group: _newest(of_group) for group, of_group in rows.items()}
     control = groups.pop(GROUP, GroupState(GROUP, "log", None, 0, 0, None))
     if 2 * len(answering) <= len(voters) or control.leader not in answering:
-        # The others may name a leader that has stopped.
+        # The other voters may still name a leader that has stopped.
         control = structs.replace(control, leader=None, token=None)
     led = {name: group for name, group in groups.items() if not _has_ended(group, reports)}
     candidates: dict[str, list[str]] = {}
@@ -69,7 +69,7 @@ def groups_of(reports: Mapping[str, Report], voters: Collection[str]) -> list[Gr
 
 
 def control_of(groups: list[GroupState]) -> GroupState:
-    """Return the control log among the result of `groups_of`."""
+    """Return the control log's entry from the result of `groups_of`."""
     return groups[0]
 
 
@@ -79,9 +79,9 @@ def _newest(rows: list[GroupRow]) -> GroupState:
 
 
 def _has_ended(group: GroupState, reports: Mapping[str, Report]) -> bool:
-    """Whether the leader of an election says that it does not lead, as after a restart.
+    """Return whether an election's leader itself reports that it does not lead, as after a restart.
 
-    The voters learn that later.
+    The voters learn this only later.
     """
     report = reports.get(group.leader or "")
     return report is not None and group.group not in report.leads

@@ -1,4 +1,4 @@
-"""The causes of an event, as a tree. Each node knows the causes of the events that it made."""
+"""The causes of an event, as a tree. Each node knows the causes of the events that it produced."""
 
 from __future__ import annotations
 
@@ -23,40 +23,40 @@ __all__ = (
     "unknown_event",
 )
 
-#: Bounds of one walk. What is deeper or beyond is left out, and the answer says so.
+#: The limits of one traversal. Causes beyond them are omitted, and the response is marked as truncated.
 DEPTH_MAX: Final = 16
 EVENTS_MAX: Final = 256
-#: The depth from which an answer is refused.
+#: The nesting depth at which a response is rejected.
 NESTING_MAX: Final = 64
 
 
 class Cause(Record, frozen=True, kw_only=True, omit_defaults=True):
-    """An event with its causes. `NodeDiagnostics.why` returns it."""
+    """An event and the tree of its causes, as `NodeDiagnostics.why` returns it."""
 
     event: Name
-    #: None if it is unknown, or may not be read
+    #: None if the route is unknown, or the requester may not read it
     route: Name | None
-    #: the node that made it. For an event of a `task`, the node that runs the task now
+    #: the node that produced it. For an event of a `task`, this is the node that currently runs the task
     node: Name
     task: Name | None = None
     operator: str | None
     taints: list[Name]
-    #: ns since 1970
+    #: Unix time in nanoseconds
     time: Int64 | None
     trace: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")] | None
     causes: list[Cause]
-    #: False if no node that answered remembers the event
+    #: False if none of the responding nodes remembers the event
     known: bool
-    #: how many causes a known event has
+    #: the number of direct causes of a known event
     parents: int | None = None
-    #: whether causes were left out, because there are too many or they are too deep
+    #: whether causes were omitted, because there are too many or they are nested too deeply
     truncated: bool
-    #: the nodes that did not answer when they were asked for the event, each with the reason
+    #: the nodes that did not respond to the query for this event, each with the reason
     silent: list[str] = []
 
 
 class LineageQuery(Record, frozen=True):
-    """Asks for the causes of an event, without those on routes whose metadata the sender may not read."""
+    """Requests the causes of an event, except those on routes whose metadata the sender may not read."""
 
     event: str
     depth: Annotated[int, msgspec.Meta(ge=0, le=DEPTH_MAX)] = DEPTH_MAX
@@ -72,7 +72,7 @@ WHY: Final = Call(
     changes_mesh=False,
     about_routes=True,
 )
-#: Answered by the end of a link, with what the other site knows.
+#: The node that runs a link responds with what the remote site knows.
 SITE_WHY: Final = Call(
     "site_why",
     LineageQuery,
@@ -102,14 +102,14 @@ def unknown_event(event: str, node: str = "", route: str | None = None) -> Cause
 
 
 def filter_causes(tree: Cause, may_read: Callable[[str], bool]) -> Cause:
-    """Return a tree without what it says about the routes that may not be read."""
+    """Return the tree with all information about unreadable routes removed."""
     if tree.route is not None and not may_read(tree.route):
         return unknown_event(tree.event)
     return msgspec.structs.replace(tree, causes=[filter_causes(cause, may_read) for cause in tree.causes])
 
 
 def check_depth(tree: Cause, sender: str) -> None:
-    """Return if a tree from another node or site can be walked by recursion.
+    """Check that a tree from another node or site is shallow enough to traverse recursively.
 
     :raises FrameRejected: with reason `format` if it is too deep
     """

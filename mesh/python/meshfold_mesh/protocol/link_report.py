@@ -19,10 +19,10 @@ LinkState = Literal["waiting", "offline", "blocked", "lagging", "current", "stop
 
 
 class ChannelRow(Record, frozen=True, kw_only=True):
-    """The progress of one route in one direction. The figures count events."""
+    """The progress of one route in one direction. Counts are in events."""
 
     route: Name
-    #: whether only the metadata travels here, ahead of the events
+    #: whether this channel carries only the metadata, ahead of the events
     metadata: bool
     direction: Literal["in", "out"]
     #: the name of an incoming route in this mesh
@@ -33,25 +33,25 @@ class ChannelRow(Record, frozen=True, kw_only=True):
     lag_s: Measure
     missed: Int64
     skipped: Int64
-    #: how long the receiving site keeps its events,
-    #: if the space there allows less than the link's `retention`
+    #: how long the receiving site retains the events, if its size limit allows less than the link's
+    #: `retention`
     kept_s: Int64 | None = None
-    #: why the receiving end does not take the route; empty if it does
+    #: why the receiving end rejects the route; empty if it accepts it
     refused: str
 
 
 class SiteBudget(Record, frozen=True):
-    """Bytes that a site sends in each period."""
+    """The bytes that a site may send in each period."""
 
     size_bytes: int
     period_s: int
 
 
 class LinkReport(Record, frozen=True, kw_only=True):
-    """What `meshfold link show` shows. The figures are sums over all runs."""
+    """The result of `meshfold link show`. The counters accumulate across restarts."""
 
     site: Name
-    #: the table of the rules
+    #: the name of the link's table in the rules
     link: Name
     blind: bool
     state: LinkState
@@ -70,18 +70,18 @@ class LinkReport(Record, frozen=True, kw_only=True):
     their_budget: SiteBudget | None
     heard_ms: Int64
     sender_lagging: bool
-    #: by subject: those of this end, and those that the other one has told
+    #: by subject: the problems of this end, and those that the other end reported
     problems: dict[str, str]
     their_problems: dict[str, str] = {}
     routes: Annotated[list[ChannelRow], msgspec.Meta(max_length=4096)]
 
 
-#: Characters of the reason for which a link is blocked.
+#: The maximum length of the reason why a link is blocked.
 REASON_CHARS_MAX = 300
 
 
 class LinkTraffic(Record, frozen=True):
-    """The sums of the routes of one direction. All but `routes` and `lag_s` count events."""
+    """The totals of all routes in one direction. All fields except `routes` and `lag_s` count events."""
 
     routes: Int64 = 0
     delivered: Int64 = 0
@@ -95,22 +95,22 @@ class LinkSummary(Record, frozen=True, kw_only=True):
 
     site: Name
     state: LinkState
-    #: for how long nothing has come, and for how long the rules allow that
+    #: the time since the last message from the site, and the maximum that the rules allow
     silent_s: Measure = 0.0
     offline_max_s: Measure = 0.0
-    #: the first reason for which it is blocked or keeps less than it should, if the asker may see it
+    #: the first reason why the link is blocked or retains less than it should, if the requester may see it
     reason: Text = ""
     outgoing: LinkTraffic = LinkTraffic()
     incoming: LinkTraffic = LinkTraffic()
     sent_bytes: Int64 = 0
     received_bytes: Int64 = 0
-    #: of the present period
+    #: for the current budget period
     budget_bytes: Int64 | None = None
     spent_bytes: Int64 = 0
 
     @property
     def overdue_s(self) -> float:
-        """For how much longer than the rules allow the site is away."""
+        """How much longer the site has been offline than the rules allow."""
         return max(0.0, self.silent_s - self.offline_max_s) if self.state in ("waiting", "offline") else 0.0
 
 
@@ -120,7 +120,7 @@ def summary_of(link: LinkReport, silent_s: float, offline_max_s: float) -> LinkS
     reasons += (f"at {link.site}, {subject}: {problem}" for subject, problem in link.their_problems.items())
     reasons += (f"{channel.route}: {channel.refused}" for channel in link.routes if channel.refused)
     reasons += (
-        f"{channel.route}: the space keeps events for only {channel.kept_s:,} s"
+        f"{channel.route}: the size limit retains events for only {channel.kept_s:,} s"
         for channel in link.routes
         if channel.kept_s is not None
     )

@@ -1,4 +1,4 @@
-"""`LinkTable`: one table of `[links]` in the rules. docs/reference/links.md explains its keys."""
+"""One table of `[links]` in the rules. docs/reference/links.md explains its keys."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from meshfold_security.capability import pattern_covers
 
 __all__ = ("SITE", "LinkTable", "covers_for_site", "for_site")
 
-#: Stands in a pattern for the name of the other site.
+#: The placeholder for the remote site's name in a pattern.
 SITE: Final = "{site}"
 
 
 def for_site(patterns: Iterable[str], site: str) -> tuple[str, ...]:
-    """Return patterns as they hold for one site, or with `*` for any."""
+    """Return the patterns with a site's name substituted. The name `*` stands for any site."""
     return tuple(pattern.replace(SITE, site) for pattern in patterns)
 
 
 def covers_for_site(patterns: Iterable[str], site: str, address: str) -> bool:
-    """Return whether one of the patterns matches an address, as it holds for a site."""
+    """Return whether any pattern matches an address after substituting the site's name."""
     return any(pattern_covers(pattern, address) for pattern in for_site(patterns, site))
 
 
 class LinkTable(Record, frozen=True, kw_only=True, omit_defaults=True):
-    """What holds between this site and some others. Patterns are those of grants."""
+    """The rules for the link between this site and a set of other sites. Patterns are those of grants."""
 
     name: str
-    #: the names of those sites, in which `*` stands for any characters
+    #: the names of those sites, where `*` matches any characters
     sites: tuple[str, ...]
     relay: str = ""
     listen: str = ""
@@ -46,13 +46,13 @@ class LinkTable(Record, frozen=True, kw_only=True, omit_defaults=True):
     origins: dict[str, str] = {}
     #: the quota of each site in this site's store
     store_bytes: int | None = None
-    #: a site that is silent for longer is a problem
+    #: a longer silence of a site is reported as a problem
     offline_max_s: float = 300.0
-    # The rest is described by `meshfold_mesh.sites.LinkRules`.
+    # `meshfold_mesh.sites.LinkRules` describes the remaining fields.
     priority: tuple[str, ...] = ()
     newest_first: tuple[str, ...] = ()
     metadata_first: tuple[str, ...] = ()
-    #: bytes, and the seconds of their period
+    #: the bytes per period, and the length of the period in seconds
     budget: tuple[int, int] | None = None
     retention_s: float = 30 * 86_400
     retention_bytes: int = SIZE_BYTES

@@ -1,5 +1,6 @@
-"""The calls about links: those of operators and of a link's node to the voters,
-and those that the link's node answers.
+"""The calls about links.
+
+Operators and the node that runs the links send most of them to the voters. That node serves the rest.
 """
 
 from __future__ import annotations
@@ -57,24 +58,24 @@ __all__ = (
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
 
-#: The other sites of one mesh.
+#: The maximum remote sites of one mesh.
 SITES_MAX: Final = 512
 
 _Seconds = Annotated[float, msgspec.Meta(ge=0, le=TIMEOUT_S_MAX)]
 
 
 class InviteSites(ChangeRequest, frozen=True):
-    """Asks for a token with which other sites can join a link."""
+    """Requests a token with which other sites can join a link."""
 
     link: Name
-    #: what they call this site
+    #: the name that they will use for this site
     name: Name
     uses: Annotated[int, msgspec.Meta(ge=1, le=SITES_MAX)] = 1
     valid_s: Annotated[float, msgspec.Meta(gt=0, le=10 * 366 * 86_400)] = 86_400.0
 
 
 class LinkToken(Record, frozen=True):
-    """A secret token, and when it ends."""
+    """A secret token, and when it expires."""
 
     token: str
     until_ms: int
@@ -84,10 +85,10 @@ class LinkToken(Record, frozen=True):
 
 
 class JoinSite(ChangeRequest, frozen=True):
-    """Makes the site that has written a token one of this mesh's."""
+    """Links this mesh to the site that issued a token."""
 
     token: Annotated[str, msgspec.Meta(max_length=8192)]
-    #: what that site is to call this one
+    #: the name that the other site will use for this one
     name: Name
 
     def __repr__(self) -> str:
@@ -95,19 +96,19 @@ class JoinSite(ChangeRequest, frozen=True):
 
 
 class RemoveSite(ChangeRequest, frozen=True):
-    """Ends the link to a site."""
+    """Removes the link to a site."""
 
     site: Name
 
 
 class WithdrawTokens(ChangeRequest, frozen=True):
-    """Ends the tokens of a link. The sites that have used them stay."""
+    """Withdraws the tokens of a link. Sites that have already used them remain linked."""
 
     link: Name
 
 
 class WithdrawnTokens(Record, frozen=True):
-    """How many were valid."""
+    """The number of tokens that were still valid."""
 
     tokens: int
 
@@ -129,38 +130,38 @@ class SiteList(Record, frozen=True):
 
 
 class LinkedSite(Record, frozen=True, kw_only=True, omit_defaults=True):
-    """What the control log has of another site. Nothing in it is secret."""
+    """The control log's record of a remote site. It contains no secrets."""
 
     name: str
-    #: the table of the rules that holds for it
+    #: the name of the table in the rules that applies to it
     link: str
     card: Card
-    #: the key of its voters, and what they call this site
+    #: the public key of its voters, and their name for this site
     voters_pub: bytes
     our_name: str
     #: the enrol key from which the key of this site's end is derived
     key_id: int
-    #: if this site has joined that one: what it shows there to be admitted,
-    #: and the relay that the token named
+    #: if this site joined that one: the application that it presents for admission, and the relay from the
+    #: token
     application: bytes = b""
     relay: str = ""
-    #: of the meshes that have had this name before. What they have sent stays readable
+    #: the fingerprints of the meshes that had this name before, whose events remain readable
     earlier_fingerprints: tuple[str, ...] = ()
     #: the index of the control log at which it was removed; 0 while it is linked
     removed_at: int = 0
 
 
 class PlannedLink(Record, frozen=True):
-    """A table of the rules, with the secret from which the keys of its ends are made, and their card.
+    """A table of the rules, with the seed from which the keys of its ends are derived, and their card.
 
-    A plan has a table once for each enrol key that its sites and tokens use.
+    A plan lists a table once for each enrol key that its sites and tokens use.
     """
 
     table: LinkTable
     key_id: int
     seed: bytes
     card: Card
-    #: whether a token of it is valid
+    #: whether the table has a valid token
     invites: bool
 
     def __repr__(self) -> str:
@@ -168,14 +169,14 @@ class PlannedLink(Record, frozen=True):
 
 
 class LinkPlanQuery(Record, frozen=True):
-    """Asks which links are to run."""
+    """Requests the plan of the links that should run."""
 
-    #: that of the plan which the asker has
+    #: the version of the plan that the requester already has
     version: str = ""
 
 
 class LinkPlan(Record, frozen=True):
-    """The links and their sites. Both are empty if the version is the asker's."""
+    """The links and their sites. Both are empty if the requester already has this version."""
 
     version: str
     #: whether more than one node may run them
@@ -185,11 +186,11 @@ class LinkPlan(Record, frozen=True):
 
 
 class AdmitSite(ChangeRequest, frozen=True):
-    """Passes on the first message of a site that is not known."""
+    """Forwards the first message of an unknown site to the voters."""
 
     link: Name
     message: Annotated[bytes, msgspec.Meta(max_length=8192)]
-    #: of the `PlannedLink` at which it has arrived
+    #: the key id of the `PlannedLink` on which the message arrived
     key_id: int = 0
 
 
@@ -206,7 +207,7 @@ class SignedRevocations(Record, frozen=True):
 
 
 class ReportRevocations(ChangeRequest, frozen=True):
-    """Passes on what another site has revoked. All that its former producers had sent before is stored."""
+    """Forwards a remote site's revocations, after all earlier events of those producers are stored."""
 
     site: Name
     statement: bytes
@@ -221,22 +222,22 @@ class SiteWrite(Record, frozen=True, kw_only=True, omit_defaults=True):
     time: Annotated[int, msgspec.Meta(ge=TIME_NS_MIN, le=TIME_NS_MAX)] | None = None
     correlation: str | None = None
     parents: list[str] = []
-    #: the name of the owner there, if there are several
+    #: the name of the remote owner, if the route has several
     node: Name | None = None
-    #: how long the asker still waits, and until when by its wall clock
+    #: the requester's remaining timeout, and its deadline on its wall clock
     left_s: _Seconds
     deadline_ms: Annotated[int, msgspec.Meta(ge=-(2**62), le=2**62)]
 
 
 class SiteWritten(Record, frozen=True):
-    """The answer of the owner, and its name."""
+    """The owner's response, and the owner's name."""
 
     outcome: WriteOutcome
     owner: Name
 
 
 class SiteChunk(Record, frozen=True):
-    """Asks for a part of a lazy payload whose producer is at another site."""
+    """Requests part of a lazy payload whose producer is at another site."""
 
     query: ChunkQuery
     producer: Annotated[bytes, msgspec.Meta(max_length=8)]

@@ -1,4 +1,4 @@
-"""The calls of live routes: retained values, the repair after an outage, and lazy payloads."""
+"""The calls of live routes: retained values, recovery after an outage, and lazy payloads."""
 
 from __future__ import annotations
 
@@ -31,22 +31,22 @@ __all__ = (
 
 
 class WantedRoute(Record, frozen=True, omit_defaults=True):
-    """A route whose retained values a reader wants, and where it wants to continue."""
+    """A route whose retained values a reader requests, and where the reader resumes."""
 
     address: RouteName
     #: `d` for whole events, `m` for metadata only
     form: Literal["d", "m"]
     #: number of the last event that the reader has
     after: Count = 0
-    #: number of an event that the reader has in part, and how many bytes of it
+    #: the number of an event that the reader has received in part, and how many of its bytes it has
     part_seq: Count = 0
     part_bytes: Count = 0
-    #: a schema that the reader needs no description of
+    #: a schema that the reader already knows, so that its description can be omitted
     schema_id: bytes = b""
 
 
 class RetainedQuery(Record, frozen=True):
-    """Asks an owner for the newest event of every key of some routes."""
+    """Requests the newest event for every key of some routes from their owner."""
 
     routes: Page[WantedRoute]
 
@@ -62,41 +62,41 @@ class EventPart(Record, frozen=True):
 
 
 class LiveStart(Record, frozen=True):
-    """The first number that an owner sent live on a route, and how long before its answer."""
+    """The first sequence number that an owner sent live on a route, and how long before its response."""
 
     first_seq: Count
     age_ms: int
 
 
 class RetainedRoute(Record, frozen=True, omit_defaults=True):
-    """The retained events of one route that fit an answer."""
+    """The retained events of one route that fit in one response."""
 
-    #: why the reader gets none; empty if it may read the route
+    #: why the reader is denied; empty if it may read the route
     denied: str = ""
     schema_id: bytes = b""
-    #: of that schema, unless the query has named it
+    #: the description of that schema, unless the query named the schema
     description: Annotated[bytes, msgspec.Meta(max_length=DESCRIPTION_BYTES_MAX)] = b""
     parts: list[EventPart] = msgspec.field(default_factory=list[EventPart])
     #: events from this number on are sent live
     next_seq: Count = 1
     #: whether there are further parts
     more: bool = False
-    #: None if nothing was sent yet
+    #: None if nothing has been sent yet
     began: LiveStart | None = None
 
 
 class RetainedResponse(Record, frozen=True):
-    """One entry for each route of the query, in its order."""
+    """One entry for each route in the query, in the same order."""
 
-    #: of the owner
+    #: the owner's incarnation
     incarnation: bytes
     routes: list[RetainedRoute]
 
 
 class OffsetsQuery(Record, frozen=True):
-    """Asks a reader, after an outage, for the last event that it has of routes of the sender."""
+    """Queries a reader, after an outage, for the last event that it has from each of the sender's routes."""
 
-    #: of the sender
+    #: the sender's incarnation
     incarnation: bytes
     addresses: Page[RouteName]
 
@@ -108,18 +108,18 @@ class Offsets(Record, frozen=True):
 
 
 class FramesQuery(Record, frozen=True):
-    """Asks an owner, after an outage, for the frames that the sender has missed."""
+    """Requests the frames that the sender missed during an outage from their owner."""
 
-    #: of the owner
+    #: the owner's incarnation
     incarnation: bytes
     #: the last event that the sender has, by `FORM ADDRESS`
     after: Annotated[dict[RouteName, Count], msgspec.Meta(max_length=PAGE_ROUTES_MAX)]
-    #: the `next` of the page before
+    #: the `next` of the previous page
     first: Count = 0
 
 
 class FramePage(Record, frozen=True):
-    """As many frames as fit into an answer, by `FORM ADDRESS`."""
+    """As many frames as fit in one response, by `FORM ADDRESS`."""
 
     frames: dict[str, list[bytes]]
     #: the number of the frame with which the next page begins; 0 after the last one
@@ -127,7 +127,7 @@ class FramePage(Record, frozen=True):
 
 
 class ChunkQuery(Record, frozen=True):
-    """Asks for a chunk of a payload, or for its index, from a byte on."""
+    """Requests a payload's chunk or its index, starting at a byte offset."""
 
     route: str
     reference: str
@@ -136,7 +136,7 @@ class ChunkQuery(Record, frozen=True):
 
 
 class ChunkPart(Record, frozen=True):
-    """As many of the bytes as fit into an answer and into the rate limit of the reader's grant."""
+    """As many bytes as fit in one response and within the rate limit of the reader's grant."""
 
     data: bytes
     more: bool

@@ -42,24 +42,24 @@ class MemberName(Record, frozen=True):
 
 
 class MemberIdentity(Record, frozen=True):
-    """The identity record of a member, which the asker has to verify; empty if there is no such member."""
+    """A member's identity record, which the requester must verify. It is empty for an unknown member."""
 
     identity: bytes
 
 
 class RecordedMember(Record, frozen=True):
-    """A member as the control log and the answering voter know it."""
+    """A member as the control log and the responding voter know it."""
 
     name: str
     id: str
     roles: list[str]
     alive: bool
     retired: bool
-    #: whether it was away for so long that it needs an approval
+    #: whether it was offline for so long that it needs approval
     dormant: bool
     voter: bool
     incarnation: str | None
-    #: the end of its identity
+    #: when its identity expires
     not_after_ms: int
 
 
@@ -70,7 +70,7 @@ class RecordedMembers(Record, frozen=True):
 
 
 class MemberSelector(ChangeRequest, frozen=True):
-    """Names a member by its name, its id, or the beginning of its id."""
+    """Identifies a member by its name, its id, or a prefix of its id."""
 
     node: str
 
@@ -84,26 +84,26 @@ class RetiredMember(RecordedMember, frozen=True):
 
 
 class ChooseCopy(ChangeRequest, frozen=True):
-    """Names the incarnation that goes on, of a member of which several copies were seen."""
+    """Selects the incarnation that may continue, after several copies of a member were detected."""
 
     node: str
     incarnation: str
 
 
 class RejectedCopies(Record, frozen=True):
-    """The incarnations that are refused from this policy epoch on."""
+    """The incarnations that are rejected from this policy epoch on."""
 
     refused: list[str]
     policy_epoch: int
 
 
 class PutInvite(ChangeRequest, frozen=True):
-    """A token that was made or withdrawn in the folder of a voter."""
+    """A token that was created or withdrawn in a voter's folder."""
 
     #: an encoded `Invite`
     invite: bytes
     withdrawn: bool = False
-    #: that it comes from such a folder; a voter needs none
+    #: proves that the request comes from such a folder; a voter needs no proof
     proof: bytes = b""
 
 
@@ -128,7 +128,7 @@ class InviteList(Record, frozen=True):
 
 
 class WithdrawInvite(ChangeRequest, frozen=True):
-    """Names a token by its id, or the beginning of it."""
+    """Identifies a token by its id or a prefix of the id."""
 
     id: str
 

@@ -1,4 +1,4 @@
-"""Queries by name, for people: `meshfold query`, and `NodeAdmin.query` in a notebook."""
+"""Queries by name, for interactive use: `meshfold query`, and `NodeAdmin.query` in a notebook."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ _OPTIONS = ("limit", "after", "deadline_ms", "task")
 def named_query(name: str, fields: Mapping[str, str | int | None]) -> tuple[Call[Any, Any], object]:
     """Return the call and the request for `status`, or for a command of `meshfold.core.query`.
 
-    For four of these commands the mesh has calls that know more than a graph does.
+    Four of these commands map to mesh calls that return more information than a graph has.
 
-    :param fields: those of the command, and `limit`, `after`, `deadline_ms` and `task`
+    :param fields: the command's fields, plus `limit`, `after`, `deadline_ms` and `task`
     :raises WiringError: for an unknown name or field, or a missing one
     """
     if name == REPORT.name and not fields:

@@ -1,4 +1,4 @@
-"""Further calls that every node answers: about its graph, its events, its grants and its audit log."""
+"""Calls that every node serves, about its graph, its events, its grants and its audit log."""
 
 from __future__ import annotations
 
@@ -49,21 +49,21 @@ class GraphQueryRequest(Record, frozen=True, omit_defaults=True):
     limit: int = PAGE_ROWS
     after: str = ""
     deadline_ms: int = DEADLINE_MS
-    #: `CONSUMER/TASK` asks the graph of that task, and None the node's own
+    #: `CONSUMER/TASK` queries the graph of that task, and None the node's own graph
     task: str | None = None
 
 
 class LatestQuery(Record, frozen=True):
-    """Asks for the latest event of a route, in the node's graph and those of its tasks.
+    """Requests the latest event of a route from the node's graph and the graphs of its tasks.
 
-    It needs PAYLOAD_OPEN.
+    It requires PAYLOAD_OPEN.
     """
 
     route: str
 
 
 class QueriedEvent(Record, frozen=True, kw_only=True, omit_defaults=True):
-    """An event as `event_document` has it."""
+    """An event in the format of `event_document`."""
 
     id: Name
     route: Name
@@ -82,7 +82,7 @@ class QueriedEvent(Record, frozen=True, kw_only=True, omit_defaults=True):
     parents: list[Name]
     taints: list[Name]
     operator: str | None
-    #: the size of a payload that is too large to be shown. `value` is None then
+    #: the size of a payload that is too large to show, in which case `value` is None
     omitted_bytes: Int64 | None = None
 
 
@@ -93,19 +93,19 @@ class LatestEvent(Record, frozen=True):
 
 
 class ExplainQuery(Record, frozen=True):
-    """Asks which grant allows or denies a member an action.
+    """Queries which grant allows or denies an action for a member.
 
-    About another member it needs KEY_ADMIN on the route.
+    A query about another member requires KEY_ADMIN on the route.
     """
 
     route: str
     action: str = "META_READ"
-    #: None: the sender
+    #: None means the sender
     who: str | None = None
 
 
 class Explanation(Record, frozen=True):
-    """A decision, with the grant or the lack of one that it follows from."""
+    """An access decision, with the grant that allowed it or the grant that is missing."""
 
     decision: Literal["allowed", "denied"]
     because: str
@@ -115,7 +115,7 @@ class Explanation(Record, frozen=True):
 
 
 class Denial(Record, frozen=True):
-    """An action that a node was denied. The route is empty if the broker has refused."""
+    """An action that a node was denied. The route is empty if the broker denied it."""
 
     node: Name
     route: str
@@ -124,50 +124,50 @@ class Denial(Record, frozen=True):
 
 
 class RecentDenials(Record, frozen=True):
-    """The last refusals on routes that the sender may read. KEY_ADMIN on `>` shows all."""
+    """The most recent denials on routes that the sender may read. KEY_ADMIN on `>` shows all of them."""
 
     refused: list[Denial]
 
 
 class ExceptionRow(Record, frozen=True):
-    """Exceptions of one class that one source has raised at one line.
+    """The exceptions of one class that one source raised at one line.
 
-    Of observers and operators, only the texts are known.
+    For observers and operators, only the messages are known.
     """
 
     source: Text
     text: Text
     traceback: Annotated[str, msgspec.Meta(max_length=8192)] = ""
-    #: since the node was started, and how long ago the last one was
+    #: the count since the node started, and how long ago the last one occurred
     count: Int64 | None = None
     age_s: Measure | None = None
 
 
 class RecentExceptions(Record, frozen=True):
-    """The last exceptions of a node, the newest first.
+    """The most recent exceptions of a node, newest first.
 
-    They can hold any value, so the asker must be allowed to read everything.
+    They can contain any value, so the requester must be allowed to read everything.
     """
 
     exceptions: Annotated[list[ExceptionRow], msgspec.Meta(max_length=EXCEPTION_ROWS_MAX)]
 
 
 class AuditQuery(Record, frozen=True):
-    """Asks for the last lines of the audit log. It needs KEY_ADMIN."""
+    """Requests the last lines of the audit log. It requires KEY_ADMIN."""
 
     count: int = 200
 
 
 class AuditTail(Record, frozen=True):
-    """The last lines of an audit log. The asker verifies them itself."""
+    """The last lines of an audit log, which the requester verifies itself."""
 
     node: Name
     #: the key that signs the log, in hex
     node_pub: Name
     lines: list[str]
-    #: whether they begin with the first line ever
+    #: whether the lines start at the very beginning of the log
     first: bool
-    #: whether the whole current file verifies at the node, and otherwise why not
+    #: whether the node could verify the whole current file, and otherwise why not
     holds: bool
     broken: str
 
@@ -177,7 +177,7 @@ WAITS_FOR_MAX: Final = 64
 
 
 class OffsetQuery(Record, frozen=True):
-    """Asks a reader how far it has read what an incarnation of a producer has stored on a route."""
+    """Queries how far a reader has read the events that one producer incarnation stored on a route."""
 
     route: str
     producer: bytes
@@ -185,14 +185,14 @@ class OffsetQuery(Record, frozen=True):
 
 
 class ReadOffset(Record, frozen=True):
-    """The number of the last event that a node has read, and whether it finds nothing more.
+    """The number of the last event that a node has read, and whether it has caught up.
 
-    None if it does not read.
+    The number is None if the node does not read the route.
     """
 
     seq: Int64 | None
     idle: bool
-    #: the nodes that hold it up, also through others
+    #: the nodes that block it, directly or indirectly
     waits_for: Annotated[list[Name], msgspec.Meta(max_length=WAITS_FOR_MAX)] = []
 
 
@@ -215,7 +215,7 @@ LATEST: Final = Call(
     changes_mesh=False,
     about_routes=True,
 )
-#: A node answers it from the grants that it knows. A voter knows all.
+#: A node responds based on the grants that it knows. A voter knows all grants.
 EXPLAIN: Final = Call(
     "explain",
     ExplainQuery,

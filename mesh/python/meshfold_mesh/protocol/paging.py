@@ -1,6 +1,6 @@
-"""How many routes a node may have, and how many of them one message may name.
+"""Limits on the routes of a node, and pagination of route lists.
 
-No message grows with the number of routes: each list of routes is sent in pages.
+No message grows with the number of routes, because every list of routes is sent in pages.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ __all__ = ("PAGE_ROUTES_MAX", "ROUTES_MAX", "WRITTEN_MAX", "ListingDeadline", "P
 
 T = TypeVar("T")
 
-#: Routes that one node may share. It may read as many live.
+#: The maximum routes that a node may share. The same limit applies to the live routes that it reads.
 ROUTES_MAX: Final = 16_384
-#: Routes of other nodes that a node remembers to have written to.
+#: The maximum routes of other nodes that a node remembers having written to.
 WRITTEN_MAX: Final = 1024
-#: Entries of one list in one message. With the longest addresses and all grants of a node,
-#: they fit a control message.
+#: The maximum entries of one list in one message. They fit in a control message even with the longest
+#: addresses and all grants of a node.
 PAGE_ROUTES_MAX: Final = 256
 
-#: Seconds that each row adds to the time for a listing, and the most that all rows add.
+#: The seconds that each row adds to a listing's deadline, and the maximum for all rows together.
 ROW_S: Final = 0.005
 ROWS_S_MAX: Final = 120.0
 
@@ -34,14 +34,13 @@ Page = Annotated[list[T], msgspec.Meta(max_length=PAGE_ROUTES_MAX)]
 
 
 def pages(entries: list[T]) -> Iterator[list[T]]:
-    """Split a list into pages. An empty list has none."""
+    """Split a list into pages. An empty list has no pages."""
     for start in range(0, len(entries), PAGE_ROUTES_MAX):
         yield entries[start : start + PAGE_ROUTES_MAX]
 
 
 class ListingDeadline:
-    """The time that a node has for all pages of one listing:
-    that of two pages, and more for each row that it has sent.
+    """The deadline for all pages of one listing: two page timeouts, plus extra time per row received.
 
     :param now_s: a monotonic clock
     :param page_s: the timeout of one page
@@ -56,7 +55,7 @@ class ListingDeadline:
     def check(self, rows: int) -> None:
         """Count the rows of a page that is not the last.
 
-        :raises TransportTimeout: if no time is left to ask for the next
+        :raises TransportTimeout: if no time is left to request the next page
         """
         self._rows += rows
         allowed_s = 2 * self._page_s + min(ROW_S * self._rows, ROWS_S_MAX)

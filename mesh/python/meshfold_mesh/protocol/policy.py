@@ -1,5 +1,6 @@
-"""Calls between voters that sign the policy and share its keys, and `SignedChange`,
-the answer to a change of the policy.
+"""Calls between voters that sign the policy and share its keys.
+
+`SignedChange` is the response to every change of the policy.
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ __all__ = (
 
 ChangeT = TypeVar("ChangeT")
 
-#: Keys that one request names. They fit one message, and are written without delaying an election.
+#: The maximum keys in one request. They fit in one message, and writing them does not delay an election.
 KEYS_PAGE_MAX: Final = 32
-#: New keys of one policy record.
+#: The maximum new keys in one policy record.
 NEW_KEYS_MAX: Final = 8192
 
 
 class SignedChange(Record, Generic[ChangeT], frozen=True):
-    """What a voter says that it has changed, and the policy record in which the asker verifies that."""
+    """The change that a voter reports, and the policy record with which the requester verifies it."""
 
     change: ChangeT
     #: signed by a majority of the voters
@@ -49,7 +50,7 @@ class SignPolicy(ChangeRequest, frozen=True):
 
 
 class PolicySignature(Record, frozen=True):
-    """A voter's signature, or the rank that it has signed already."""
+    """A voter's signature, or the rank that it has already signed."""
 
     signature: bytes = b""
     #: policy epoch and log index
@@ -57,18 +58,18 @@ class PolicySignature(Record, frozen=True):
 
 
 class KeyNames(Record, frozen=True):
-    """The keys that a voter misses."""
+    """The keys that a voter is missing."""
 
     names: Annotated[list[str], msgspec.Meta(max_length=KEYS_PAGE_MAX)]
 
 
 class VoterKeys(Record, frozen=True):
-    """Secret keys by name, as far as the voter has them."""
+    """The requested secret keys that the voter has, by name."""
 
     keys: Annotated[dict[str, bytes], msgspec.Meta(max_length=KEYS_PAGE_MAX)]
 
 
-#: The voter may fetch keys before it answers.
+#: The voter may have to fetch keys before it responds.
 POLICY_SIGN: Final = Call(
     "policy_sign",
     SignPolicy,

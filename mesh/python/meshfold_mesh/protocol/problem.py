@@ -1,4 +1,4 @@
-"""`Problem`: something that is wrong in a mesh, in the form in which everything shows it."""
+"""The record of something that is wrong in a mesh. All tools display problems in this form."""
 
 from __future__ import annotations
 
@@ -20,26 +20,26 @@ Severity = Literal["error", "warning"]
 class ProblemKind(StrEnum):
     """What a problem is about. A node of a later version may send other kinds."""
 
-    # A node lists these in its report.
-    #: reported by a part of the node, or by its application
+    # A node lists these kinds in its own report.
+    #: reported by a component of the node, or by its application
     NODE = "node"
     APP = "app"
-    #: a voter hears no heartbeats of a member
+    #: a voter receives no heartbeats from a member
     SILENT = "silent"
     CLOCK = "clock"
     #: two processes run as one node
     CLONE = "clone"
-    #: a member runs from an older image of its folder
+    #: a member runs from an outdated copy of its folder
     RESTORED = "restored"
-    #: a member is back after too long, and waits for an approval
+    #: a member has returned after too long, and is waiting for approval
     DORMANT = "dormant"
-    #: a right or a credential ends soon, and nobody renews it
+    #: a permission or credential expires soon, and is not being renewed
     EXPIRING = "expiring"
     CONTROL_LOG = "control_log"
     BRIDGE = "bridge"
     BACKLOG = "backlog"
 
-    # These follow from the figures in a report.
+    # These kinds are derived from the metrics in a report.
     GRANTS = "grants"
     BROKER = "broker"
     PROGRESS = "progress"
@@ -52,25 +52,25 @@ class ProblemKind(StrEnum):
     UNEXPLAINED = "unexplained"
     LINK = "link"
 
-    # These follow from the reports of all nodes.
+    # These kinds are derived from the reports of all nodes.
     UNANSWERED = "unanswered"
     VOTERS = "voters"
     IDLE_TASK = "idle_task"
     VERSIONS = "versions"
 
-    # This follows from the voters' records of consumers.
+    # This kind is derived from the voters' records of consumers.
     CONSUMERS = "consumers"
 
 
-#: Problems of one kind that a report lists. Those of routes tend to come by the thousand,
-#: and to have one cause.
+#: The maximum problems of one kind in a report. Route problems get a lower limit, because they tend to come
+#: in thousands with a single cause.
 LISTED_MAX: Final = 64
 ROUTES_LISTED_MAX: Final = 8
-#: Characters of the texts of one kind in a report.
+#: The maximum total length of the texts of one kind in a report.
 LISTED_CHARS_MAX: Final = 16 * 1024
-#: The subject of a `SILENT` problem whose text has the failure with which the member has ended.
+#: The subject of a `SILENT` problem whose text contains the failure that stopped the member.
 FAILED: Final = "failure"
-#: The kinds whose texts have no words of an application, and name only routes that the asker may see.
+#: The kinds whose texts contain no application data, and name only routes that the requester may see.
 _FIXED_TEXT_KINDS: Final = frozenset(
     (
         ProblemKind.SILENT,
@@ -88,31 +88,35 @@ _NOUNS: Final = {"error": "problems", "warning": "warnings"}
 
 
 class Problem(Record, frozen=True):
-    """One thing that is wrong. An `error` needs somebody to act. A `warning` may pass, or has passed."""
+    """A problem in a mesh, as `meshfold status` shows it.
+
+    An `error` requires action. A `warning` may resolve by itself, or describes something that has already
+    happened.
+    """
 
     #: a `ProblemKind`
     kind: Name
     #: the node that it concerns; empty if it concerns the whole mesh
     node: Name
-    #: which of the node's problems of this kind it is, such as a route
+    #: distinguishes the node's problems of the same kind, for example by route
     subject: Text
-    #: a sentence that can stand alone
+    #: a self-contained sentence
     text: Text
     fix: Text = ""
     severity: Severity = "error"
-    #: above 1 if it stands for problems that were left out
+    #: greater than 1 if this entry summarises omitted problems
     count: Annotated[int, msgspec.Meta(ge=1, le=INT64_MAX)] = 1
 
     @property
     def line(self) -> str:
-        """The text with its fix."""
+        """The text, followed by the suggested fix."""
         return f"{self.text}; {self.fix}" if self.fix else self.text
 
 
 def lines_of(problems: Iterable[Problem], severity: Severity) -> list[str]:
-    """Return the lines of the problems with a severity.
+    """Return the lines of the problems that have the given severity.
 
-    Nodes that did not answer are left out: every command lists them.
+    Nodes that did not respond are omitted, because every command lists them separately.
     """
     return [
         problem.line
@@ -124,9 +128,9 @@ def lines_of(problems: Iterable[Problem], severity: Severity) -> list[str]:
 def shortlist(
     node: str, problems: Iterable[Problem], forgotten: Mapping[tuple[str, Severity], int]
 ) -> list[Problem]:
-    """Return as many problems as fit a report, errors first. Further ones count those that are left out.
+    """Return as many problems as fit in a report, errors first, plus entries that count the omitted ones.
 
-    :param forgotten: by kind and severity, how many reports of problems the node has dropped
+    :param forgotten: the number of problem reports that the node has dropped, by kind and severity
     """
     kinds: dict[str, list[Problem]] = {}
     for problem in sorted(problems, key=lambda problem: problem.severity != "error"):
@@ -144,18 +148,17 @@ def shortlist(
     for (kind, severity), count in forgotten.items():
         text = (
             f"{node}: {count} reports of {_NOUNS[severity]} of the kind `{kind}` were dropped,"
-            " because too many were"
-            " open. It is not known whether they still hold"
+            " because too many were open. It is not known whether they still apply"
         )
         listed.append(Problem(kind, node, "", text, "", severity))
     return listed
 
 
 def without_free_text(node: str, problems: Iterable[Problem]) -> list[Problem]:
-    """Return the problems of a report for somebody who may not read everything.
+    """Redact a report's problems for a requester that may not read everything.
 
-    A free text, such as that of an exception, can name any route and hold any value.
-    Such problems are only counted.
+    Free text, such as an exception message, can name any route and contain any value, so such problems are
+    only counted.
     """
     shown: list[Problem] = []
     withheld = Counter[tuple[str, Severity]]()

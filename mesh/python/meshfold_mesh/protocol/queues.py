@@ -1,6 +1,6 @@
-"""The queries between a consumer and the host of its queue, and their answers.
+"""The queries between a worker and the host of its queue, and their responses.
 
-Each can be repeated without harm.
+Every query is idempotent.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ __all__ = (
 
 #: The name of a queue's only task.
 TASK: Final = "queue"
-#: Jobs in one query or answer.
+#: The maximum jobs in one query or response.
 JOBS_MAX: Final = 1024
 #: The largest job with its metadata, and the largest result.
 JOB_BYTES_MAX: Final = 256 * 1024
 REASON_CHARS_MAX: Final = 500
 DELAY_S_MAX: Final = 366 * 86_400.0
-#: Seconds without a query after which a consumer loses its leases.
+#: The seconds without a query after which a worker loses its leases.
 SILENT_S: Final = 6.0
 
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
@@ -59,7 +59,7 @@ _Tickets = Annotated[list[Count], msgspec.Meta(max_length=65_536)]
 
 
 class MemberQuery(ChangeRequest, frozen=True):
-    """A query of a consumer."""
+    """The base class of a worker's queries."""
 
     queue: str
     group: _Name
@@ -67,64 +67,65 @@ class MemberQuery(ChangeRequest, frozen=True):
 
 
 class LeaseQuery(MemberQuery, frozen=True):
-    """`queue_lease`: join the group, show that the consumer is alive, and lease up to `count` jobs."""
+    """`queue_lease`: join the group, signal that the worker is alive, and lease up to `count` jobs."""
 
     count: Annotated[int, msgspec.Meta(ge=0, le=JOBS_MAX)]
-    #: the id of the schema in which the consumer expects jobs. It gets none from a host with another one
+    #: the id of the job schema that the worker expects. A host with a different schema gives it no jobs
     reads: Annotated[bytes, msgspec.Meta(max_length=8)]
     #: the schema of its results, if it has any
     results: _Description = b""
-    #: of the queue that gave the following tickets
+    #: the incarnation of the queue that issued the following tickets
     incarnation: bytes = b""
-    #: the leases that the consumer knows: of jobs that it has not handed to the user's code,
-    #: and of those that it has
+    #: the leases that the worker knows: for jobs that it has not yet passed to user code, and for those that
+    #: it has
     waiting: _Tickets = []
     running: _Tickets = []
 
 
 class LeaveQuery(MemberQuery, frozen=True):
-    """`queue_leave`: return the consumer's jobs. Only those that are `running` use up an attempt."""
+    """`queue_leave`: return the worker's jobs to the queue. Only `running` jobs use up an attempt."""
 
     running: _Tickets = []
 
 
 class JobLease(Record, array_like=True, frozen=True):
-    """The right to process one job. It lasts as long as the consumer keeps asking."""
+    """The permission to process one job. It lasts as long as the worker keeps polling."""
 
     ticket: int
     attempt: int
-    #: whether the consumer must have the outcome `start` committed before it hands the job to the user's code
+    #: whether the worker must commit the outcome `start` before it passes the job to user code
     doubtful: bool
 
 
 class LeaseResponse(Record, frozen=True):
-    """The consumer's leases that it did not know."""
+    """The worker's leases that it did not know about yet."""
 
     incarnation: bytes
     leases: list[JobLease]
     #: their packed events
     jobs: bytes
-    #: the tickets that it knew, but no longer holds
+    #: the tickets that the worker listed but no longer holds
     ended: list[int]
-    #: the description of the schema of the jobs, if that is not the expected one
+    #: the description of the job schema, if it is not the expected one
     schema: bytes = b""
-    #: why the host does not take the consumer's results, so that it gets no jobs
+    #: why the host rejects the worker's results, in which case the worker gets no jobs
     mismatch: str = ""
 
 
 class Outcome(ChangeRequest, array_like=True, frozen=True):
-    """What a consumer does with a lease. All but `start` end it. `release` uses up no attempt."""
+    """What a worker does with a lease. All outcomes except `start` end it. `release` uses no attempt."""
 
     ticket: Count
     how: Literal["ack", "retry", "dead_letter", "release", "start"]
     result: Annotated[bytes, msgspec.Meta(max_length=JOB_BYTES_MAX)] | None = None
     reason: Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)] = ""
-    #: until the next delivery; None: the queue's backoff for `retry`, and no time for `release`
+    #: the delay until the next delivery; None means the queue's backoff for `retry`, and no delay for
+    #: `release`
     delay_s: Annotated[float, msgspec.Meta(ge=0, le=DELAY_S_MAX)] | None = None
 
 
 class SettleQuery(MemberQuery, frozen=True):
-    """`queue_settle`: end leases. A consumer numbers these queries, and repeats each until it is answered."""
+    """`queue_settle`: end leases. A worker numbers these queries, and retries each until it succeeds."""
 
     incarnation: bytes
     number: Count
@@ -134,7 +135,7 @@ class SettleQuery(MemberQuery, frozen=True):
 
 
 class SettleResponse(Record, frozen=True):
-    """The tickets whose leases had ended, and those whose results were refused.
+    """The tickets whose leases had already ended, and those whose results were rejected.
 
     All other outcomes are committed.
     """
@@ -144,20 +145,20 @@ class SettleResponse(Record, frozen=True):
 
 
 class QueueSnapshot(Record, frozen=True):
-    """The present state of a queue.
+    """The current state of a queue.
 
-    :param node: the node that runs it
+    :param node: the node that runs the queue
     :param route: the route of its jobs
-    :param depth: jobs that wait or are leased. If it is `capacity` or more,
-        further jobs may wait in the route
-    :param delayed: how many of them wait for their time, or behind a backoff.
-        With several groups, the highest such number
-    :param oldest_age: seconds since the oldest of them entered the queue
+    :param depth: the number of jobs that are waiting or leased. If it is `capacity` or more, further jobs may
+        be waiting in the route
+    :param delayed: how many of those jobs are scheduled for later or are in a backoff. With several groups,
+        this is the highest number of any group
+    :param oldest_age: the seconds since the oldest of those jobs entered the queue
     :param dead: the number of dead letters
-    :param dead_letters: the newest 100 of them, each with its `event` id, `group`, `reason`,
-        `attempts` and `at_ms`
-    :param counters: those of `TaskStatus`, jobs that `expired` or were `redriven`, `cancelled` or `purged`,
-        and `cancellations_dropped`: those that had to make room for newer ones
+    :param dead_letters: the newest 100 dead letters, each with its `event` id, `group`, `reason`, `attempts`
+        and `at_ms`
+    :param counters: the counters of `TaskStatus`; the jobs that `expired` or were `redriven`, `cancelled` or
+        `purged`; and `cancellations_dropped`, the cancellations that were evicted by newer ones
     """
 
     name: str
@@ -177,19 +178,19 @@ class CancelJobs(ChangeRequest, frozen=True):
     """`queue_cancel`: remove jobs, wherever they are."""
 
     queue: str
-    #: identifies the request, so that it happens once
+    #: an idempotency key, so that a retried request takes effect only once
     request: Annotated[str, msgspec.Meta(max_length=32)]
     jobs: Annotated[list[_Name], msgspec.Meta(max_length=JOBS_MAX)]
 
 
 class CancelResponse(Record, frozen=True):
-    """How many of the jobs were in the queue, or dead letters."""
+    """How many of the jobs were in the queue or in its dead letters."""
 
     cancelled: int
 
 
 class PurgeQueue(ChangeRequest, frozen=True):
-    """`queue_purge`: remove jobs and dead letters for a moment. Repeat it until it has `finished`."""
+    """`queue_purge`: remove jobs and dead letters for a short time. Repeat it until it has `finished`."""
 
     queue: str
 

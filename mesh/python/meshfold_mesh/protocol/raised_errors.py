@@ -1,7 +1,7 @@
-"""How any exception of a served function travels to its caller.
+"""Serialises an arbitrary exception of a served function for its caller.
 
-The server may lie. So the caller imports nothing and calls no `__init__`:
-it only uses a class of exceptions that it has already, and gives it bounded numbers and texts.
+The caller does not trust the server. It therefore imports nothing and calls no `__init__`: it only uses
+exception classes that are already loaded, and gives them bounded numbers and strings.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ from meshfold_mesh.protocol.remote_errors import (
 __all__ = ("RaisedError",)
 
 CLASS_NAME_CHARS_MAX: Final = 256
-#: These would end a loop of the caller, or need more than numbers and texts.
+#: These would terminate a loop in the caller, or need more than numbers and strings.
 _NEVER: Final = (StopIteration, StopAsyncIteration, BaseExceptionGroup)
 _PLAIN: Final = (str, int, float, bool, type(None))
 
 
 class RaisedError(Record, frozen=True, omit_defaults=True):
-    """An exception, with its text, and those of its arguments and attributes that are numbers or texts."""
+    """An exception, with its message and those arguments and attributes that are numbers or strings."""
 
-    #: its class and the bases of that below `Exception`, as `MODULE.NAME`
+    #: its class and its base classes below `Exception`, as `MODULE.NAME`
     classes: Annotated[list[str], msgspec.Meta(max_length=ITEMS_MAX)]
     text: str
     args: Annotated[list[str | int | float | bool | None], msgspec.Meta(max_length=ITEMS_MAX)] = []
     attributes: dict[str, Any] = msgspec.field(default_factory=dict)
-    #: only for an error of Meshfold
+    #: set only for a Meshfold error
     record: ErrorRecord | None = None
 
     @classmethod
@@ -55,7 +55,7 @@ class RaisedError(Record, frozen=True, omit_defaults=True):
         return cls(classes, text, list[Any](args.values()), attributes)
 
     def to_error(self, node: str) -> Exception:
-        """Return the exception as the nearest of its classes that this process has, or else as `CallFailed`.
+        """Rebuild the exception with the most specific of its classes that is loaded, or as `CallFailed`.
 
         :param node: the name of the server
         """
@@ -68,7 +68,7 @@ class RaisedError(Record, frozen=True, omit_defaults=True):
         return CallFailed(f"{name}: {text}", kind=name, node=node)
 
     def _as(self, kind: type[Exception], text: str) -> Exception | None:
-        """Return None if that class cannot be made to have the text."""
+        """Return an instance of `kind` with the message `text`, or None if that is not possible."""
         if issubclass(kind, MeshfoldError):
             return self._as_ours(kind)
         attributes = {
@@ -86,7 +86,7 @@ class RaisedError(Record, frozen=True, omit_defaults=True):
     def _as_ours(self, kind: type[MeshfoldError]) -> MeshfoldError | None:
         error = None if self.record is None else self.record.to_error()
         if error is not None and issubclass(kind, type(error)) and kind.code == error.code:
-            # The application has derived its own class.
+            # The application has defined its own subclass.
             with contextlib.suppress(TypeError):
                 error.__class__ = kind
         return error
@@ -108,9 +108,9 @@ def _text_of(error: BaseException) -> str | None:
 
 
 def _loaded_classes(names: list[str]) -> list[type[Exception]]:
-    """Return the classes with these names, in their order.
+    """Return the loaded classes with these names, in the same order.
 
-    Each is looked for among the subclasses of those that follow it.
+    Each class is searched among the subclasses of the classes that follow it.
     """
     loaded: list[type[Exception]] = [Exception]
     for name in reversed(names):

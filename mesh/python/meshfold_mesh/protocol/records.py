@@ -1,7 +1,7 @@
-"""The control messages of nodes: heartbeats, credit, queries, write requests and answers,
-as JSON inside sealed frames.
+"""The control messages between nodes: heartbeats, credit, queries, write requests and responses.
 
-Unknown fields are refused: all nodes of a mesh speak one version of the protocol.
+They are sent as JSON inside encrypted frames. Unknown fields are rejected, because all nodes of a mesh use
+the same protocol version.
 """
 
 from __future__ import annotations
@@ -38,13 +38,14 @@ T = TypeVar("T", bound=msgspec.Struct)
 #: The time of an event is a signed 64-bit number.
 TIME_NS_MIN: Final = -(2**63)
 TIME_NS_MAX: Final = 2**63 - 1
-#: The largest control message. With header and seal it must fit the broker's message limit.
+#: The maximum size of a control message. With its header and encryption overhead, it must fit the broker's
+#: message limit.
 CONTROL_BYTES_MAX: Final = 900 * 1024
-#: The longest text of a failure in a heartbeat.
+#: The maximum length of a failure message in a heartbeat.
 FAILURE_CHARS_MAX: Final = 500
-#: The largest value in a control message, which has it as text.
+#: The maximum size of a value in a control message, where it is encoded as text.
 VALUE_BYTES_MAX: Final = 512 * 1024
-#: Characters of a reason for a drop, and of the name of a schema, in a heartbeat.
+#: The maximum length of a drop reason or a schema name in a heartbeat.
 SHORT_TEXT_MAX: Final = 48
 
 
@@ -56,9 +57,9 @@ class Tally(msgspec.Struct, array_like=True, frozen=True):
     """The counters of a shared route at its producer. Ignored unless its sender owns the route."""
 
     address: RouteName
-    #: the hash of the schema's descriptor, which the owner sends only when it is asked for its catalog
+    #: the hash of the schema's descriptor; the owner sends the descriptor itself only in its catalog
     schema_id: Annotated[bytes, msgspec.Meta(max_length=8)]
-    #: the beginning of the schema's name, for error messages
+    #: a prefix of the schema's name, for error messages
     schema_name: _ShortText
     #: events published on the route by this incarnation
     published: Count
@@ -75,50 +76,50 @@ class Tally(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Heartbeat(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Says that a node is alive, which grants it holds, and which routes it shares and uses.
+    """Announces that a node is alive, which grants it holds, and which routes it shares and uses.
 
-    A message has at most a page of each list. The heartbeat that a recipient puts together from them
-    has all routes.
+    One message contains at most one page of each list. The recipient assembles the complete heartbeat from
+    these messages.
     """
 
-    #: must be the name in its signed identity
+    #: must match the name in the sender's signed identity
     name: str
     grants: list[bytes]
     pid: int
     counter: int
-    #: incarnations that the sender has heard, by hex tag;
-    #: a recipient that finds its own knows that it is heard
+    #: the incarnations that the sender has heard from, by hex tag; a recipient that finds its own knows that
+    #: its heartbeats arrive
     heard: dict[str, bytes]
     routes: Page[Tally]
     #: routes that it uses, as `FORM ADDRESS`: `m` metadata, `d` whole events, `w` write requests
     reads: Page[RouteName]
     groups: list[GroupRow] = []
-    #: from a voter: tags of the members that run twice.
-    #: A copy that has never heard the other one learns of it here
+    #: from a voter: the tags of members that run twice. A copy that has never heard from the other copy
+    #: learns about it here
     clones: Page[bytes] = []
     #: start record of this incarnation (SR1); empty if the node keeps no state on disk
     start: bytes = b""
     #: record of the newest wrapping key (WR1); empty until the first key is replaced
     wrap: bytes = b""
-    #: True without grants and routes, as voters send it to everybody; the last whole heartbeat still holds
+    #: True if grants and routes are omitted, as in a voter's broadcast; the last full heartbeat still applies
     brief: bool = False
     #: True for the last heartbeat of a clean stop; its counters are final
     closing: bool = False
     #: anchor of the hash chain whose links repeat this heartbeat
     anchor: bytes = b""
-    #: if not empty, this has only `groups`, and the `routes` and `reads` that differ from the message
-    #: with that anchor
+    #: if set, this is a delta: it contains only `groups`, and the `routes` and `reads` that differ from the
+    #: message with that anchor
     base: bytes = b""
-    #: with `base`: the addresses and uses that the sender names no more
+    #: with `base`: the addresses and uses that the sender has removed
     gone: Page[RouteName] = []
-    #: True if the heartbeat is complete only with the next message
+    #: True if the heartbeat continues in the next message
     more: bool = False
-    #: why the node ends, in the last heartbeat of one that has failed; only the voters get it
+    #: in the last heartbeat of a failed node: why it stopped. Only the voters receive this
     failure: Annotated[str, msgspec.Meta(max_length=FAILURE_CHARS_MAX)] = ""
 
 
 class HeartbeatDelta(NamedTuple):
-    """How a heartbeat differs from the one before. With it, a recipient need not look at the other routes."""
+    """The difference from the previous heartbeat, so that a recipient need not scan unchanged routes."""
 
     before: Heartbeat
     #: the tallies that are new or have changed
@@ -130,10 +131,9 @@ class HeartbeatDelta(NamedTuple):
 
 
 class Credit(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """How many events and bytes a reader accepts from one incarnation of a producer,
-    beyond the event with number `at`.
+    """The events and bytes that a reader accepts from one producer incarnation after event number `at`.
 
-    With `events` None the reader no longer limits the producer.
+    If `events` is None, the reader no longer limits the producer.
     """
 
     producer: bytes
@@ -144,7 +144,7 @@ class Credit(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class Query(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
-    """A command for one node, with the grants of the sender, which may send no heartbeats."""
+    """A command for one node. It includes the sender's grants, because the sender may not send heartbeats."""
 
     command: str
     #: the request of the `Call` with that name
@@ -152,8 +152,8 @@ class Query(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
     grants: list[bytes] = []
     #: the recipient's nonce, needed if its clock and the sender's differ too much (`FreshnessNonce`)
     nonce: bytes = b""
-    #: record of the sender's newest wrapping key, to which the answer is sealed;
-    #: empty if it is the one in its identity
+    #: record of the sender's newest wrapping key, for which the response is encrypted; empty if it is the key
+    #: in its identity
     wrap: bytes = b""
     #: the sender's key for a new secure channel; empty if it wants none
     share: bytes = b""
@@ -167,18 +167,18 @@ class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
     #: seconds that the owner may wait for the device
     wait_s: float
     grants: list[bytes] = []
-    #: of the schema with the id `schema`
+    #: the description of the schema with the id `schema`
     description: Annotated[bytes, msgspec.Meta(max_length=DESCRIPTION_BYTES_MAX)] = b""
     key: str | None = None
-    #: ns
+    #: in nanoseconds
     time: Annotated[int, msgspec.Meta(ge=TIME_NS_MIN, le=TIME_NS_MAX)] | None = None
     correlation: str | None = None
     parents: list[str] = []
     #: `election:number` of the writer's leadership; empty if it claims none
     token: str = ""
-    #: a voter's signature that the writer won it
+    #: a voter's signature, which proves that the writer won the token
     proof: bytes = b""
-    #: it is not taken so many seconds after its arrival, nor after this time of the owner's wall clock
+    #: the request expires this many seconds after its arrival, and at this time on the owner's wall clock
     within_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] | None = None
     deadline_ms: Annotated[int, msgspec.Meta(ge=-(2**62), le=2**62)] | None = None
     #: as in `Query`
@@ -188,22 +188,22 @@ class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
 
 
 class ResponseMessage(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The answer to a request: a document, or an error.
+    """The response to a request: a document or an error.
 
-    With a `nonce` the request was not executed, and has to be sent again with it.
+    If it has a `nonce`, the request was not executed and must be sent again with that nonce.
     """
 
     document: msgspec.Raw = _EMPTY
     error: ErrorRecord | None = None
     nonce: bytes = b""
-    #: the sender's grants, if the answer is about routes
+    #: the sender's grants, if the response describes routes
     grants: list[bytes] = []
     #: the sender's key for the secure channel that the request asked for
     share: bytes = b""
 
     @classmethod
     def refusing(cls, error: MeshfoldError) -> ResponseMessage:
-        """The answer for an error."""
+        """Return the response for an error."""
         return cls(error=ErrorRecord.of(error))
 
 
@@ -213,7 +213,7 @@ def encode(record: msgspec.Struct) -> bytes:
 
 
 def embed(record: object) -> msgspec.Raw:
-    """Encode the request of a `Query`, or the document of an `ResponseMessage`."""
+    """Encode the request of a `Query`, or the document of a `ResponseMessage`."""
     return msgspec.Raw(msgspec.json.encode(record))
 
 
@@ -231,9 +231,9 @@ def decode(data: bytes, kind: type[T]) -> T:
 
 
 def convert(document: dict[str, Any], kind: type[T]) -> T:
-    """Read the arguments of a query, or the document of an answer, as a message of one kind.
+    """Convert the arguments of a query, or the document of a response, to a message of one kind.
 
-    :raises FrameRejected: with reason `decode` if it has another form
+    :raises FrameRejected: with reason `decode` if it has a different structure
     """
     try:
         return msgspec.convert(document, kind)

@@ -1,8 +1,7 @@
-"""How an error travels from the node that raised it to the node that asked:
-with its code, its fields and its fix.
+"""Serialises a Meshfold error for the requesting node, with its code, fields and fix.
 
-The sender may lie, so what arrives is truncated,
-and no field can take the place of an attribute of the error.
+The sender is not trusted, so received values are truncated, and no field can shadow an attribute of the
+error.
 """
 
 from __future__ import annotations
@@ -20,25 +19,26 @@ from meshfold_mesh.protocol.call import Record
 
 __all__ = ("ErrorRecord", "bounded_fields", "bounded_text")
 
-#: The most characters in a message or a fix, in the value of a field, and in a code or the name of a field.
+#: The maximum length of a message or fix, of a field's value, and of a code or field name.
 MESSAGE_CHARS_MAX: Final = 4096
 VALUE_CHARS_MAX: Final = 1024
 NAME_CHARS_MAX: Final = 64
-#: Fields of an error, and items of a field that is a list.
+#: The maximum fields of an error, and items of a list field.
 ITEMS_MAX: Final = 16
 
 _CLASSES: Final[dict[str, type[MeshfoldError]]] = {
     getattr(errors, name).code: getattr(errors, name) for name in errors.__all__
 }
-#: Attributes of every error, and fields by which a node's own connection says that a request was
+#: The attributes of every error, and the fields with which the local connection reports that a request was
 #: not delivered.
 _RESERVED: Final = frozenset((*dir(MeshfoldError("")), "no_responders", "login"))
 
 
 class ErrorRecord(Record, frozen=True, omit_defaults=True):
-    """An error in an answer.
+    """An error in a response.
 
-    Fields keep numbers, texts, truth values and None. Lists arrive as tuples, anything else as text.
+    Numbers, strings, booleans and None are preserved in fields. Lists arrive as tuples, and anything else as
+    a string.
     """
 
     code: str
@@ -55,10 +55,10 @@ class ErrorRecord(Record, frozen=True, omit_defaults=True):
         return cls(error.code, what, fix, error.retryable, bounded_fields(error.fields))
 
     def to_error(self) -> MeshfoldError:
-        """Return the error as its own class, so that callers catch it like a local one.
+        """Rebuild the error with its original class, so that callers can catch it like a local one.
 
-        An error of a newer version is of the base class of its component,
-        and keeps its `code` and `retryable`.
+        An error from a newer version gets the base class of its component, and keeps its `code` and
+        `retryable`.
         """
         fields = bounded_fields(self.fields)
         if self.code == FrameRejected.code:
@@ -72,7 +72,7 @@ class ErrorRecord(Record, frozen=True, omit_defaults=True):
 
 
 def _rejection(fields: dict[str, object]) -> FrameRejected:
-    # Rejections are counted by their reason, so a peer must not make up new ones.
+    # Rejections are counted by reason, so a peer must not be able to invent new reasons.
     reason = str(fields["reason"]) if fields.get("reason") in REJECT_REASONS else "format"
     error = FrameRejected(reason, str(fields.get("detail", "")))
     error.fields = fields | error.fields
@@ -80,7 +80,7 @@ def _rejection(fields: dict[str, object]) -> FrameRejected:
 
 
 def bounded_fields(fields: Mapping[str, object]) -> dict[str, object]:
-    """Return those fields that an error may have, truncated."""
+    """Return the fields that an error may have, truncated."""
     names = (name for name in fields if name.isidentifier() and len(name) <= NAME_CHARS_MAX)
     allowed = (name for name in names if not name.startswith("_") and name not in _RESERVED)
     return {name: _value(fields[name]) for name in islice(allowed, ITEMS_MAX)}
@@ -98,11 +98,11 @@ def _scalar(value: object) -> object:
     if isinstance(value, int):
         return int(value) if value.bit_length() <= 64 else None
     if isinstance(value, (list, dict)):
-        # It may be nested deeper than `str` can follow.
+        # The value may be nested too deeply for `str`.
         return None
     return bounded_text(str(value), VALUE_CHARS_MAX)
 
 
 def bounded_text(text: str, chars_max: int) -> str:
-    """Truncate a string, and replace what UTF-8 cannot encode, as in the name of a file."""
+    """Truncate a string, and replace characters that UTF-8 cannot encode, which file names can contain."""
     return text[:chars_max].encode(errors="replace").decode()

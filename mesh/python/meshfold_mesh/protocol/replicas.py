@@ -1,13 +1,10 @@
-"""Replicas: several processes under the name of one member.
+"""Replicas: several processes that run under the name of one member.
 
-Nouns
-- A **replica** is a member of its own, with its own keys.
-  Its name is that of **its member**, `~`, and eight hex digits of its tag.
-- A member and its replicas are a **family**.
+A **replica** is a separate member with its own keys. Its name consists of the name of **its member**, `~`,
+and eight hex digits of its tag. A member and its replicas form a **family**.
 
-Invariants
-- Only the voters give such a name, and only when the member asks for it.
-- A replica has the rights of its member, uses its quota, and is retired with it.
+Only the voters assign such a name, and only at the member's request. A replica has its member's permissions,
+uses its member's quota, and is retired with it.
 """
 
 from __future__ import annotations
@@ -19,7 +16,7 @@ from meshfold_mesh.protocol.call import Call, ChangeRequest, Record
 
 __all__ = ("REPLICAS_MAX", "REPLICA_ADMIT", "AdmitReplica", "AdmittedReplica", "member_of", "replica_name")
 
-#: The replicas of one member that are not retired.
+#: The maximum replicas of one member that are not retired.
 REPLICAS_MAX: Final = 64
 _SUFFIX: Final = re.compile(r"~[0-9a-f]{8}\Z")
 
@@ -30,12 +27,12 @@ def replica_name(member: str, tag: bytes) -> str:
 
 
 def member_of(name: str) -> str:
-    """Return the name of the member of a replica, and any other name as it is."""
+    """Return the member name for a replica name. Any other name is returned unchanged."""
     return _SUFFIX.sub("", name) if "~" in name else name
 
 
 class AdmitReplica(ChangeRequest, frozen=True):
-    """Asks for the identity of a new replica of the sender. The fields are those of `ReplicaKeys`."""
+    """Requests the identity of a new replica of the sender. The fields are those of `ReplicaKeys`."""
 
     node_pub: bytes
     wrap_pub: bytes
@@ -45,7 +42,7 @@ class AdmitReplica(ChangeRequest, frozen=True):
 
 
 class AdmittedReplica(Record, frozen=True):
-    """What a joining node gets: an encoded `JoinDocument`."""
+    """The response for a joining replica: an encoded `JoinDocument`."""
 
     document: bytes
 

@@ -1,9 +1,10 @@
-"""`Report`: the state of one node.
+"""The status report of one node.
 
-`findings` judges it, and the commands, the console and the health pages show it.
+`findings` derives problems from it, and the commands, the console and the health pages display it.
 
-Its size does not depend on the number of routes: it has their totals and their first problems. Their rows are
-asked for in pages (`route_rows`). A node leaves out the routes whose metadata the asker may not read.
+Its size does not depend on the number of routes: it contains only their totals and their first problems.
+Per-route rows are requested in pages (`route_rows`). A node omits the routes whose metadata the requester may
+not read.
 """
 
 from __future__ import annotations
@@ -35,14 +36,14 @@ __all__ = (
 
 
 class DiskSpace(Record, frozen=True):
-    """The bytes of the disk that has the state of a node."""
+    """The space, in bytes, of the disk that holds a node's state."""
 
     free: Int64
     total: Int64
 
 
 class MemberRow(Record, frozen=True):
-    """Another member whose heartbeats a node expects, and how long ago it heard one."""
+    """Another member whose heartbeats a node expects, and the age of the last one."""
 
     name: Name
     alive: bool
@@ -50,9 +51,10 @@ class MemberRow(Record, frozen=True):
 
 
 class TaskRow(Record, frozen=True):
-    """A task that a node runs. Its counters outlast a takeover."""
+    """A task that a node runs. Its counters survive a failover."""
 
-    #: its changelog, or without failover its first input. Only members that may read that see the row
+    #: its changelog, or its first input if it has no failover. Only members that may read this route see the
+    #: row
     route: Name
     consumer: ElectionName
     task: ElectionName
@@ -70,14 +72,14 @@ class ConnectorRow(Record, frozen=True):
     route: Name
     #: `standby` while it waits for its lease
     state: Literal["connecting", "connected", "standby"]
-    #: since it was started
+    #: counted since the connector started
     counters: Counts
-    #: when its peer last gave or took something
+    #: when data was last exchanged with the external system
     worked_ms: Int64 | None = None
 
 
 class SavedTask(Record, frozen=True):
-    """A task of which the store has a state."""
+    """A task that has saved state in the store."""
 
     #: `CONSUMER/TASK`
     task: Name
@@ -86,18 +88,18 @@ class SavedTask(Record, frozen=True):
 
 
 class VoterReport(Record, frozen=True):
-    """What only a voter knows."""
+    """The part of a report that only a voter can provide."""
 
     #: the control log, and the elections that have a leader
     groups: list[GroupRow]
-    #: False if the elections were not asked for, or this voter does not lead, or no majority answered it
+    #: False if the elections were not requested, this voter is not the leader, or no majority responded to it
     has_elections: bool = False
     #: empty unless this voter leads
     saved_tasks: list[SavedTask] = []
 
 
 class Report(Record, frozen=True, kw_only=True):
-    """The state of one node. Times that end in `_ms` are Unix times, except for `delay_ms`."""
+    """The status of one node. Fields that end in `_ms` are Unix times, except `delay_ms`."""
 
     name: Name
     #: in hex
@@ -109,7 +111,7 @@ class Report(Record, frozen=True, kw_only=True):
     pid: Int64
     started_ms: Int64
     now_ms: Int64
-    #: of Meshfold. These three are empty if they are not known
+    #: the Meshfold version. This and the next two fields are empty if they are not known
     version: VersionText = ""
     app: VersionText = ""
     app_version: VersionText = ""
@@ -117,42 +119,44 @@ class Report(Record, frozen=True, kw_only=True):
     #: the name of its NATS server, and whether it is connected
     server: Name
     connected: bool
-    #: how long ago one of its heartbeats came back through the broker; None if none did yet
+    #: how long ago one of its heartbeats came back through the broker; None if none has yet
     echo_age_s: Measure | None
-    #: how late its event loop was at worst, in the last seconds
+    #: the maximum delay of its event loop in the last few seconds
     delay_ms: Int64
-    #: None if its folder cannot be reached
+    #: None if its folder is not accessible
     disk: DiskSpace | None
-    #: how many it holds, and when the first one expires
+    #: the number of grants that it holds, and when the first one expires
     grants: Int64
     grants_expire_ms: Int64 | None
     #: when the first credential of each kind expires
     expires_ms: Counts
-    #: when what it connects with ends: its `login`,
-    #: and `nats_credentials` and a `tls_certificate` if it was given any
+    #: when its connection credentials expire: its `login`, and `nats_credentials` and `tls_certificate` if
+    #: they are configured
     connection_ends_ms: Counts = {}
 
-    #: what the node itself has noticed. `findings` adds what follows from the figures
+    #: the problems that the node itself has detected. `findings` adds those that follow from the metrics
     problems: Annotated[list[Problem], msgspec.Meta(max_length=1024)] = []
-    #: exceptions in observers and operators, also of its tasks
+    #: the number of exceptions in observers and operators, including those of its tasks
     failures: Int64 = 0
-    #: those whose tracebacks it has noted: of handlers, served calls, connectors, links and bridges
+    #: the number of exceptions with a recorded traceback: from handlers, served calls, connectors, links and
+    #: bridges
     exceptions: Int64 = 0
-    #: actions that were refused for lack of a grant, and refused frames by reason
+    #: the actions that were denied for lack of a grant, and the rejected frames by reason
     denials: Int64 = 0
     rejected: Counts = {}
     #: the counters of its connection, and of its spans
     transport: Counts = {}
     spans: Counts = {}
 
-    #: the number of routes that it shares, and the sums of those that it reads.
-    #: These and the backlogs among its problems can be a second old for each thousand routes
+    #: the number of routes that it shares, and the totals of those that it reads. These and the backlog
+    #: problems can be stale by one second per thousand routes
     shared: Int64 = 0
     totals: FlowTotals = FlowTotals()
-    #: the tasks that it runs. Another member gets a limited number, those with dead letters or losses first
+    #: the tasks that it runs. Another member receives a limited number, starting with those that have dead
+    #: letters or losses
     tasks: list[TaskRow] = []
     connectors: list[ConnectorRow] = []
-    #: the names of the consumers that it declares, whether they run, wait or have failed
+    #: the names of the consumers that it declares, whether they are running, waiting or failed
     declares: list[ElectionName] = []
     #: the elections in which it is a candidate, with the seconds since it last knew of a leader,
     #: and those that it leads
@@ -162,16 +166,16 @@ class Report(Record, frozen=True, kw_only=True):
     # Optional sections.
     members: list[MemberRow] = []
     voter: VoterReport | None = None
-    #: of the node that runs the links
+    #: set only by the node that runs the links
     links: Annotated[list[LinkSummary], msgspec.Meta(max_length=1024)] = []
-    #: empty in an answer. An asker that wants rows adds their pages
+    #: empty in a response. A requester that needs rows fetches their pages and adds them
     rows: Rows = msgspec.field(default_factory=Rows)
 
 
 class ReportQuery(Record, frozen=True):
-    """Says which of the costly sections are wanted."""
+    """Selects the expensive sections of a report."""
 
-    #: a voter has to ask the others for them
+    #: expensive because the voter must query the other voters
     elections: bool = True
     members: bool = False
 

@@ -1,4 +1,4 @@
-"""The rows of a node's report. There are some for each route, so they are asked for in pages."""
+"""The per-route rows of a node's report. Their number grows with the routes, so they come in pages."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ __all__ = (
 #: The name of a list in `Rows`.
 Section = Literal["routes", "flow", "queues", "bridges", "outboxes"]
 SECTIONS: Final[tuple[Section, ...]] = get_args(Section)
-#: Routes that one request may name.
+#: The maximum routes that one request may name.
 ONLY_MAX: Final = 256
 
 
@@ -43,27 +43,28 @@ class RouteRow(Record, frozen=True, kw_only=True):
     schema_id: Name
     secrecy: Secrecy
     direction: Literal["local", "share", "read"]
-    #: whether the node sends it to plain readers
+    #: whether the node sends it to live readers
     live: bool
     published: Int64
 
 
 class FlowRow(Record, frozen=True, kw_only=True, omit_defaults=True):
-    """What one reader has got of one incarnation of a producer:
-    `offered = delivered + dropped + pending + unexplained`.
+    """The flow accounting of one reader for one producer run.
 
-    A reader that has heard no producer has one row, in which `producer` and `incarnation` are empty.
-    So has a consumer of a route with placeholders.
+    The invariant is `offered = delivered + dropped + pending + unexplained`.
+
+    A reader that has not heard from any producer has a single row, in which `producer` and `incarnation` are
+    empty. So does a consumer of a route with placeholders.
     """
 
     route: Name
     #: the name of the reading node
     reader: Name
-    #: the id in hex, and the name
+    #: the producer's id in hex, and its name
     producer: Name
     producer_name: Name
     incarnation: Name
-    #: whether the incarnation has ended. If it is only `silent`, it may still run
+    #: whether the producer's run has ended. If the producer is only `silent`, it may still be running
     ended: bool
     published: Int64
     offered: Int64
@@ -72,35 +73,35 @@ class FlowRow(Record, frozen=True, kw_only=True, omit_defaults=True):
     replayed: Int64
     #: by reason
     dropped: Counts
-    #: dropped events that a live reader got later, as latest values
+    #: dropped events that a live reader later fetched as latest values
     refetched: Int64
     pending: Int64
     unexplained: Int64
     #: how many more events a producer that did not stop cleanly may have published
     unknown_tail: Int64
-    #: of the whole route. Each row of a reader repeats them
+    #: measured for the whole route, so every row of a reader has the same values
     rate_hz: Measure
     latency_ms: dict[Name, Measure]
-    #: for a reader of the store, the age of its next event; it is unknown while the store is silent
+    #: for a reader of the store: the age of its next event, which is unknown while the store does not respond
     lag_s: Measure
     lag_unknown: bool
     silent: bool | None = None
-    #: for a reader of the store: the id of the node that stored the newest batch,
-    #: and whether it heard of a clean stop
+    #: for a reader of the store: the id of the node that stored the newest batch, and whether a clean stop
+    #: was observed
     sender: Name | None = None
     stopped_cleanly: bool | None = None
     #: `CONSUMER/TASK`, if a task reads the route
     task: Name | None = None
-    #: further events that the reader accepts, if that is known
+    #: how many more events the reader accepts, if that is known
     credit: Int64 | None = None
-    #: the latest value as a short text, if it was asked for and may be opened
+    #: a short preview of the latest value, if it was requested and the requester may decrypt it
     latest: Name | None = None
 
 
 class QueueRow(Record, frozen=True, kw_only=True, omit_defaults=True):
     """The readers of one kind inside a node, such as streams or windows.
 
-    They are summed, because there may be any number.
+    They are aggregated, because their number is unbounded.
     """
 
     route: Name
@@ -112,13 +113,13 @@ class QueueRow(Record, frozen=True, kw_only=True, omit_defaults=True):
     delivered: Int64
     dropped: Counts
     depth: Int64
-    #: the part of `depth` that is a backlog. An operator holds events on purpose
+    #: the part of `depth` that is a backlog, as opposed to events that an operator holds on purpose
     waiting: Int64
     task: Name | None = None
 
 
 class Latencies(Record, frozen=True):
-    """All latencies since the start. `counts` has one more entry than `bounds_s`, for the rest."""
+    """A histogram of all latencies since the start. The last entry of `counts` is the overflow bucket."""
 
     bounds_s: Annotated[list[Measure], msgspec.Meta(max_length=64)]
     counts: Annotated[list[Int64], msgspec.Meta(max_length=65)]
@@ -126,7 +127,7 @@ class Latencies(Record, frozen=True):
 
 
 class BridgeRow(Record, frozen=True, kw_only=True, omit_defaults=True):
-    """A bridge through which a route leaves or arrives."""
+    """A bridge that sends or receives a route."""
 
     route: Name
     direction: Literal["in", "out"]
@@ -136,7 +137,7 @@ class BridgeRow(Record, frozen=True, kw_only=True, omit_defaults=True):
     pending: Int64
     dropped: Counts
     keys_evicted: Int64
-    #: how long events have been waiting without one leaving
+    #: how long events have been waiting without any being sent
     stalled_s: Measure = 0.0
     latency: Latencies | None = None
     #: the id of the trace of a recent event
@@ -162,7 +163,7 @@ class OutboxRow(Record, frozen=True, kw_only=True):
 
 
 class Rows(Record, frozen=True, omit_defaults=True):
-    """The rows of some routes, in the order of their names. All rows of a route are on the same page."""
+    """The rows of some routes, ordered by route name. All rows of a route are on the same page."""
 
     routes: list[RouteRow] = []
     flow: list[FlowRow] = []
@@ -171,26 +172,26 @@ class Rows(Record, frozen=True, omit_defaults=True):
     outboxes: list[OutboxRow] = []
     #: the `after` of the next page; None on the last one
     next: Name | None = None
-    #: the `Schema.descriptor` for each id in `routes`. Most routes share theirs with others
+    #: the `Schema.descriptor` for each id in `routes`, stored separately because many routes share a schema
     schemas: dict[Name, dict[str, Any]] = {}
 
 
 class RowsQuery(Record, frozen=True, omit_defaults=True):
-    """Asks for one page. It has only routes whose metadata the sender may read."""
+    """Requests one page, which contains only routes whose metadata the sender may read."""
 
-    #: a node ignores those that it does not know
+    #: a node ignores sections that it does not know
     sections: Annotated[tuple[str, ...], msgspec.Meta(max_length=16)]
     #: the routes, as `Route.text`; None for all
     only: Annotated[list[Name], msgspec.Meta(max_length=ONLY_MAX)] | None = None
-    #: whether only routes that are not encrypted are wanted
+    #: whether to return only unencrypted routes
     only_plaintext: bool = False
-    #: whether `FlowRow.latest` is wanted
+    #: whether to include `FlowRow.latest`
     values: bool = False
     after: Name = ""
 
 
 def join_rows(parts: Iterable[Rows], following: str | None = None) -> Rows:
-    """Return the rows of several pages as one, whose `next` is `following`."""
+    """Merge the rows of several pages into one page whose `next` is `following`."""
     joined = Rows([], [], [], [], [], following, {})
     for part in parts:
         joined.schemas.update(part.schemas)

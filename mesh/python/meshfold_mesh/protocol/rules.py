@@ -19,7 +19,7 @@ __all__ = (
     "RulesText",
 )
 
-#: Revisions that the voters keep besides the one in force.
+#: The number of earlier revisions that the voters retain.
 EARLIER_MAX: Final = 20
 
 
@@ -30,7 +30,7 @@ class RulesText(ChangeRequest, frozen=True):
 
 
 class RulesQuery(Record, frozen=True):
-    """Asks for a revision; None is the one in force."""
+    """Requests a revision; None means the current one."""
 
     revision: Count | None = None
 
@@ -40,13 +40,13 @@ class Revision(Record, frozen=True):
 
     revision: int = 0
     text: str = ""
-    #: the name of the node that applied it, and when, in ms since 1970
+    #: the name of the node that applied it, and when, as Unix time in milliseconds
     applied_by: str = ""
     applied_ms: int = 0
 
 
 class PermissionsChange(Record, frozen=True):
-    """What some nodes gain and lose, in the words of the file."""
+    """The permissions that some nodes gain and lose, in the syntax of the rules file."""
 
     members: list[str]
     #: names of `[nodes]` under which nodes can still join
@@ -56,16 +56,17 @@ class PermissionsChange(Record, frozen=True):
 
 
 class RulesPlan(Record, frozen=True):
-    """The difference between the rules in force and a text."""
+    """The difference between the current rules and a proposed file."""
 
-    #: of the rules in force; after `rules_apply`, that is the new one
+    #: the current revision; after `rules_apply`, this is the new one
     revision: int
-    #: whether the text is another one. It can be without `changes`, as when a comment was added
+    #: whether the text differs. It can differ without `changes`, for example if a comment was added
     differs: bool
     changes: list[PermissionsChange]
     #: the routes that get new keys
     rotates: list[str]
-    #: the valid grants that `meshfold grant issue` made, or that were passed on. The rules do not change them
+    #: the valid grants that were created by `meshfold grant issue` or by delegation. The rules do not change
+    #: them
     temporary: list[GrantRow]
     notes: list[str]
 

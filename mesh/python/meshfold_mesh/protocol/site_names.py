@@ -20,12 +20,12 @@ __all__ = (
     "mirror_of",
 )
 
-#: Begins the names of the nodes that may run the links of this mesh. The one that leads this election does.
+#: The name prefix of the nodes that may run this mesh's links. The leader of the links election runs them.
 LINK_PREFIX: Final = "link-"
 LINKS_ELECTION: Final = "links"
-#: Behind an address, it names the channel that has only the metadata of that route.
+#: The suffix of an address that names the channel with only that route's metadata.
 METADATA: Final = "#metadata"
-#: Where the addresses of the routes that other sites have sent begin.
+#: The address prefix of the routes that were received from other sites.
 MIRRORS: Final = "read.site"
 #: The durable route on which a site sends its spans.
 SPANS: Final = Address.parse("link-spans/trace/spans")
@@ -37,20 +37,18 @@ def address_of(channel: str) -> str:
 
 
 def is_mirror(pattern: str) -> bool:
-    """Return whether an address or a pattern is only about what came from another site."""
+    """Return whether an address or pattern matches only routes from other sites."""
     return pattern.startswith(f"{MIRRORS}.")
 
 
 def mirror_of(address: Address, site: str) -> Route[bytes]:
-    """Return the route that stores what a site sent of one of its routes.
+    """Return the mirror: the local route that stores the events of a remote site's route.
 
-    A mirror that a site forwards keeps its name.
+    A forwarded mirror keeps its name.
     """
     return Route(address if is_mirror(address.text) else address.at_site(site), Schema.bytes())
 
 
 def account_of(address: str, node: str) -> str:
-    """Return whose quota of the store a node uses for a route:
-    its own, or `@SITE` for what another site has sent.
-    """
+    """Return the quota account that a node uses for a route: its own, or `@SITE` for a mirror."""
     return "@" + address.rpartition(".")[2] if is_mirror(address) else node

@@ -1,4 +1,4 @@
-"""What nodes and voters say to each other about durable routes."""
+"""The messages about durable routes that nodes and voters exchange."""
 
 from __future__ import annotations
 
@@ -87,30 +87,30 @@ __all__ = (
 )
 
 
-#: The limit of a route that names no size.
+#: The default size limit of a route.
 SIZE_BYTES: Final = 256 * 1024 * 1024
 SIZE_BYTES_MIN: Final = 1024 * 1024
-#: What a node may store before it has heard of its quota.
+#: The bytes that a node may store before it has received its quota.
 CREDIT_BYTES: Final = 4 * 1024 * 1024
-#: Routes that one consumer reads.
+#: The maximum routes that one consumer reads.
 FOLLOWED_MAX: Final = 64
-#: Writers that a new reader is told at once.
+#: The maximum writers that are sent to a new reader up front.
 WRITERS_TOLD_MAX: Final = 16
 #: The largest batch of a pull consumer, and the seconds without a request after which the server
 #: removes the consumer.
 PULL_ENTRIES_MAX: Final = 8192
 PULL_BYTES_MAX: Final = 64 * 1024 * 1024
 PULL_UNUSED_S: Final = 60
-#: Entries that one check of the stream looks for.
+#: The maximum entries that one stream check looks for.
 CHECKED_MAX: Final = 1024
 
 _Tag = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 
 
 class Retention(Record, frozen=True):
-    """How much of a route the store keeps.
+    """The retention limits of a durable route.
 
-    Beyond any limit the oldest entries are removed. None is no limit.
+    When any limit is exceeded, the oldest entries are removed. None means no limit.
     """
 
     age_s: Annotated[float, msgspec.Meta(gt=0, le=1e10)] | None = None
@@ -127,18 +127,18 @@ class Retention(Record, frozen=True):
 
     @property
     def text(self) -> str:
-        """The limits in words."""
+        """A human-readable description of the limits."""
         age = "for ever" if self.age_s is None else f"for {duration_text(int(self.age_s * 1000))}"
         events = "" if self.events is None else f" and {self.events} events"
         return f"{age}, up to {self.size_bytes / 2**20:g} MiB{events}"
 
 
 class WantedRetention(Retention, frozen=True, forbid_unknown_fields=True):
-    """The retention that a writer asks for. A limit that the voters do not know is refused."""
+    """The retention that a writer requests. The voters reject a limit that they do not know."""
 
 
 class StreamOffset(Record, frozen=True, array_like=True):
-    """A message of the stream. A broker that lost data uses a number again, but not with the same time."""
+    """Identifies a stream message. A broker that lost data reuses numbers, but with different times."""
 
     seq: Count = 0
     time_ns: Count = 0
@@ -157,7 +157,7 @@ class DeclareRoute(ChangeRequest, frozen=True):
     route: RouteName
     delivery: Annotated[str, msgspec.Meta(pattern=r"\A(at_least_once|effectively_once|latest)\Z")]
     retention: WantedRetention
-    #: of its schema; with `large_schema_id`, only of its kind, name and version
+    #: the description of its schema; with `large_schema_id`, only the schema's kind, name and version
     description: Annotated[bytes, msgspec.Meta(max_length=DESCRIPTION_BYTES_MAX)]
     secrecy: Literal["sealed", "group", "none"]
     #: `election:number` of the sender's leadership, and a voter's signature of it
@@ -168,13 +168,13 @@ class DeclareRoute(ChangeRequest, frozen=True):
 
 
 class Quota(Record, frozen=True):
-    """What a node has in the store up to a message of one generation, and what it may have."""
+    """A node's usage of the store up to one message of one generation, and its quota."""
 
     generation: str
     counted_seq: Count
     used_bytes: Count
     limit_bytes: Count
-    #: what it may store behind that message before it has to ask again
+    #: the bytes that it may store after that message before it must query again
     credit_bytes: Count
 
 
@@ -188,10 +188,10 @@ class DeclareResponse(Record, frozen=True):
     ticket: bytes
     #: the schema that the voters have admitted
     schema_id: bytes = b""
-    #: the retention that holds, and the quota of the writer
+    #: the effective retention, and the writer's quota
     retention: Retention | None = None
     quota: Quota | None = None
-    #: of the route's key, so that a writer that was away does not send under one that was replaced
+    #: the current epochs of the route's key, so that a writer that was offline does not use a replaced key
     key_epochs: tuple[int, ...] = ()
     #: the highest run in the labels of this writer
     last_run: int = 0
@@ -200,29 +200,30 @@ class DeclareResponse(Record, frozen=True):
 class FollowRoutes(Record, frozen=True):
     """The query `durable_follow`: deliver routes to a subject in the sender's inbox.
 
-    They may have placeholders.
+    The routes may have placeholders.
     """
 
     routes: Annotated[list[str], msgspec.Meta(min_length=1, max_length=FOLLOWED_MAX)]
     #: the last token of that subject
     inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
     after: StreamOffset
-    #: where to begin if `after` is not in the stream, by the broker's clock;
-    #: 0 is the first entry, None the newest
+    #: where to start if `after` is not in the stream, on the broker's clock; 0 means the first entry, and
+    #: None the newest
     since_ns: Count | None
-    #: a backlog of more entries gets a pull consumer; None always gets a push consumer
+    #: a larger backlog gets a pull consumer; with None, it is always a push consumer
     pushed_max: Count | None = None
     #: the `inbox` of an earlier query of the sender, whose pull consumer is no longer needed
     replaces: Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-f]{32})?\Z")] = ""
 
 
 class PullEntries(Record, frozen=True):
-    """The query `durable_pull`: let the sender's pull consumer deliver a batch, to the subject `inbox.batch`
-    in the sender's inbox.
+    """The query `durable_pull`: have the sender's pull consumer deliver a batch.
+
+    The batch goes to the subject `inbox.batch` in the sender's inbox.
     """
 
     stream: Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9_-]{1,255}\Z")]
-    #: as in the query that has created the consumer
+    #: the same as in the query that created the consumer
     inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
     batch: Count
     entries: Annotated[int, msgspec.Meta(ge=1, le=PULL_ENTRIES_MAX)]
@@ -236,14 +237,14 @@ class RouteState(Record, frozen=True):
     retention: Retention
     schema: dict[str, object]
     secrecy: str
-    #: the highest fencing token that a writer has shown
+    #: the highest fencing token that a writer has presented
     token: int
     events: int
     size_bytes: int
     #: the number of the newest entry that was removed because of the retention
     expired_seq: int
-    #: the highest number that an owner has named when it trimmed the route;
-    #: it stays when the broker loses data
+    #: the highest number that an owner has passed when trimming the route; it survives data loss at the
+    #: broker
     mark: int = 0
     #: the events that were removed in this generation of the stream,
     #: and the last entry that `events` includes
@@ -260,14 +261,14 @@ class RouteState(Record, frozen=True):
         )
 
     def is_newer_than(self, version: int) -> bool:
-        """Return whether the schema that a producer has declared last has a higher version."""
+        """Return whether the most recently declared schema has a higher version."""
         declared = self.schema.get("version")
         return isinstance(declared, int) and declared > version
 
     def events_after(self, passed: int, generation: str) -> int | None:
-        """Return how many events follow the first `passed`, also expired ones.
+        """Return the number of events after the first `passed`, including expired ones.
 
-        None if those were counted in another generation.
+        Return None if `passed` was counted in a different generation.
         """
         if generation not in ("", self.generation):
             return None
@@ -278,7 +279,7 @@ class RouteStateQuery(Record, frozen=True):
     """The query `durable_state`."""
 
     route: str
-    #: the sender misses events behind this entry, so the voters should check the route
+    #: the sender is missing events after this entry, so the voters should check the route
     gap_after: int | None = None
 
 
@@ -302,12 +303,12 @@ class SchemaResponse(Record, frozen=True):
 
 
 class ListRoutes(Record, frozen=True):
-    """The query `durable_routes`: the durable routes that the sender may read, behind an address."""
+    """The query `durable_routes`: list the durable routes that the sender may read, after an address."""
 
     after: str = ""
-    #: only those that it matches, as in a grant
+    #: list only the routes that match this grant pattern
     pattern: RouteName = ">"
-    #: whether each is to have its `state`
+    #: whether to include each route's `state`
     states: bool = False
 
 
@@ -324,14 +325,14 @@ class RoutePage(Record, frozen=True):
     """Durable routes in the order of their addresses."""
 
     routes: Page[ListedRoute]
-    #: whether further ones follow
+    #: whether more pages follow
     more: bool
 
 
 class GenerationQuery(Record, frozen=True):
     """The queries `durable_generation` and `durable_quota`.
 
-    They name a route that the sender owns, or for the first may read.
+    Both name a route that the sender owns. For `durable_generation`, permission to read it is enough.
     """
 
     route: str
@@ -345,9 +346,9 @@ class Generation(Record, frozen=True):
 
 
 class FollowResponse(Record, frozen=True):
-    """A new consumer."""
+    """A new JetStream consumer."""
 
-    #: messages that it had to deliver when it was created
+    #: the number of messages that were pending when it was created
     backlog: int
     since_ns: int = 0
     routes: dict[str, RouteState] = msgspec.field(default_factory=dict[str, RouteState])
@@ -364,26 +365,26 @@ class ProofQuery(Record, frozen=True):
     producer: _Tag
     seq: Count
     after: Count
-    #: if given, the answer is `pending` only if the stream has an entry with this digest there
+    #: if set, the response is `pending` only if the stream has an entry with this digest at that position
     digest: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
-    #: whether the asker cannot go on until the proof `is_saved`,
-    #: so that the voters should not wait for their next checkpoint
+    #: whether the requester is blocked until the proof `is_saved`, so that the voters should not wait for
+    #: their next checkpoint
     is_urgent: bool = False
 
 
 class Proof(Record, frozen=True):
-    """The result of that search.
+    """The result of a `ProofQuery`.
 
-    `pending`: the voters have not come to the entry yet. `more`: ask again with `after`. `expired`:
-    the retention has removed it.
+    `pending`: the voters have not reached the entry yet. `more`: query again with `after`. `expired`:
+    retention has removed the entry.
     """
 
     result: Literal["found", "none", "pending", "more", "expired"]
     writer: Writer | None = None
     attestation: bytes = b""
     after: int = 0
-    #: whether the control log has counted the attestation.
-    #: Only then do the voters notice every loss of it, or of its entries
+    #: whether the control log has counted the attestation. Only then do the voters detect every loss of it or
+    #: of its entries
     is_saved: bool = False
 
 
@@ -396,25 +397,27 @@ class ExpectedEntry(Record, frozen=True):
 
 
 class CheckStream(Record, frozen=True):
-    """The query `durable_check`, of a link: check the stream now, and look for entries."""
+    """The query `durable_check`, sent by a link: check the stream now, and look for these entries."""
 
     entries: Annotated[list[ExpectedEntry], msgspec.Meta(max_length=CHECKED_MAX)]
 
 
 class CheckResponse(Record, frozen=True):
-    """The result of that check."""
+    """The result of a `CheckStream` query."""
 
     generation: str
-    #: the routes that lack one of the entries
+    #: the routes that are missing one of the entries
     lost: list[str]
-    #: this leader notices the loss of an entry up to the first number, and any later leader up to the second
+    #: the current leader detects the loss of entries up to the first number, and any later leader up to the
+    #: second
     counted_seq: int
     saved_seq: int
 
 
 class TrimRequest(ChangeRequest, frozen=True):
-    """The query `durable_trim`: remove the entries of a state before a number,
-    unless the generation has changed.
+    """The query `durable_trim`: remove a state route's entries before a number.
+
+    It has no effect if the generation has changed.
     """
 
     route: str
@@ -430,13 +433,13 @@ class TrimResponse(Record, frozen=True):
 
 
 class PurgeRequest(ChangeRequest, frozen=True):
-    """The query `durable_purge`: remove everything of a route, and free its space."""
+    """The query `durable_purge`: remove all data of a route, and free its space."""
 
     route: str
 
 
 class PurgeResponse(Record, frozen=True):
-    """What the route had in the stream when it was counted last."""
+    """What the route held in the stream when it was last counted."""
 
     route: str
     events: int
@@ -451,14 +454,14 @@ class SetRetention(ChangeRequest, frozen=True):
 
 
 class SetQuota(ChangeRequest, frozen=True):
-    """The query `durable_set_quota`: fix the quota of a node. None gives it the shared one again."""
+    """The query `durable_set_quota`: set a fixed quota for a node. None restores the shared quota."""
 
     node: Annotated[str, msgspec.Meta(min_length=1, max_length=256)]
     size_bytes: Count | None
 
 
 class NodeUsage(Record, frozen=True):
-    """What a node has in the store, and its quota."""
+    """A node's usage of the store, and its quota."""
 
     node: str
     used_bytes: int
@@ -468,7 +471,7 @@ class NodeUsage(Record, frozen=True):
 
 
 class StoreUsage(Record, frozen=True):
-    """The space for all quotas, what all nodes use, and the nodes that use most or have a fixed quota."""
+    """The total space and usage, and the nodes that use the most or have a fixed quota."""
 
     pool_bytes: int
     used_bytes: int
@@ -476,22 +479,22 @@ class StoreUsage(Record, frozen=True):
 
 
 class StoreSummary(Record, frozen=True):
-    """The settings and the size of the stream. All but the counts are missing while there is none."""
+    """The settings and size of the stream. If there is no stream, only the counts are set."""
 
     #: how many routes are durable, and how often the broker has lost data
     routes: int
     losses: int
-    #: its name
+    #: the stream's name
     stream: str | None = None
     replicas: int | None = None
     max_bytes: int | None = None
     size_bytes: int = 0
-    #: the servers with a replica that was not heard lately
+    #: the servers whose replica has not been active recently
     offline: tuple[str, ...] = ()
 
 
 class AcknowledgingPartitions(ChangeRequest, frozen=True):
-    """Some partitions of a consumer. It has an event only when all of its partitions have."""
+    """A set of partitions of a consumer. An event is acknowledged only when all partitions have it."""
 
     consumer: Annotated[str, msgspec.Meta(max_length=128)]
     total: Annotated[int, msgspec.Meta(ge=1, le=64)]
@@ -499,30 +502,31 @@ class AcknowledgingPartitions(ChangeRequest, frozen=True):
 
 
 class AcknowledgeRequest(ChangeRequest, frozen=True):
-    """The query `durable_acknowledge`, to a producer: the sender has its events up to a number."""
+    """The query `durable_acknowledge`, to a producer: the sender has its events up to a sequence number."""
 
     route: str
     incarnation: _Tag
     seq: Count
-    #: `read` only asks whether the producer waits for `processed`
+    #: `read` only queries whether the producer is waiting for `processed`
     level: Literal["read", "processed", "replicated"]
-    #: the timestamp of a snapshot, if `seq` counts its parts instead.
-    #: A link cannot see which events they replace
+    #: the timestamp of a snapshot, if `seq` counts the snapshot's parts instead. A link cannot see which
+    #: events they replace
     snapshot: int = 0
-    #: those that have the events, if the sender's consumer has partitions
+    #: the partitions that have the events, if the sender's consumer is partitioned
     partitions: AcknowledgingPartitions | None = None
 
 
 class AcknowledgeResponse(Record, frozen=True):
-    """The answer of a producer."""
+    """A producer's response to an acknowledgement."""
 
-    #: whether it waits until one of these events is `processed`
+    #: whether the producer is waiting for one of these events to be `processed`
     is_awaited: bool = False
 
 
 class FetchChunk(Record, frozen=True):
-    """The query `durable_chunk`: let the broker send the first message with a chunk, after a number,
-    to the sender's inbox.
+    """The query `durable_chunk`: have the broker send a stored chunk to the sender's inbox.
+
+    The broker sends the first message after the given number that contains the chunk.
     """
 
     chunk: ChunkQuery
@@ -541,7 +545,7 @@ class ChunkWriter(Record, frozen=True):
 async def list_routes(
     ask: Callable[[ListRoutes], Awaitable[RoutePage]], pattern: str = ">", *, states: bool = False
 ) -> list[ListedRoute]:
-    """Return the routes of all pages of `durable_routes`. Raises what `ask` does."""
+    """Return the routes from all pages of `durable_routes`. Errors of `ask` propagate."""
     listed: list[ListedRoute] = []
     while len(listed) < ROUTES_MAX:
         page = await ask(ListRoutes(listed[-1].address if listed else "", pattern, states))
@@ -552,7 +556,7 @@ async def list_routes(
 
 
 def chunk_id(producer: bytes, chunk: ChunkQuery) -> bytes:
-    """Return the name of a chunk among the stored ones of its route."""
+    """Return the id of a chunk among the stored chunks of its route."""
     name = f"{chunk.reference} {chunk.number} {chunk.offset}"
     return hashlib.sha256(producer + name.encode()).digest()[:16]
 

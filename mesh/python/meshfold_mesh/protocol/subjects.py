@@ -11,7 +11,7 @@
 | `v` | the voter list | `sp` | stored chunks of lazy payloads |
 
 Invariants: a subject has escaped tokens only, so no name can add a token or a wildcard.
-Received subjects are parsed strictly, and refused as `route` if they are invalid.
+Received subjects are parsed strictly, and rejected as `route` if they are invalid.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ __all__ = ("GROUP", "Subjects", "cluster_text")
 #: The Raft group of the control log.
 GROUP = "control"
 
-#: Longer subjects are not parsed. Ours have at most 6 tokens of 48 characters and some short ones.
+#: Longer subjects are not parsed. Valid ones have at most 6 tokens of 48 characters, plus some short tokens.
 SUBJECT_BYTES_MAX = 400
 
 
@@ -107,7 +107,7 @@ class Subjects:
         try:
             return bytes.fromhex(subject.split(".", 4)[3])
         except (ValueError, IndexError):
-            raise FrameRejected("role", "a heartbeat on the subject of no node") from None
+            raise FrameRejected("role", "a heartbeat on a subject that names no node") from None
 
     def raft(self, group: str, tag: bytes | None) -> str:
         """The Raft messages of a group to one of its voters; with None, to any."""
@@ -143,7 +143,7 @@ class Subjects:
         return f"{self.root}.e.{token_id.hex()}"
 
     def enrol_inbox(self, token_id: bytes) -> str:
-        """The inbox prefix for the answers to them."""
+        """The inbox prefix for the responses to a token's join requests."""
         return f"_MF.e-{token_id.hex()}"
 
     def address_of(self, frame_class: str, subject: str) -> Address:

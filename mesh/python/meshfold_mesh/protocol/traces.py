@@ -1,4 +1,4 @@
-"""The spans of a trace, as the nodes keep them. They need no collector."""
+"""The spans of a trace, as the nodes retain them. Querying them needs no collector."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ __all__ = (
 )
 
 SpanKind = Literal["PRODUCER", "INTERNAL", "CLIENT", "SERVER", "CONSUMER"]
-#: The kind decides between equal times, so that a cause comes before its effect.
+#: The span kind breaks ties between equal times, so that a cause sorts before its effect.
 _ORDER: Final = {"PRODUCER": 0, "INTERNAL": 0, "CLIENT": 1, "SERVER": 2, "CONSUMER": 3}
 
 
 class SpanLink(Record, frozen=True):
-    """A further cause of a span."""
+    """An additional cause of a span."""
 
     trace_id: Name
     span_id: Name
@@ -58,7 +58,7 @@ class Span(Record, frozen=True, kw_only=True):
 class Trace(Record, frozen=True):
     """The spans of a trace, oldest first, and the event by which it was found.
 
-    `trace_id` is None if it is unknown.
+    `trace_id` is None if the trace is unknown.
     """
 
     trace_id: Name | None
@@ -70,12 +70,12 @@ NO_TRACE: Final = Trace(None, None, [])
 
 
 class TraceQuery(Record, frozen=True, omit_defaults=True):
-    """Asks for the newest trace that matches all of the given id, event and route."""
+    """Requests the newest trace that matches the given id, event and route."""
 
     trace: str = ""
     event: str = ""
     route: str = ""
-    #: how many more links may pass the query on
+    #: how many more links may forward the query
     depth: Annotated[int, msgspec.Meta(ge=0, le=DEPTH_MAX)] = DEPTH_MAX
 
 
@@ -99,7 +99,7 @@ class TracedSpan(Record, frozen=True):
 
 
 class NewSpansQuery(Record, frozen=True):
-    """Asks for the spans that a node has recorded since an earlier answer."""
+    """Requests the spans that a node has recorded since an earlier response."""
 
     #: by `run`, the last `place` of each node
     places: dict[Name, Int64] = {}
@@ -108,13 +108,14 @@ class NewSpansQuery(Record, frozen=True):
 class NewSpans(Record, frozen=True):
     """The next spans of a node.
 
-    `place` counts all that this run of it has recorded up to the last of them.
+    `place` is the number of spans that this run of the node has recorded, up to the last one in this
+    response.
     """
 
     run: Name
     place: Int64
     spans: list[TracedSpan]
-    #: those that it no longer has
+    #: the number of spans that the node has already evicted
     missed: Int64 = 0
 
 
@@ -131,6 +132,6 @@ NEW_SPANS: Final = Call(
 
 def merge_spans(traces: Iterable[Trace]) -> list[Span]:
     """Return the spans that several nodes have of a trace, oldest first."""
-    # The spans of another site can come through several links.
+    # Deduplicate, because the spans of another site can arrive through several links.
     spans = {(span.service, span.span_id, span.start_ns): span for trace in traces for span in trace.spans}
     return sorted(spans.values(), key=lambda span: (span.start_ns, _ORDER[span.kind], span.service))

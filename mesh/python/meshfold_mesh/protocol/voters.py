@@ -33,9 +33,9 @@ __all__ = (
 
 
 class VoterStatus(Record, frozen=True):
-    """What a node says about its part as a voter or learner."""
+    """A node's own report of its role as a voter or learner."""
 
-    #: of its issuer; empty if it has none
+    #: the certificate of its issuer; empty if it has none
     certificate: bytes
     voter_state: bytes
     #: the last entry of the control log that it has applied; None if it keeps no log
@@ -45,7 +45,7 @@ class VoterStatus(Record, frozen=True):
 
 
 class VoterRow(Record, frozen=True):
-    """A voter or learner, with what it says about itself."""
+    """A voter or learner, with its self-reported status."""
 
     name: str
     id: str
@@ -59,12 +59,12 @@ class VoterRow(Record, frozen=True):
 class VoterListing(Record, frozen=True):
     """The voters of a mesh."""
 
-    #: of the signed voter list
+    #: the number of the signed voter list
     number: int
     leader: str | None
     #: None if this node has no policy
     grace_s: float | None
-    #: when the validity of their issuers ends, unless a majority of them renews it
+    #: when their issuers expire, unless a majority of the voters renews them
     issuers_until_ms: int
     voters: list[VoterRow]
 
@@ -74,18 +74,18 @@ class AppointIssuer(ChangeRequest, frozen=True):
 
     voter_state: bytes
     proposal: bytes
-    #: of the authority's folder, by path
+    #: the files of the authority's folder, by path
     files: dict[str, bytes]
 
 
 class ChangeVoters(ChangeRequest, frozen=True):
-    """Finishes a change that was decided, then takes the proposal as far as possible, if there is one."""
+    """Finishes any committed change, and then advances the proposal, if there is one, as far as possible."""
 
     proposal: bytes = b""
 
 
 class VoterProgress(Record, frozen=True):
-    """How far a change of the voters has come."""
+    """The progress of a change of the voters."""
 
     #: why the proposal is not in force yet
     waiting: str
@@ -93,16 +93,14 @@ class VoterProgress(Record, frozen=True):
 
 
 class LeaderIndex(ChangeRequest, frozen=True):
-    """What a voter must know before it takes part in a change:
-    the leader's log up to an index, and its voter lists.
-    """
+    """The leader's log index and voter lists, which a voter must have before it takes part in a change."""
 
     index: Count
     voter_state: bytes
 
 
 class ListSignature(Record, frozen=True):
-    """A voter's signature of the list that its log has as the next one."""
+    """A voter's signature of the next voter list in its log."""
 
     signature: bytes
 

@@ -1,4 +1,4 @@
-"""What the end of a link asks its voters: to write a voucher for the other site, or to open one."""
+"""The calls with which the end of a link has its voters issue a voucher or decrypt one."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = (
 
 
 class VouchRequest(ChangeRequest, frozen=True):
-    """The query `site_vouch`. It names a producer of this mesh, or has the voucher of another site."""
+    """The query `site_vouch`. It names a producer of this mesh, or contains a remote site's voucher."""
 
     #: the name of the site that the voucher is for
     recipient: bytes
@@ -29,7 +29,7 @@ class VouchRequest(ChangeRequest, frozen=True):
     #: the route's fencing token; a new one needs a new voucher
     token: int = 0
     voucher: bytes = b""
-    #: of the frames; the voucher describes that schema
+    #: the schema id of the frames, which the voucher will describe
     schema_id: bytes = b""
 
 
@@ -53,7 +53,7 @@ class VoucherKeys(Record, frozen=True):
 
     keys: dict[str, bytes] = msgspec.field(default_factory=dict[str, bytes])
     refused: str = ""
-    #: entries that were stored after this time must not use it, because its site has revoked the producer
+    #: entries stored after this time must not use the voucher, because its site has revoked the producer
     revoked_ns: int | None = None
 
     def __repr__(self) -> str:

@@ -1,4 +1,4 @@
-"""The answer to a `Write`, which travels on the subject of its route instead of being a `Call`."""
+"""The response to a `Write`. A write is sent on its route's subject, and is not a `Call`."""
 
 from __future__ import annotations
 
@@ -12,16 +12,17 @@ WriteState = Literal["taken", "acknowledged", "refused", "reported"]
 
 
 class WriteOutcome(Record, frozen=True, omit_defaults=True):
-    """What became of a write request."""
+    """The outcome of a write request."""
 
-    #: id of the event that the request became
+    #: the id of the event that was published for the request
     write: str
-    #: that of the device's first acknowledgement; else `reported` if it published a report; else `taken`
+    #: the state in the device's first acknowledgement; otherwise `reported` if the device published a report,
+    #: or else `taken`
     state: WriteState
     #: the last value that the device reported, and the id and the description of its schema
     value: bytes | None = None
     schema_id: bytes = b""
     description: bytes = b""
-    #: whether that is another schema than the owner's requests have,
-    #: because the device reports another quantity
+    #: whether that schema differs from the one of the owner's requests, because the device reports a
+    #: different quantity
     observed: bool = False

@@ -1,7 +1,7 @@
-"""`CallClient`: finds the servers of a call, asks the one that has least to do, and returns its answer.
+"""The client side of calls: finds the servers, picks the least loaded one, and returns its response.
 
-Invariant: a request is sent again only if its function has not run.
-The server says so, or the broker, if the server is not connected.
+A request is retried only if its function has not run. Either the server confirms that, or the broker does
+when the server is not connected.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ __all__ = ("CallClient",)
 
 Answer = TypeVar("Answer")
 
-#: Seconds between two looks for a server. The pause doubles from the first to the second.
+#: The initial and maximum backoff in seconds while looking for a server. It doubles each time.
 LOOK_S_MIN: Final = 0.005
 LOOK_S_MAX: Final = 0.1
-#: Seconds for which a server is not asked, by the reason for which it has not taken a call.
+#: The seconds for which a server is skipped, by the reason why it declined a call.
 _PAUSES_S: Final = {"not_served": 0.5, "busy": 0.05, "late": 0.01}
 #: Calls whose servers are remembered.
 CALLS_MAX: Final = 1024
@@ -46,10 +46,10 @@ _OPAQUE: Final = Schema.bytes()
 
 @dataclass(slots=True)
 class _Server:
-    """What a caller knows of one server of a call. Times are by the clock of the event loop."""
+    """What a caller knows about one server of a call. Times are on the event loop's clock."""
 
     identity: Identity
-    #: the calls that it has not answered yet
+    #: the number of its calls that are pending
     open_calls: int = 0
     turn: int = 0
     pause_ends_s: float = 0.0
@@ -66,26 +66,26 @@ class _Called:
 
 @dataclass(slots=True)
 class _Request:
-    """A call that is under way."""
+    """A call in progress."""
 
     route: CallRoute[Any, Any]
     value: TypedValue
     traceparent: str
     end_s: float
-    #: whether it may go to other nodes
+    #: whether it may be sent to other nodes
     is_granted: bool
     #: the server that may be running it
     server: _Server | None = None
     #: why it has not run so far
-    obstacle: str = "no node that can be reached serves it"
+    obstacle: str = "no reachable node serves it"
     #: for a call at another site: the node that runs the links
     runner: Identity | None = None
 
 
 class CallClient:
-    """Makes the calls of one node.
+    """Sends the calls of one node.
 
-    :param serves: whether this node serves an address itself
+    :param serves: returns whether this node serves an address itself
     :param seek_owner: makes the node look for the servers of an address
     """
 
@@ -140,9 +140,9 @@ class CallClient:
     async def pass_on(
         self, address: Address, invocation: InvocationRequest, timeout_s: float, search_s: float
     ) -> InvocationOutcome:
-        """Make a call for another site, and return its outcome as it is.
+        """Make a call on behalf of another site, and return its outcome unchanged.
 
-        It waits for an answer without a limit.
+        It waits for the response without a limit of its own.
 
         :param search_s: the time to find a server
         """
@@ -167,8 +167,9 @@ class CallClient:
     async def _outcome(
         self, called: _Called, request: _Request, search_end_s: float = math.inf
     ) -> InvocationOutcome:
-        """Return the outcome of the first server that runs the function,
-        or `not_served` if none has taken it by a time.
+        """Return the outcome from the first server that runs the function.
+
+        The outcome is `not_served` if no server has accepted the call by `search_end_s`.
         """
         loop = asyncio.get_running_loop()
         pause_s = LOOK_S_MIN
@@ -194,12 +195,12 @@ class CallClient:
     async def _find_runner(self, request: _Request, site: str) -> None:
         try:
             request.runner = await self._link_runner.find()
-            request.obstacle = f"{site} is away, or no node there serves it"
+            request.obstacle = f"{site} is offline, or no node there serves it"
         except TransportTimeout as error:
             request.obstacle = error.what
 
     def _choose(self, called: _Called, request: _Request, now_s: float) -> _Server | None:
-        """Return the server with the fewest open calls. Equal ones take turns."""
+        """Return the server with the fewest pending calls. Ties are broken round-robin."""
         identities = self._servers_of(request)
         known = called.servers
         if identities:
@@ -215,7 +216,7 @@ class CallClient:
         return chosen
 
     def _servers_of(self, request: _Request) -> list[Identity]:
-        """The living nodes that serve a call, may do that, and can be asked now."""
+        """Return the live nodes that serve a call, are allowed to, and are currently reachable."""
         route = request.route.request
         if route.addr.site is not None:
             return (
@@ -236,7 +237,7 @@ class CallClient:
         return servers
 
     async def _ask(self, server: _Server, request: _Request) -> InvocationOutcome | None:
-        """Return None if the server is not connected."""
+        """Send the request to one server. Return None if that server is not connected."""
         clock = self._me.clock
         left_s = max(0.0, request.end_s - asyncio.get_running_loop().time())
         deadline_ms = clock.now_ms() + server.ahead_ms + round(1000 * left_s)
@@ -247,8 +248,8 @@ class CallClient:
             if self._me.is_ours(server.identity):
                 outcome = await self._responder.answer_self(INVOKE, invocation)
             else:
-                # The caller's own timeout comes first,
-                # so that a slow function does not end the secure channel.
+                # Let the caller's own timeout expire first, so that a slow function does not close the secure
+                # channel.
                 outcome = await self._requester.ask(server.identity, INVOKE, invocation, left_s + 1)
         except TransportTimeout as error:
             if error.fields.get("no_responders"):
@@ -275,16 +276,16 @@ def _answer_of(
         raise error
     if outcome.state == "cancelled":
         raise _unanswered(request, timeout_s)
-    raise FrameRejected("format", f"{name} answers a call with neither a value nor an error")
+    raise FrameRejected("format", f"{name} responded to a call with neither a value nor an error")
 
 
 def _unanswered(request: _Request, timeout_s: float) -> TransportTimeout:
     text = request.route.text
     if request.server is None:
         what = f"{text} has not run within {timeout_s:g} s: {request.obstacle}"
-        fix = "check with `meshfold status` that a node runs which has `@node.serve` for it"
+        fix = "check with `meshfold status` that a node with `@node.serve` for it is running"
     else:
-        what = f"{request.server.identity.name} has not answered {text} within {timeout_s:g} s"
-        fix = "it may have run, so call again only if that does no harm"
+        what = f"{request.server.identity.name} did not respond to {text} within {timeout_s:g} s"
+        fix = "it may have run, so retry only if the call is idempotent"
     may_have_run = request.server is not None
     return TransportTimeout(what, fix=fix, subject=text, timeout_s=timeout_s, may_have_run=may_have_run)

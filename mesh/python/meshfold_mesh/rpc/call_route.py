@@ -1,4 +1,4 @@
-"""`call`: declares a request and its answer, as `route` declares events."""
+"""Declares request-response calls between nodes, in the same way as `route` declares events."""
 
 from __future__ import annotations
 
@@ -17,23 +17,26 @@ Response = TypeVar("Response")
 
 
 class CallRoute(Generic[Request, Response]):
-    """The address of a call, with the schemas of its request and its answer. Made by `call`. Immutable."""
+    """The address of a call, with the schemas of its request and response.
+
+    Create it with `call`. It is immutable.
+    """
 
     def __init__(self, request: Route[Request], response: Route[Response]) -> None:
-        #: grants name the address of this one. No event is published on either
+        #: grants name the address of `request`. No event is published on either route
         self.request = request
         self.response = response
 
     @property
     def text(self) -> str:
-        """`OWNER/FAMILY/NAME`, as the rules have it."""
+        """`OWNER/FAMILY/NAME`, as it is written in the rules."""
         address = self.request.addr
         return "/".join(address.tokens[2:5]) + ("" if address.site is None else f"@{address.site}")
 
     def at_site(self, site: str) -> CallRoute[Request, Response]:
-        """Return this call at another site.
+        """Return the same call, addressed to another site.
 
-        It crosses the link with its deadline, and never begins after that.
+        The request carries its deadline across the link, and the function never starts after that deadline.
 
         >>> call("press/control/stop", None, bool).at_site("oslo")
         <CallRoute press/control/stop@oslo from NoneType to bool>
@@ -69,7 +72,7 @@ def call(
 
 
 def call(path: str, request: Any, response: Any) -> CallRoute[Any, Any]:
-    """Declare a call. One node answers it with `Node.serve`, and others ask with `Node.call`.
+    """Declare a request-response call. A node serves it with `Node.serve`, and others use `Node.call`.
 
     >>> call("math/numbers/square", int, int)
     <CallRoute math/numbers/square from int to int>
@@ -78,7 +81,7 @@ def call(path: str, request: Any, response: Any) -> CallRoute[Any, Any]:
     :param path: `OWNER/FAMILY/NAME`, as for a route. The node named `OWNER` may serve it without a rule
     :param request: the type of the request, or a `Schema`, or None.
         Compatible versions understand each other, as on a route
-    :param response: the same for the answer
+    :param response: the type of the response, given in the same way
     :raises WiringError: if the path is not valid, or has a placeholder
     :raises SchemaMismatch: if a type is not supported
     """
@@ -88,5 +91,7 @@ def call(path: str, request: Any, response: Any) -> CallRoute[Any, Any]:
 def _route(path: str, variant: str, schema: Any) -> Route[Any]:
     address = Address.of(*path_parts([path]), plane="query", variant=variant)
     if address.placeholders:
-        raise WiringError(f"the call {path} has a placeholder", fix="name each of its parts", item=path)
+        raise WiringError(
+            f"the call {path} has a placeholder", fix="replace it with a concrete name", item=path
+        )
     return Route(address, as_schema(type(None) if schema is None else schema))

@@ -1,4 +1,4 @@
-"""What both ends of a call use: its values as they travel, and its deadline."""
+"""What both ends of a call share: the wire format of its values, and its deadline."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ T = TypeVar("T")
 
 
 def typed_value(route: Route[Any], value: object, what: str) -> TypedValue:
-    """Encode a request or an answer.
+    """Encode a request or a response.
 
     :raises EncodeError: if it does not fit the schema
-    :raises TooLarge: if it has more than 512 KiB
+    :raises TooLarge: if it is larger than 512 KiB
     """
     data = route.encode_value(value)
     check_size(what, len(data), VALUE_BYTES_MAX, "publish it, and send its event's id", route.text)
@@ -33,7 +33,7 @@ def typed_value(route: Route[Any], value: object, what: str) -> TypedValue:
 
 
 class ValueReader(Generic[T]):
-    """Decodes the requests or the answers of a call, also those of a compatible schema."""
+    """Decodes the requests or responses of a call, including those with a compatible schema."""
 
     def __init__(self, route: Route[T]) -> None:
         self.route = route
@@ -55,7 +55,7 @@ _deadline: ContextVar[_Deadline | None] = ContextVar("meshfold deadline", defaul
 
 @contextlib.contextmanager
 def serving_for(seconds: float) -> Generator[None]:
-    """Give a deadline to the calls that are made in this block. Tasks that outlive the block lose it."""
+    """Set a deadline for the calls that are made in this block. Tasks that outlive the block lose it."""
     deadline = _Deadline(time.monotonic() + seconds)
     token = _deadline.set(deadline)
     try:

@@ -1,9 +1,11 @@
 """Compares this machine's clock with those of other nodes, and reports it if it is wrong.
 
-A node asks the voters. A voter asks the other voters, and a single voter the members that it hears.
-The median decides which clock is wrong. Without an answer the clock counts as right.
+An ordinary node queries the voters. A voter queries the other voters, and a single voter queries the members
+that it receives heartbeats from. The median decides which clock is wrong. Without any response, the local
+clock counts as correct.
 
-A node whose heartbeats are refused for their time is asked, too: either its clock is wrong or ours.
+A node whose heartbeats are rejected because of their timestamps is also queried, since either its clock or
+the local one is wrong.
 """
 
 from __future__ import annotations
@@ -30,11 +32,12 @@ __all__ = ("ClockCheck",)
 #: Seconds between two comparisons: usually, and while this clock is wrong.
 COMPARE_S: Final = 60.0
 COMPARE_WRONG_S: Final = 5.0
-#: Seconds before the comparison that a refused heartbeat triggers. It doubles while more of them follow.
+#: The delay in seconds before the comparison that a rejected heartbeat triggers. It doubles while the
+#: rejections continue.
 COMPARE_SOON_S: Final = 1.0
-#: Members that a single voter asks.
+#: The maximum members that a single voter queries.
 MEMBERS_MAX: Final = 5
-#: Nodes with refused heartbeats that are asked at once.
+#: The maximum nodes with rejected heartbeats that are queried at a time.
 SUSPECTS_MAX: Final = 16
 
 _log = get_logger("meshfold.mesh")
@@ -75,7 +78,7 @@ class ClockCheck:
         return [voter for voter in self._known_voters.voters if voter.tag != self._tag]
 
     async def answer(self, sender: Identity, request: Empty) -> ClockReading:
-        """Answer `clock`: the wall clock, and how far it is ahead of most others.
+        """Handle `clock`: return the wall clock, and how far it is ahead of most other clocks.
 
         That offset is None if the clock was set since the last comparison.
         """
@@ -89,17 +92,17 @@ class ClockCheck:
         return self._clock.now_ms() - self._clock.mono_ms()
 
     def suspect(self, other: Identity) -> None:
-        """Compare the clocks soon, because a heartbeat of this node was refused for its time."""
+        """Compare the clocks soon, because a heartbeat from `other` was rejected for its timestamp."""
         if other.tag != self._tag and other.tag not in self._suspects and len(self._suspects) < SUSPECTS_MAX:
             self._suspects[other.tag] = other
             self._suspected.set()
 
     def answered(self, tag: bytes) -> bool:
-        """Whether a suspect answered in the last comparison."""
+        """Return whether a suspect responded in the last comparison."""
         return tag in self._differing
 
     def start(self, scope: Scope) -> None:
-        """Compare regularly from now on, and log when the clock turns out wrong, and right again."""
+        """Compare periodically from now on, and log when the clock becomes wrong or correct again."""
         scope.spawn("comparing clocks", self._run())
 
     async def _run(self) -> None:
@@ -122,10 +125,9 @@ class ClockCheck:
                 soon_s = COMPARE_SOON_S
 
     async def compare(self) -> None:
-        """Compare the clocks now. Nodes that do not answer are left out."""
+        """Compare the clocks now, ignoring nodes that do not respond."""
         suspects = dict(self._suspects)
-        # A single voter whose clock is wrong refuses every heartbeat,
-        # so it has only the suspects to compare with.
+        # A single voter with a wrong clock rejects every heartbeat, so it can compare only with the suspects.
         members = self._directory.present()
         others = self._others or [*suspects.values(), *members][: MEMBERS_MAX + len(suspects)]
         asked = {other.tag: other for other in (*others, *suspects.values())}
@@ -151,7 +153,8 @@ class ClockCheck:
             return None
         theirs_ms = reading.now_ms
         if not self._votes:
-            # A voter corrects its answer if its clock is wrong, and does not count if it was set since.
+            # A voter corrects its response if its clock is wrong. Its reading does not count if its clock was
+            # set since.
             if reading.ahead_ms is None:
                 return None
             theirs_ms -= reading.ahead_ms
@@ -163,7 +166,7 @@ class ClockCheck:
 
     @property
     def offset_ms(self) -> int | None:
-        """How far our clock is ahead of the median; None if nobody answered."""
+        """How far the local clock is ahead of the median; None if no node responded."""
         if not self.offsets:
             return None
         values = sorted((*self.offsets.values(), 0) if self._votes else self.offsets.values())
@@ -172,17 +175,17 @@ class ClockCheck:
 
     @property
     def confirmed(self) -> bool:
-        """Whether most others have the same time.
+        """Whether most other nodes agree with the local clock.
 
-        Irreversible actions that depend on the time wait for that.
+        Irreversible actions that depend on the time wait for this.
         """
         offset_ms = self.offset_ms
         return offset_ms is not None and abs(offset_ms) < WARN_MS
 
     def problems(self) -> list[Problem]:
-        """What is wrong with our clock.
+        """Return the problem with the local clock.
 
-        If it is right: whose heartbeats are refused because of their clock.
+        If that clock is correct, return the nodes whose heartbeats are rejected because of their clocks.
         """
         if ours := self.problem():
             return [Problem(ProblemKind.CLOCK, self._name, "", ours)]
@@ -191,20 +194,21 @@ class ClockCheck:
                 ProblemKind.CLOCK,
                 other.name,
                 "",
-                f"the clock of {other.name} is {offset_text(-other.offset_ms)} that of {self._name}:"
-                " set it, best by NTP;"
-                " until then its live events are refused",
+                (
+                    f"the clock of {other.name} is {offset_text(-other.offset_ms)} that of {self._name}:"
+                    " set it, preferably with NTP; until then its live events are rejected"
+                ),
             )
             for other in self._differing.values()
         ]
 
     def problem(self) -> str:
-        """What is wrong with our clock; empty if it is right, or nobody answered."""
+        """What is wrong with the local clock; empty if it is correct or no node responded."""
         offset_ms = self.offset_ms
         if offset_ms is None or abs(offset_ms) < WARN_MS:
             return ""
         whose = (
             "the other nodes'" if not self._others else "the other voters'" if self._votes else "the voters'"
         )
-        text = f"the clock of {self._name} is {offset_text(offset_ms)} {whose}: set it, best by NTP"
-        return f"{text}; until then its live events are refused" if abs(offset_ms) > CLOCK_MS_MAX else text
+        text = f"the clock of {self._name} is {offset_text(offset_ms)} {whose}: set it, preferably with NTP"
+        return f"{text}; until then its live events are rejected" if abs(offset_ms) > CLOCK_MS_MAX else text

@@ -1,7 +1,7 @@
-"""`NodeLog`: the control log as any node can use it, through queries to the voters.
+"""Access to the control log from any node, through queries to the voters.
 
-Reads are linearizable: the voter that answers proves that it leads.
-Each change has an id, so repeating it after a lost answer does not apply it twice.
+Reads are linearizable, because the responding voter proves that it is the leader. Each change has an id, so
+retrying it after a lost response does not apply it twice.
 """
 
 from __future__ import annotations
@@ -38,22 +38,24 @@ from meshfold_mesh.rpc.voter_client import VoterClient
 
 __all__ = ("NodeLog",)
 
-#: Seconds for which a request is repeated.
+#: The seconds for which a request is retried.
 CALL_S: Final = 10.0
 PAUSE_S: Final = 0.05
-#: Seconds before a watch asks again after the voters did not answer.
+#: The backoff in seconds before a watch retries after the voters did not respond.
 RETRY_S: Final = 0.25
 #: How often a snapshot is started again because the voter dropped its pages.
 SNAPSHOT_ATTEMPTS_MAX: Final = 8
-#: Errors that pass: a voter is away, or the voters hold an election.
+#: Transient errors: a voter is offline, or the voters are holding an election.
 TRANSIENT: Final = (TransportTimeout, TransportClosed, NotLeader)
 
 
 class NodeLog:
-    """The control log for users of a node. Each call returns a `Reply`: await it, or call its `result()`.
+    """A replicated, linearizable key-value store for small control state: the mesh's control log.
 
-    Keys of applications are `app/OWNER/...`. A node may write the keys of its own name, and those of other
-    owners if its role `publishes` `OWNER/>`.
+    The methods that query the voters return a `Reply`: await it, or call its `result()`.
+
+    Application keys have the form `app/OWNER/...`. A node may write the keys under its own name, and those of
+    another owner if its role `publishes` `OWNER/>`.
     """
 
     def __init__(
@@ -67,52 +69,54 @@ class NodeLog:
         self._run = run
 
     def get(self, key: str) -> Reply[Versioned | None]:
-        """Return the value as of now, or None.
+        """Return the current value of a key with its version, or None if the key does not exist.
 
         :raises GrantDenied: if this node may not read the key
-        :raises TransportTimeout, NoQuorum: if the voters do not answer
+        :raises TransportTimeout, NoQuorum: if the voters do not respond
         """
         return self._run(self._get(key))
 
     def put(self, key: str, value: bytes) -> Reply[int]:
-        """Write a value and return the index of the change, which is committed and fsynced on return.
+        """Write a value, and return the log index of the change, which is committed and fsynced on return.
 
-        After `TransportTimeout` or `NoQuorum` it is unknown whether the change was applied.
-        It is never applied twice.
+        After `TransportTimeout` or `NoQuorum` it is unknown whether the change was applied. It is never
+        applied twice.
 
         :raises GrantDenied: if this node may not write the key
-        :raises NoQuorum: if it could not be stored
+        :raises NoQuorum: if the change could not be stored
         :raises TooLarge: if the value exceeds 512 KiB, or the state is full; nothing was written
-        :raises TransportTimeout, NoQuorum: if the voters do not answer
+        :raises TransportTimeout, NoQuorum: if the voters do not respond
         :raises WiringError: if the key does not belong to an application
         """
         return self._run(self._submit(Op.PUT, key, value))
 
     def delete(self, key: str) -> Reply[int]:
-        """Delete a key and return the index of the change. A missing key is no error. Raises as `put`."""
+        """Delete a key, and return the log index of the change.
+
+        Deleting a missing key is not an error. Raises the same errors as `put`.
+        """
         return self._run(self._submit(Op.DELETE, key))
 
     def compare_and_set(self, key: str, value: bytes, version: int) -> Reply[int | None]:
-        """Write only if the key's version is `version` (0: absent).
+        """Write a value only if the key's current version is `version`, where 0 means that it is absent.
 
-        Return the index, or None. Raises as `put`.
+        Return the log index of the change, or None if the version differs. Raises the same errors as `put`.
         """
         return self._run(self._submit(Op.COMPARE_AND_SET, key, value, version))
 
     def snapshot(self, prefix: str) -> Reply[Mapping[str, Versioned]]:
-        """Return the keys that begin with `prefix`, with their values at one index.
+        """Return the keys that begin with `prefix`, with their values as of one log index.
 
         :raises GrantDenied: if this node may not read those keys
-        :raises TransportTimeout, NoQuorum: if the voters do not answer
+        :raises TransportTimeout, NoQuorum: if the voters do not respond
         """
         return self._run(self._snapshot(prefix))
 
     async def watch(self, prefix: str, *, after: int = 0) -> AsyncIterator[Change]:
-        """Yield the committed changes after an index, of keys that begin with `prefix`:
-        in order, without gaps.
+        """Yield the committed changes after index `after` to keys with `prefix`, in order and without gaps.
 
-        It continues after an outage of the voters.
-        If they no longer have the oldest changes, the current values come first.
+        The watch resumes after an outage of the voters. If they no longer have the oldest changes, it yields
+        the current values first.
 
         :raises GrantDenied: if this node may not read those keys
         """
@@ -129,18 +133,18 @@ class NodeLog:
                 await asyncio.sleep(PAUSE_S)
 
     def status(self) -> LogStatus:
-        """The last known state of the group. Never waits.
+        """Return the last known state of the voters' Raft group, without waiting.
 
         :raises WiringError: if the node is not connected
         """
         return self._status()
 
     async def _ask(self, call: Call[RequestT, ResponseT], request: RequestT) -> ResponseT:
-        """Ask until there is an answer, for at most `CALL_S`.
+        """Retry until a voter responds, for at most `CALL_S`.
 
-        :raises TransportTimeout: if the only voter did not answer
-        :raises NoQuorum: if no majority of several voters answered
-        :raises MeshfoldError: the error that the voter answered with
+        :raises TransportTimeout: if the only voter did not respond
+        :raises NoQuorum: if no majority of several voters responded
+        :raises MeshfoldError: the error that the voter responded with
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + CALL_S

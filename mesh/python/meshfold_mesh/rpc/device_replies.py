@@ -1,4 +1,4 @@
-"""Finds what a device publishes because of write requests: acknowledgements and reports."""
+"""Correlates write requests with the acknowledgements and reports that a device publishes for them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 __all__ = ("DeviceReplies",)
 
-#: Device events kept while one request is published, and for one that waits.
+#: The maximum device events that are buffered while a request is published, and per waiting request.
 REPLIES_MAX: Final = 1024
 #: Seconds without a request after which the device is no longer observed.
 IDLE_S: Final = 5.0
@@ -47,7 +47,7 @@ class DeviceReplies:
         self._waiting: dict[str, _Waiting] = {}
         self._used = False
         self._timer: asyncio.TimerHandle | None = None
-        #: requests that are published in a thread, or wait for that
+        #: the number of requests that are being published in a thread, or are queued for it
         self.queued = 0
 
     def expect(self) -> None:
@@ -86,9 +86,9 @@ class DeviceReplies:
                 self._scope.call_soon_threadsafe(waiting.came.set)
 
     def outcome(self, write: str) -> WriteOutcome | None:
-        """The answer to the request that was just published.
+        """Return the outcome of the request that was just published.
 
-        None if the device has not replied yet: call `wait` then.
+        Return None if the device has not replied yet, in which case the caller must call `wait`.
         """
         events = self._caused_by(write)
         if not events and self._shadow is not None:
@@ -100,7 +100,7 @@ class DeviceReplies:
         return self._outcome_of(write, events)
 
     async def wait(self, write: str, wait_s: float) -> WriteOutcome:
-        """The answer to a request when the device has replied, or after `wait_s`."""
+        """Return the outcome of a request once the device has replied, or after `wait_s`."""
         waiting = self._waiting[write]
         try:
             with contextlib.suppress(TimeoutError):

@@ -1,4 +1,4 @@
-"""`Election`: lets a node lead, and tells who leads."""
+"""Leader election: lets a node become the leader, and reports who the leader is."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class _Campaign:
 
 
 class MeshElectionClient:
-    """Campaigns and renews leases over queries to the voters.
+    """Campaigns and renews leases through queries to the voters.
 
     Implements `meshfold_consensus.ElectionClient`.
     """
@@ -68,9 +68,7 @@ class MeshElectionClient:
         self._leases: dict[tuple[str, int], LeaseDeadline] = {}
 
     def campaigns(self) -> dict[str, float]:
-        """The elections in which this node is a candidate,
-        with the seconds since it last knew of a leader.
-        """
+        """The elections that this node campaigns in, with the seconds since it knew of a leader."""
         now_s = time.monotonic()
         self._campaigns = {
             name: campaign for name, campaign in self._campaigns.items() if campaign.ends_s > now_s
@@ -80,8 +78,8 @@ class MeshElectionClient:
     def leads(self) -> list[str]:
         """The elections whose lease this node holds.
 
-        The voters may name it for longer, because a new leader of the voters extends every lease that it
-        finds in the log.
+        The voters may list the node as leader for longer, because their new Raft leader extends every lease
+        that it finds in the log.
         """
         self._forget_ended()
         return sorted({name for name, _ in self._leases})
@@ -91,7 +89,7 @@ class MeshElectionClient:
         self._leases = {token: holding for token, holding in self._leases.items() if holding.valid(now_ns)}
 
     async def campaign(self, name: str, claim: str, lease_s: float) -> Granted | Busy:
-        """Ask for the lease once."""
+        """Request the lease once."""
         own = self._campaigns[name] = _Campaign(time.monotonic() - self.campaigns().get(name, 0.0))
         try:
             outcome = await self._ask_for_lease(name, claim, lease_s)
@@ -109,7 +107,7 @@ class MeshElectionClient:
             )
         except TransportTimeout as error:
             if not error.fields.get("no_responders"):
-                # The voters may be slow. An answer that takes as long as the lease would be of no use.
+                # The voters may be slow, but a response that takes as long as the lease would be useless.
                 self._campaign_s = max(ELECTION_CAMPAIGN.timeout_s, min(2 * self._campaign_s, lease_s / 2))
             raise
         self._campaign_s = max(ELECTION_CAMPAIGN.timeout_s, self._campaign_s / 2)
@@ -134,7 +132,7 @@ class MeshElectionClient:
             holding.answered(sent_ns, time.monotonic_ns())
 
     async def resign(self, token: Token) -> bool:
-        """Give the lease back. Return whether it was still held."""
+        """Release the lease. Return whether it was still held."""
         self._campaigns.pop(token.election, None)
         self._leases.pop((token.election, token.number), None)
         return (await self._voters.ask_once(ELECTION_RESIGN, HeldLease(token.election, token.number))).held
@@ -148,10 +146,10 @@ class MeshElectionClient:
 
 
 class Election:
-    """One election of the mesh. At most one node leads it at a time, as long as clocks run at the same rate.
+    """A named leader election. At most one node leads at a time, provided that clocks run at the same rate.
 
-    A lease allows this node to act, but a paused process may act after its lease ended.
-    Only a fence at the sink (`meshfold.consensus.Fence`) stops that, so pass `lease.token` with every write.
+    A lease entitles this node to act, but a paused process can still act after its lease has expired. Only a
+    fence at the sink (`meshfold.consensus.Fence`) prevents that, so pass `lease.token` with every write.
     """
 
     def __init__(
@@ -176,18 +174,19 @@ class Election:
         return Candidate(self._name, self._electorate(), self._clock, lease_s)
 
     def lead(self, *, lease: Duration = LEASE_S, barrier: Iterable[FencedSink] = ()) -> LeaderContext:
-        """Lead while a block runs: `async with election.lead() as lease`, or `with`.
+        """Be the leader for the duration of a block: `async with election.lead() as lease`, or `with`.
 
-        Before the block runs, this node has won the election, and the sinks of `barrier` have accepted its
-        token, so a former leader can write no more. The lease is given back at the end. If it is lost
-        earlier, an `async` block is cancelled; a plain block continues and should check `lease.valid`.
+        The block starts once this node has won the election and the sinks in `barrier` have accepted its
+        fencing token, so a former leader can no longer write to them. The lease is released when the block
+        exits. If the lease is lost earlier, an `async` block is cancelled; a plain block continues, and
+        should check `lease.valid`.
 
-        :param lease: the time without an answer from the voters after which leadership ends, from 0.2
-            to 60. Others wait for this time after this node died, and this node may pause for less than it
-            and go on to lead.
+        :param lease: how long leadership lasts without a response from the voters, from 0.2 to 60 seconds.
+            Other nodes wait this long after this node fails, and this node keeps leading through any shorter
+            pause
         :param barrier: sinks that must accept the token first, such as a `Fence`
-        :raises ConfigError: for a shorter or longer lease
-        :raises NotLeader: from the block, if the lease was lost before its end
+        :raises ConfigError: if `lease` is out of range
+        :raises NotLeader: from the block, if the lease was lost before the block finished
         :raises Fenced: if a sink has seen a higher token
         :raises GrantDenied: if this node holds no grant with LEAD that names the election
         """
@@ -196,11 +195,11 @@ class Election:
         return LeaderContext(lambda: self._candidate(lease), barrier, self._run)
 
     def campaign(self, *, lease: Duration = LEASE_S) -> Reply[Lease]:
-        """Wait until this node leads. The lease is renewed until `resign`, or until it is lost.
+        """Wait until this node is the leader. The lease is renewed until `resign`, or until it is lost.
 
-        :param lease: as for `lead`
-        :raises ConfigError: for a lease that is too short or too long
-        :raises WiringError: if this object holds a valid lease already
+        :param lease: see `lead`
+        :raises ConfigError: if `lease` is out of range
+        :raises WiringError: if this object already holds a valid lease
         :raises GrantDenied: if this node holds no grant with LEAD that names the election
         """
         lease = to_seconds(lease, "lease")
@@ -215,9 +214,9 @@ class Election:
         return self._lease
 
     def resign(self) -> Reply[bool]:
-        """Give back the lease that `campaign` won, so that others need not wait for its end.
+        """Release the lease that `campaign` won, so that other nodes need not wait for it to expire.
 
-        Return whether it was held.
+        Return whether the lease was still held.
         """
         return self._run(self._resign())
 
@@ -230,17 +229,18 @@ class Election:
         return not lease.lost
 
     def leader(self) -> Reply[Leadership | None]:
-        """The current leader. Linearizable.
+        """Return the current leader, or None if there is none. The read is linearizable.
 
-        :raises TransportTimeout: if no voter answers
+        :raises TransportTimeout: if no voter responds
         :raises NoQuorum: if no majority of the voters follows a leader
         """
         return self._run(self._electorate().current(self._name))
 
     async def observe(self) -> AsyncIterator[Leadership | None]:
-        """Yield the leader, now and after every change; None while nobody leads, or the voters do not answer.
+        """Yield the current leader, and again after every change.
 
-        For `async for` in the node's event loop. Changes within a quarter of a second may be merged.
+        It yields None while there is no leader or the voters do not respond. Use it with `async for` in the
+        node's event loop. Changes within a quarter of a second may be coalesced.
         """
         last: Leadership | None = None
         first = True

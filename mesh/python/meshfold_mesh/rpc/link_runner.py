@@ -1,6 +1,6 @@
-"""`LinkRunner`: finds the node that runs the links.
+"""Finds the node that runs the links.
 
-Calls, write requests and payloads of other sites go through it.
+Calls, write requests and payload fetches for other sites go through that node.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from meshfold_security import Identity
 
 __all__ = ("LinkRunner",)
 
-#: Seconds for which an answer of the voters is used, and that they have for a new one.
+#: The seconds for which the voters' response is cached, and the timeout for a new one.
 KNOWN_S: Final = 2.0
 ASK_S: Final = 1.0
 
 
 class LinkRunner:
-    """What one node knows of it.
+    """One node's cached view of which node runs the links.
 
-    :param find: as `Discovery.find`
+    :param find: see `Discovery.find`
     """
 
     def __init__(self, voters: VoterClient, find: Callable[..., Awaitable[Identity | None]]) -> None:
@@ -36,7 +36,7 @@ class LinkRunner:
         self._asking = asyncio.Lock()
 
     async def find(self) -> Identity:
-        """Return it. While the voters are away, it is the last one that was known.
+        """Return the node that runs the links, or the last known one while the voters are unavailable.
 
         :raises TransportTimeout: if there is none
         """

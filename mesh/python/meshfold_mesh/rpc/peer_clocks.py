@@ -1,6 +1,6 @@
-"""`PeerClocks`: the wall clocks of other nodes, so that a deadline holds there also if they differ from ours.
+"""Estimates the wall clocks of other nodes, so that a deadline is valid there despite clock skew.
 
-Invariant: an estimate is never ahead of the other clock, unless that was set back since it was read.
+An estimate is never ahead of the other clock, unless that clock was set back after it was read.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ __all__ = ("PeerClocks",)
 
 #: A clock is read again after this time.
 FRESH_MS: Final = 30_000
-#: Seconds that a node has to tell its time.
+#: The timeout in seconds for reading a node's clock.
 ASK_S: Final = 5.0
 PEERS_MAX: Final = 4096
 
 
 class _Reading(NamedTuple):
-    #: their wall clock minus our monotonic one, when the answer arrived
+    #: the peer's wall clock minus the local monotonic clock, when the response arrived
     ahead_ms: int
     fresh_until_ms: int
 
@@ -42,7 +42,7 @@ class PeerClocks:
         return reading is not None and self._clock.mono_ms() < reading.fresh_until_ms
 
     async def read(self, peer: Identity) -> None:
-        """Ask a node for its time. Raises as `Requester.ask`."""
+        """Query a node for its time. Raises the same errors as `Requester.ask`."""
         answer = await self._requester.ask(peer, CLOCK, NOTHING, ASK_S)
         now_ms = self._clock.mono_ms()
         self._readings.pop(peer.tag, None)
@@ -53,7 +53,7 @@ class PeerClocks:
             del self._readings[next(iter(self._readings))]
 
     def doubt(self, peer: Identity) -> None:
-        """Let its clock be read again before the next request."""
+        """Invalidate a node's reading, so that its clock is read again before the next request."""
         if (reading := self._readings.get(peer.tag)) is not None:
             self._readings[peer.tag] = reading._replace(fresh_until_ms=self._clock.mono_ms())
 

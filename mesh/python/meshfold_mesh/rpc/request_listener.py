@@ -1,8 +1,8 @@
-"""Receives sealed requests: opens each, has it worked on, and answers it.
+"""Receives encrypted requests, decrypts them, dispatches them and sends the responses.
 
-Invariants: a request that is not authentic, or exceeds a limit, is counted and not answered. Every other one
-is answered, an error by its `ErrorRecord`. An answer is only sent to the inbox of the sender, because this
-node may publish on subjects that the sender may not.
+A request that is not authentic or exceeds a limit is counted, and gets no response. Every other request gets
+a response, which is an `ErrorRecord` for an error. A response is sent only to the sender's inbox, because
+this node may publish on subjects that the sender may not.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ __all__ = ("Outcome", "RequestListener")
 _log = get_logger("meshfold.mesh")
 
 Request = TypeVar("Request", bound=Query | Write)
-#: What the work on a request returns: at once, or later.
+#: The result of handling a request, either immediate or awaitable.
 Outcome = WriteOutcome | Awaitable[WriteOutcome]
-#: Seals the answer to one request.
+#: Encrypts the response to one request.
 _Seal = Callable[[ResponseMessage], bytes]
 
 
@@ -70,12 +70,12 @@ class RequestListener(Generic[Request]):
         jobs_each_max: int,
         is_exempt: Callable[[Request], bool] = lambda request: False,
     ) -> None:
-        """Open messages of `kind` as `record`, and answer each with what `work` returns.
+        """Decode messages of `kind` as `record`, and respond to each with the result of `work`.
 
-        :param scope: when it closes, no more requests are taken, and those that are worked on are cancelled
-        :param jobs_max: requests that are worked on at once; further ones are refused, counted as `limit`
-        :param jobs_each_max: the same for one sender, so that none can keep the others out
-        :param is_exempt: whether a request does not count for these, because `work` has its own limits for it
+        :param scope: when it closes, no more requests are accepted, and those in progress are cancelled
+        :param jobs_max: the maximum concurrent requests; further ones are rejected, and counted as `limit`
+        :param jobs_each_max: the same limit per sender, so that no sender can starve the others
+        :param is_exempt: returns whether a request is exempt from these limits, because `work` has its own
         """
         self._me = me
         self._trust = trust
@@ -88,16 +88,16 @@ class RequestListener(Generic[Request]):
         self._jobs_max = jobs_max
         self._jobs_each_max = jobs_each_max
         self._is_exempt = is_exempt
-        #: requests that are worked on, by sender
+        #: the number of requests in progress, by sender
         self._open: Counter[bytes] = Counter()
         self._scope = scope
 
     def take(self, message: Message) -> None:
-        """Open a message and begin to work on it."""
+        """Decrypt a message, and start handling it."""
         if self._scope.closing:
             return
         try:
-            # Checked before the signature, which costs more. A false sender is detected by that.
+            # Check the limits before the more expensive signature check, which detects a forged sender.
             claimed = _header(message.data)[SENDER_TAG]
             if self._open:
                 self._check_limits(claimed)
@@ -114,7 +114,7 @@ class RequestListener(Generic[Request]):
                 self._send(message.reply, introduce(me.identity, me.wrap_record))
 
     def take_if_ours(self, message: Message) -> None:
-        """As `take`, on a subject that other nodes subscribe to as well: messages to them are ignored."""
+        """Like `take`, for a subject that other nodes also subscribe to. Messages to them are ignored."""
         try:
             ours = _header(message.data)[ADDRESS_TAG] == self._me.identity.tag
         except FrameRejected as error:
@@ -155,7 +155,8 @@ class RequestListener(Generic[Request]):
             return sealing.seal_message(FrameKind.ANSWER, opened.sender, body, reply_subject(opened.header))
 
         if opened.stale and not sealing.nonce.proves(request.nonce, self._me.clock.mono_ms()):
-            # After an unclean stop every sender is asked for this proof. Nothing is wrong with its request.
+            # After an unclean stop, every sender must provide this proof, so its request does not count as
+            # rejected.
             if opened.stale != RESTARTED:
                 self._refusals.reject(opened.stale, message.subject)
             self._reply(
@@ -169,13 +170,13 @@ class RequestListener(Generic[Request]):
     def _decode(self, sender: Identity, body: bytes) -> Request:
         request = decode(body, self._record)
         if request.wrap:
-            # This node may not know the sender's newest wrapping key,
-            # without which the sender cannot open the answer.
+            # This node may not know the sender's newest wrapping key, and the sender could not decrypt a
+            # response for an older one.
             self._trust.directory.take_wrap(sender.tag, request.wrap)
         return request
 
     def _accept_channel(self, opened: OpenedControl, theirs: bytes) -> bytes:
-        """Set up the channel that a box asks for, and return our key for it."""
+        """Set up the channel that a box requests, and return this node's key for it."""
         me = self._me
         share = KeyShare(self._me.clock.mono_ms())
         asker = Party(opened.sender.node_pub, opened.header.incarnation, theirs)
@@ -186,7 +187,7 @@ class RequestListener(Generic[Request]):
         return share.public
 
     def _check_limits(self, sender: bytes) -> None:
-        """Return if one more request of this sender may be worked on.
+        """Check that one more request from this sender may be handled.
 
         :raises FrameRejected: with reason `limit` if not
         """
@@ -196,7 +197,7 @@ class RequestListener(Generic[Request]):
             raise FrameRejected("limit", f"more than {self._jobs_each_max} of one node at once")
 
     def _check_inbox(self, sender: bytes, reply: str) -> None:
-        """Return if `reply` is empty or a subject in the inbox of the sender.
+        """Check that `reply` is empty or a subject in the sender's inbox.
 
         :raises FrameRejected: with reason `address` if not
         """
@@ -204,7 +205,7 @@ class RequestListener(Generic[Request]):
             raise FrameRejected("address", "the reply subject is outside the sender's inbox")
 
     def _begin(self, sender: Identity, request: Request, reply: str, seal: _Seal) -> None:
-        """Have a request worked on. Only one that has to wait gets a task."""
+        """Handle a request. A task is created only if the request has to wait."""
         if request.grants:
             self._trust.add_grants(sender, request.grants)
         try:
@@ -242,14 +243,14 @@ class RequestListener(Generic[Request]):
             refusals.denied_by_us(error)
         if isinstance(error, MeshfoldError):
             return ResponseMessage.refusing(error)
-        # Usually a field of the request has the wrong type.
-        refusals.reject("format", f"a question of {sender.name}")
-        _log.debug("a question of %s could not be worked on", sender.name, exc_info=error)
-        # The text of the exception may hold what the sender must not read.
+        # Usually, a field of the request has the wrong type.
+        refusals.reject("format", f"a request of {sender.name}")
+        _log.debug("a request of %s could not be handled", sender.name, exc_info=error)
+        # The exception's message may contain data that the sender must not read.
         return ResponseMessage.refusing(FrameRejected("format", type(error).__name__))
 
     def _check_member(self, sender: Identity) -> None:
-        """Return if the sender was not retired.
+        """Check that the sender was not retired.
 
         :raises GrantRevoked: if it was
         """
@@ -275,12 +276,12 @@ class RequestListener(Generic[Request]):
         except WiringError:
             self._refusals.reject("address", "a reply subject")
         except TransportClosed:
-            _log.debug("an answer was not sent, because the node is closing")
+            _log.debug("a response was not sent, because the node is closing")
 
 
 def _header(data: bytes) -> bytes:
-    """A request from its header on.
+    """Return a request starting at its header.
 
-    That has the tags of recipient and sender at the same place in boxes and on channels.
+    The recipient and sender tags are at the same offsets in boxes and on channels.
     """
     return data if data.startswith(REQUEST) else IdentityEnvelope.parse(data).sealed

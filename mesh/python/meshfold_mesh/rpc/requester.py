@@ -1,14 +1,15 @@
-"""Sends queries and write requests to single nodes, and opens their answers.
+"""Sends queries and write requests to individual nodes, and decrypts their responses.
 
-The first request to a node is a signed box, which also sets up a secure channel. Later ones use the channel
-(`meshfold_security.channel`).
+The first request to a node is a signed box, which also sets up a secure channel. Later requests use that
+channel (`meshfold_security.channel`).
 
-A box is fresh if its stamp is close to the recipient's clock. Where the clocks differ too much, the recipient
-answers with a nonce, and the query is sent again with it. An answer is bound to its query.
+A box is fresh if its timestamp is close to the recipient's clock. If the clocks differ too much, the
+recipient responds with a nonce, and the query is sent again with that nonce. A response is bound to its
+query.
 
-A recipient that replaced its wrapping key cannot open a message to the old one. It answers with the record of
-the new key (WR1), unsealed, and the query is sent again. Heartbeats announce the new key, too, but a node
-that was away has not heard it.
+A recipient that has replaced its wrapping key cannot decrypt a message for the old key. It responds with the
+unencrypted record of the new key (WR1), and the query is sent again. Heartbeats also announce the new key,
+but a node that was offline has missed them.
 """
 
 from __future__ import annotations
@@ -37,11 +38,11 @@ from meshfold_security.wrap_record import WRAP_MAGIC
 
 __all__ = ("Requester", "reply_subject")
 
-#: How often one request is sealed: to newer wrapping keys, and with newer nonces.
+#: The maximum times that one request is encrypted again, for newer wrapping keys or with newer nonces.
 ATTEMPTS_MAX: Final = 8
 #: Nodes whose last nonce is kept.
 NONCES_MAX: Final = 1024
-#: While a request for a channel is this young, other requests to the same node ask for none.
+#: For this long after a channel was requested, other requests to the same node do not request another.
 OFFER_MS: Final = 1_000
 _KINDS: Final = {Query: FrameKind.QUERY, Write: FrameKind.WRITE}
 
@@ -58,11 +59,11 @@ class Requester:
         self._connection = connection
         #: the last nonce of each node that needed one, by tag
         self._nonces: OrderedDict[bytes, bytes] = OrderedDict()
-        #: when the unanswered requests for channels were sent, by tag
+        #: when each pending channel request was sent, by tag
         self._offered_ms: dict[bytes, int] = {}
         #: the grants with which the last frequent request on a channel succeeded
         self._shown: WeakKeyDictionary[Channel, list[bytes]] = WeakKeyDictionary()
-        #: when the last answer on a channel arrived
+        #: when the last response on a channel arrived
         self._answered_ms: WeakKeyDictionary[Channel, int] = WeakKeyDictionary()
 
     @property
@@ -79,13 +80,13 @@ class Requester:
         *,
         as_voter: bool = False,
     ) -> ResponseT:
-        """Send a request to a node, once, and return its answer. Raises as `send`.
+        """Send a request to a node once, and return its response. Raises the same errors as `send`.
 
-        The answer contains only what the recipient may know (`response_checks`).
+        The response is filtered to what the recipient is authorised to know (`response_checks`).
 
-        :param timeout_s: default: that of the call
-        :param as_voter: use the subject on which the node answers only while it is a voter,
-            and which every login allows
+        :param timeout_s: by default, the call's own timeout
+        :param as_voter: use the subject that the node serves only while it is a voter, and that every login
+            allows
         """
         query = Query(call.name, embed(request), [grant.raw for grant in self._me.grants.values()])
         subjects = self._connection.subjects
@@ -104,12 +105,12 @@ class Requester:
         *,
         is_frequent: bool = True,
     ) -> Raw:
-        """Send a request to a node and return the document of its answer.
+        """Send a request to a node, and return the document in its response.
 
-        :param is_frequent: see `Call.is_frequent`; write requests are
-        :raises TransportTimeout: if it does not answer in time
-        :raises MeshfoldError: the error that it answered with, as the same class, with its fields and its fix
-        :raises FrameRejected: if the answer is not authentic, or invalid
+        :param is_frequent: see `Call.is_frequent`; it is true for write requests
+        :raises TransportTimeout: if the node does not respond in time
+        :raises MeshfoldError: the error that the node responded with, with the same class, fields and fix
+        :raises FrameRejected: if the response is not authentic or is invalid
         """
         answer = None
         now_ms = self._me.clock.mono_ms()
@@ -157,8 +158,8 @@ class Requester:
         try:
             data = (await self._connection.transport.request(subject, request, timeout_s=timeout_s)).data
         except TransportTimeout:
-            # A channel with answers in the meantime is only slow.
-            # Boxes are larger, and would delay everything further.
+            # A channel that has delivered responses in the meantime is only slow. Boxes are larger, and would
+            # add to the delay.
             if self._answered_ms.get(channel, sent_ms) <= sent_ms:
                 sealing.channels.drop_outgoing(channel)
             raise
@@ -168,7 +169,8 @@ class Requester:
             if unused_ms > self._me.clock.mono_ms() - sent_ms:
                 return None
             raise TransportTimeout(
-                f"{recipient.name} restarted while a request was under way; it may have been executed before",
+                f"{recipient.name} restarted while a request was in flight;"
+                " the request may have been executed",
                 subject=subject,
             )
         sealing.opener.starts.check(channel.peer, channel.incarnation, None, 0, sent_ms)
@@ -183,7 +185,7 @@ class Requester:
     async def _offering(
         self, recipient: Identity, record: Query | Write, subject: str, end: float
     ) -> ResponseMessage:
-        """Send a request in a box. It asks for a channel, unless another one has just done so."""
+        """Send a request in a box, which also requests a channel unless another box has just done so."""
         now_ms = self._me.clock.mono_ms()
         offered_ms = self._offered_ms.get(recipient.tag)
         if offered_ms is not None and now_ms - offered_ms < OFFER_MS:
@@ -216,7 +218,7 @@ class Requester:
             self._nonces[recipient.tag] = answer.nonce
             if len(self._nonces) > NONCES_MAX:
                 self._nonces.popitem(last=False)
-        raise FrameRejected("replay", f"{recipient.name} takes no question of ours for a fresh one")
+        raise FrameRejected("replay", f"{recipient.name} accepts none of this node's requests as fresh")
 
     def _take_wrap(self, reply: IdentityEnvelope, recipient: Identity) -> None:
         directory = self._trust.directory
@@ -248,14 +250,14 @@ class Requester:
 
 
 def reply_subject(request: Header) -> str:
-    """The name that the answer to a request is bound to. No other request of any node has it."""
+    """Return the unique name that the response to a request is bound to."""
     return f"answer.{request.sender_tag.hex()}.{request.incarnation.hex()}.{request.frame_ctr}"
 
 
 def _unanswered(
     recipient: Identity, record: Query | Write, timeout_s: float, fields: dict[str, Any]
 ) -> TransportTimeout:
-    """A timeout that names the node and the request, which the transport does not know."""
+    """Return a timeout error that names the node and the request, which the transport cannot do."""
     request = f"`{record.command}`" if isinstance(record, Query) else "a write request"
     if fields.get("no_responders"):
         return TransportTimeout(f"{recipient.name} is not connected, or not ready for {request}", **fields)

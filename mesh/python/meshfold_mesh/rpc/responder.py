@@ -1,4 +1,4 @@
-"""Answers the queries that other nodes send to this one."""
+"""Serves the queries that other nodes send to this node."""
 
 from __future__ import annotations
 
@@ -22,8 +22,7 @@ from meshfold_security import Identity
 __all__ = ("Handlers", "Responder")
 
 
-#: Queries that a node works on at once: of all nodes, and of one.
-#: Further ones are refused, counted as `limit`.
+#: The maximum concurrent queries, in total and per sender. Further ones are rejected, and counted as `limit`.
 QUERIES_MAX: Final = 256
 QUERIES_EACH_MAX: Final = 64
 
@@ -34,7 +33,7 @@ class Handlers(Protocol):
     def serve(
         self, call: Call[RequestT, ResponseT], handler: Callable[[Identity, RequestT], Awaitable[ResponseT]]
     ) -> None:
-        """Answer a call with `handler(sender, request)` from now on."""
+        """Handle a call with `handler(sender, request)` from now on."""
         ...
 
 
@@ -81,16 +80,16 @@ class Responder:
     def serve(
         self, call: Call[RequestT, ResponseT], handler: Callable[[Identity, RequestT], Awaitable[ResponseT]]
     ) -> None:
-        """Answer a call with `handler(sender, request)` from now on.
+        """Handle a call with `handler(sender, request)` from now on.
 
-        A `MeshfoldError` that it raises is raised at the sender.
+        A `MeshfoldError` from the handler is raised again at the sender.
         """
         self._served[call.name] = _Served(call, handler)
 
     async def answer_self(self, call: Call[RequestT, ResponseT], request: RequestT) -> ResponseT:
-        """Answer a request of this node itself, without the broker.
+        """Handle a request from this node itself, without the broker.
 
-        It is checked like that of any other node.
+        The request is checked like one from any other node.
 
         :raises ConfigError: if this node does not serve the call
         """
@@ -113,7 +112,7 @@ class Responder:
         await self._connection.transport.subscribe(subject, self._listener.take)
 
     async def listen_as_voter(self) -> Subscribed:
-        """Also answer the queries for this node as a voter, until the subscription is closed."""
+        """Also serve the queries to this node as a voter, until the subscription is closed."""
         subject = self._connection.subjects.voter_queries(self._me.identity.tag)
         return await self._connection.transport.subscribe(subject, self._listener.take)
 
@@ -121,7 +120,7 @@ class Responder:
         try:
             return call.decode_request(query.args)
         except FrameRejected as error:
-            self._refusals.reject(error.reason, f"a question of {sender.name}")
+            self._refusals.reject(error.reason, f"a request of {sender.name}")
             raise
 
     async def _work(self, sender: Identity, query: Query) -> ResponseMessage:
@@ -130,7 +129,7 @@ class Responder:
             served = self._find(query.command)
             answer = await served.handler(sender, self._decode(served.call, query, sender))
         except MeshfoldError as error:
-            # An unknown command is text of any length that the sender chose: it is not logged.
+            # Do not log an unknown command, because it is an arbitrary string that the sender chose.
             refusals.on_query(sender, query.command if query.command in self._served else "?", error)
             raise
         refusals.on_query(sender, query.command, None)

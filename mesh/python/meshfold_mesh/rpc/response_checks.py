@@ -1,7 +1,7 @@
-"""Checks the answers to queries. Any member may answer anything, so no answer is used before this.
+"""Validates the responses to queries. Any member can respond with anything, so none is used unchecked.
 
-Its call has given an answer its form. It must also be about its sender, and of routes it may only contain
-what the grants of the sender allow. `Requester.ask` checks every answer.
+The call's response type has already fixed the structure. A response must also describe its own sender, and
+may contain only routes that the sender's grants allow. `Requester.ask` checks every response.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ from meshfold_security import GrantStore, Identity
 
 __all__ = ("check_response",)
 
-#: Parsed routes that are kept: a live view gets the same ones in every answer.
+#: The size of the cache of parsed routes. A live view receives the same routes in every response.
 ADDRESSES_MAX: Final = ROUTES_MAX
 _address = lru_cache(ADDRESSES_MAX)(Address.parse)
 
 _OWNING: Final = (Action.OWN,)
 _READING: Final = (Action.META_READ, Action.PAYLOAD_OPEN)
 _ANY: Final = (*_OWNING, *_READING, Action.WRITE_REQUEST, Action.DEBUG_READ)
-#: What a node needs for a route of which it reports a direction.
+#: The actions that a node needs on a route to report it with each direction.
 _NEEDED: Final = {"share": _OWNING, "out": _OWNING, "read": _READING, "in": _READING, "local": _ANY}
 
 
 def check_response(answer: ResponseT, sender: Identity, book: GrantStore) -> ResponseT:
-    """Return an answer without the rows of routes for which its sender has no grant.
+    """Return a response without the rows of routes for which its sender has no grant.
 
     :raises FrameRejected: with reason `format` if it is nested too deeply, `member` if it names another node
         as its sender, or `grant` if it is about a route for which its sender has no grant
@@ -79,7 +79,7 @@ class _Checks:
         return answer
 
     def _granted_rows(self, rows: Rows) -> Rows:
-        # The reader is the node that answered, whatever a row says.
+        # The reader is the node that responded, regardless of what a row claims.
         reader = self._sender.name
         return Rows(
             routes=[row for row in rows.routes if row.schema_id in rows.schemas and self._may_describe(row)],

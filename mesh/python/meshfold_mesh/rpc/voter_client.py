@@ -1,4 +1,4 @@
-"""Asks the voters. The one that leads is found by asking, and remembered."""
+"""Sends queries to the voters. It discovers their leader through redirects, and caches it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ __all__ = ("TRANSIENT", "VoterClient")
 
 #: Redirects that one query follows before the voters count as having no leader.
 REDIRECTS_MAX: Final = 3
-#: Seconds for which `ask` tries. An election among the voters takes less.
+#: The seconds for which `ask` retries. An election among the voters takes less time.
 ASK_S_MAX: Final = 10.0
 
 #: (voter, request, its challenge) -> the request with a proof of possession for that voter
@@ -39,7 +39,7 @@ Prove = Callable[[Identity, RequestT, bytes], RequestT]
 class VoterClient:
     """Sends queries to the voters of the mesh.
 
-    If this node is one of them, its own handlers answer without the broker.
+    If this node is one of them, its own handlers respond without the broker.
     """
 
     def __init__(
@@ -54,12 +54,12 @@ class VoterClient:
         self._me = me
         self._known_voters = known_voters
         self._directory = directory
-        #: whether this node's own handlers for voters are there
+        #: whether this node has registered its own voter handlers
         self.answers_itself = False
         self._voter_list = voter_list
         self._requester = requester
         self._responder = responder
-        #: index of the voter that is asked next
+        #: the index of the voter that is queried next
         self._current = 0
 
     @property
@@ -67,12 +67,12 @@ class VoterClient:
         return self._known_voters.voters
 
     def _order(self) -> list[Identity]:
-        """All voters, beginning with the one to ask next."""
+        """All voters, starting with the one to query next."""
         first = self._voters.index(self._next())
         return [*self._voters[first:], *self._voters[:first]]
 
     def _next(self) -> Identity:
-        """The voter to ask: the current one, or the first after it that is not silent."""
+        """The voter to query: the current one, or the first after it that is not silent."""
         count = len(self._voters)
         for index in range(self._current, self._current + count):
             if not self._directory.silent(self._voters[index % count].tag):
@@ -94,7 +94,7 @@ class VoterClient:
     ) -> ResponseT:
         if self.answers_itself and self._me.is_ours(voter):
             return await self._responder.answer_self(call, request)
-        # An answer that is queued behind entries is not lost, and asking again would only add to the queue.
+        # A response that is queued behind entries is not lost, and a retry would only lengthen the queue.
         timeout_s += self._requester.delay_s
         # A login that allows the voter list also allows the subjects of the voters.
         as_voter = self._voter_list.subscribed
@@ -110,14 +110,14 @@ class VoterClient:
         timeout_s: float | None = None,
         prove: Prove[RequestT] | None = None,
     ) -> ResponseT:
-        """Ask the leader, following redirects. If it does not answer, the next call asks another voter.
+        """Query the leader, following redirects. If it does not respond, the next call tries another voter.
 
-        :param timeout_s: for each voter that is asked
-        :param prove: adds a proof that this node holds its key, for the voter that is asked
-        :raises TransportTimeout: if the voter does not answer in time
+        :param timeout_s: the timeout for each voter that is queried
+        :param prove: adds a proof that this node holds its key, for the voter that is queried
+        :raises TransportTimeout: if the voter does not respond in time
         :raises NotLeader: if the voters do not agree on a leader
-        :raises NoQuorum: if the voter that was asked has no majority
-        :raises MeshfoldError: the error that it answered with
+        :raises NoQuorum: if the queried voter has no majority
+        :raises MeshfoldError: the error that the voter responded with
         """
         timeout_s = call.timeout_s if timeout_s is None else timeout_s
         redirects = max(REDIRECTS_MAX, len(self._voters))
@@ -131,7 +131,7 @@ class VoterClient:
                     self._voter_list.ask()
                     raise
             except (TransportTimeout, NoQuorum):
-                # It is unknown whether the command was executed: the caller decides whether to repeat it.
+                # The command may or may not have been executed, so the caller decides whether to retry.
                 self._voter_list.ask()
                 self._current += 1
                 raise
@@ -144,19 +144,19 @@ class VoterClient:
         timeout_s: float | None = None,
         prove: Prove[RequestT] | None = None,
     ) -> ResponseT:
-        """Ask until a voter answers, over elections among them:
-        for `ASK_S_MAX`, and each voter at least once.
+        """Retry for `ASK_S_MAX`, and with each voter at least once, until a voter responds.
 
-        If a voter does not answer at once, the next one is asked as well, so the voters may receive a
-        repeatable call twice. Any other call is sent only when a leader has answered, and never again once it
-        may have been executed. A mesh that never had more than one voter is asked once, as by `ask_once`.
+        If a voter does not respond promptly, the next one is queried as well, so the voters may receive a
+        repeatable call twice. Any other call is sent only after a leader has responded, and is never retried
+        once it may have been executed. In a mesh that has never had more than one voter, this queries once,
+        like `ask_once`.
 
-        :param timeout_s: for the first query to each voter;
-            it doubles with each further one, up to `ASK_S_MAX`
-        :raises NoQuorum: if no majority of several voters answered in time
-        :raises TransportTimeout: if a call that is not repeatable was sent and not answered;
-            it may have been executed
-        :raises MeshfoldError: as `ask_once`
+        :param timeout_s: the timeout of the first query to each voter; it doubles on each retry, up to
+            `ASK_S_MAX`
+        :raises NoQuorum: if no majority of several voters responded in time
+        :raises TransportTimeout: if a call that is not repeatable was sent and got no response; it may have
+            been executed
+        :raises MeshfoldError: see `ask_once`
         """
         timeout_s = call.timeout_s if timeout_s is None else timeout_s
         if self._has_always_one_voter():
@@ -200,7 +200,7 @@ class VoterClient:
         timeout_s: float,
         prove: Prove[RequestT] | None,
     ) -> ResponseT:
-        """Find the leader with a request that may be repeated, then send the one that may not."""
+        """Find the leader with an idempotent request, and then send the request that is not idempotent."""
         loop = asyncio.get_running_loop()
         end_s = loop.time() + ASK_S_MAX
         while True:
@@ -213,7 +213,8 @@ class VoterClient:
 
 
 def _did_nothing(error: MeshfoldError) -> bool:
-    """Whether an error proves that a request was not executed:
-    its voter does not lead, or is not connected.
+    """Return whether an error proves that a request was not executed.
+
+    That is the case if the voter does not lead, or is not connected.
     """
     return isinstance(error, NotLeader) or bool(error.fields.get("no_responders"))

@@ -1,6 +1,4 @@
-"""`VoterPoll`: asks several voters in turn until one answers,
-also while they elect a leader or one of them is dead.
-"""
+"""Queries the voters in turn until one responds, even during an election or while a voter is down."""
 
 from __future__ import annotations
 
@@ -16,25 +14,25 @@ from meshfold_security import Identity
 
 __all__ = ("TRANSIENT", "VoterPoll")
 
-#: A voter that has not answered for this time may be dead, so the next one is asked as well.
+#: A voter that has not responded for this long may be down, so the next one is queried as well.
 SILENT_S: Final = 0.2
 #: Seconds between two rounds while the voters have no leader.
 PAUSE_S: Final = 0.04
 PAUSE_S_MAX: Final = 0.8
 PAUSE_GROWTH: Final = 1.3
-#: The longest pause while a slow leader has the request.
+#: The maximum backoff while a slow leader is working on the request.
 SLOW_PAUSE_S_MAX: Final = 2.0
-#: Errors that pass: a voter is away, or the voters hold an election.
+#: Transient errors: a voter is offline, or the voters are holding an election.
 TRANSIENT: Final = (TransportTimeout, TransportClosed, NotLeader, NoQuorum)
 
 
 class VoterPoll(Generic[ResponseT]):
-    """One request on its way to the voters. They are asked in rounds, and never twice at the same time.
+    """One request to the voters. They are queried in rounds, and none has two pending queries at once.
 
-    :param name: of the call
-    :param send: asks one voter, with a timeout in seconds
-    :param timeout_s: of the first round; it doubles with each further one, up to `patience_s`
-    :param patience_s: no round begins after this time, once each voter has had its turn
+    :param name: the name of the call
+    :param send: queries one voter, with a timeout in seconds
+    :param timeout_s: the timeout of the first round; it doubles each round, up to `patience_s`
+    :param patience_s: no round starts after this time, once every voter has been tried
     """
 
     def __init__(
@@ -53,7 +51,7 @@ class VoterPoll(Generic[ResponseT]):
         self._timeout_s = timeout_s
         self._timeout_s_max = max(timeout_s, patience_s)
         self._pause_s = PAUSE_S
-        #: the voters of this round, and those of them that are still to be asked
+        #: the voters of this round, and those that have not been queried yet
         self._voters: list[Identity] = []
         self._due: list[Identity] = []
         self._requests = Subtasks()
@@ -61,19 +59,19 @@ class VoterPoll(Generic[ResponseT]):
         #: tags of the voters that have had their turn
         self._tried: set[bytes] = set()
         self._leader_is_slow = False
-        #: why the last voter that said so has no majority
+        #: the last reason that a voter gave for having no majority
         self._because = ""
         self._refusal: MeshfoldError | None = None
 
     async def run(
         self, voters: list[Identity], again: Callable[[], list[Identity]]
     ) -> tuple[Identity, ResponseT]:
-        """Return the first answer, with the voter that gave it.
+        """Return the first response, and the voter that sent it.
 
-        :param voters: in the order in which they are asked
-        :param again: returns them for each further round
-        :raises NoQuorum: if no voter answered in time
-        :raises MeshfoldError: the error that a voter answered with, unless it is `TRANSIENT`
+        :param voters: the voters, in the order in which to query them
+        :param again: returns the voters for each further round
+        :raises NoQuorum: if no voter responded in time
+        :raises MeshfoldError: the error that a voter responded with, unless it is `TRANSIENT`
         """
         self._begin_round(voters)
         async with self._requests:
@@ -83,7 +81,7 @@ class VoterPoll(Generic[ResponseT]):
                 elif self._refusal is None:
                     answered = await self._pause(again)
                 elif self._pending:
-                    # A follower may know less than the leader, so the pending answers are awaited.
+                    # A follower may know less than the leader, so wait for the pending responses.
                     answered = await self._collect(None)
                 else:
                     raise self._refusal
@@ -115,7 +113,10 @@ class VoterPoll(Generic[ResponseT]):
         return answered
 
     async def _collect(self, wait_s: float | None) -> tuple[Identity, ResponseT] | None:
-        """Wait until a pending request is done, or for some time. Return its answer, and note its error."""
+        """Wait until a pending request finishes, or for `wait_s`.
+
+        Return its response, or record its error.
+        """
         if not self._pending:
             await asyncio.sleep(wait_s or 0)
             return None
@@ -146,6 +147,7 @@ class VoterPoll(Generic[ResponseT]):
         names = ", ".join(voter.name for voter in self._voters)
         return NoQuorum(
             f"no majority of the voters {names} answers `{self._name}` in time{self._because}",
-            fix="start the voters that are away; if they are only slow, they may still do what was asked",
+            fix="start the voters that are offline; if they are only slow,"
+            " they may still execute the request",
             group=GROUP,
         )

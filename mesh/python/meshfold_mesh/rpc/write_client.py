@@ -1,6 +1,7 @@
-"""Sends write requests: finds the owner of a request route, asks it, and returns its answer.
+"""Sends write requests: finds the owner of a request route, sends the request, and returns the response.
 
-Each request has a deadline by the clock of its owner, so it is not taken after its asker has stopped waiting.
+Each request has a deadline on its owner's clock, so it is never accepted after the requester has stopped
+waiting.
 """
 
 from __future__ import annotations
@@ -46,9 +47,9 @@ from meshfold_security import Identity
 
 __all__ = ("WriteClient", "WriteResponse", "check_request_route")
 
-#: The part of the timeout that the owner may use. The rest is for the transport.
+#: The fraction of the timeout that the owner may use. The rest is for the transport.
 OWNER_SHARE: Final = 0.8
-#: Seconds between two looks for an owner.
+#: The polling interval in seconds while looking for an owner.
 LOOK_S: Final = 0.02
 
 T = TypeVar("T")
@@ -59,14 +60,14 @@ _OUTCOME: Final = msgspec.json.Decoder(WriteOutcome)
 class WriteResponse(Generic[T]):
     """The outcome of a write request.
 
-    `state` is `acknowledged` or `refused` if the device answered; `reported` if it only published a
-    report that the request caused; else `taken`: the request is an event at its owner, and no device
-    reacted in time.
+    `state` is `acknowledged` or `refused` if the device responded, and `reported` if it only published a
+    report that the request caused. Otherwise it is `taken`: the owner has published the request as an event,
+    but no device reacted in time.
     """
 
-    #: id of the event that the request became, for `NodeDiagnostics.why`
+    #: the id of the event that was published for the request, for `NodeDiagnostics.why`
     write: str
-    #: name of the node that accepted it
+    #: the name of the node that accepted the request
     owner: str
     state: WriteState
     _value: T | None = None
@@ -74,12 +75,12 @@ class WriteResponse(Generic[T]):
 
     @property
     def value(self) -> T | None:
-        """The value that the device reported because of the request; None if there was none in time.
+        """The value that the device reported in response to the request, or None if none arrived in time.
 
         If the binding has an `observation_schema`, the value has that schema, and a JSON record is a dict.
 
-        :raises SchemaMismatch, DecodeError: if the caller's schema cannot read it.
-            The request was written all the same
+        :raises SchemaMismatch, DecodeError: if the caller's schema cannot read the value. The request was
+            still written
         """
         if self._unreadable is not None:
             raise self._unreadable.with_traceback(None)
@@ -93,14 +94,14 @@ class WriteResponse(Generic[T]):
 
 
 def check_request_route(r: Route[Any]) -> None:
-    """Return if a route takes write requests.
+    """Check that a route accepts write requests.
 
     :raises WiringError: if it does not
     """
     if r.addr.at_home.variant != "request":
         raise WiringError(
-            f"{r.text} takes no write requests",
-            fix='make it with plane="write", variant="request", as `WriteBinding.logical` does',
+            f"{r.text} does not accept write requests",
+            fix='create it with plane="write", variant="request", as `WriteBinding.logical` does',
             item=r.text,
         )
 
@@ -149,7 +150,7 @@ class WriteClient:
         correlation: str | None,
         parents: Iterable[Event[Any] | str],
     ) -> WriteResponse[T]:
-        """Ask the owner of `r`. See `Node.request`."""
+        """Send a write request to the owner of `r`. See `Node.request`."""
         check_request_route(r)
         if time is not None and not TIME_NS_MIN <= time <= TIME_NS_MAX:
             raise WiringError(f"the time {time} ns has more than 64 bits", item="time")
@@ -183,7 +184,10 @@ class WriteClient:
 
     async def _ask_site(self, r: Route[Any], write: Write, timeout_s: float, node: str | None) -> SiteWritten:
         if write.token or r.placeholders or timeout_s > TIMEOUT_S_MAX:
-            what = "a request to another site names one site, has no token, and takes at most an hour"
+            what = (
+                "a request to another site must name one site, have no token,"
+                " and have a timeout of at most an hour"
+            )
             raise WiringError(what, item=r.text)
         self._trust.require(Action.WRITE_REQUEST, r)
         end_s = self._scope.loop.time() + timeout_s
@@ -203,7 +207,10 @@ class WriteClient:
         return await self._requester.ask(runner, SITE_WRITE, request, left_s + 1)
 
     async def pass_on(self, address: Address, request: SiteWrite, timeout_s: float) -> SiteWritten:
-        """Make a request for another site. The owner does not take it after the time. Raises as `request`."""
+        """Send a request on behalf of another site. The owner does not accept it after the timeout.
+
+        Raises the same errors as `request`.
+        """
         write = Write(
             schema=request.value.schema_id,
             value=request.value.data,
@@ -235,8 +242,8 @@ class WriteClient:
             write = structs.replace(write, wait_s=timeout_s * OWNER_SHARE, grants=grants)
         if len(owners) > 1:
             raise ConfigError(
-                f"{', '.join(sorted(owner.name for owner in owners))} all answer for {r.text}",
-                fix="say which: node=",
+                f"{', '.join(sorted(owner.name for owner in owners))} all accept requests for {r.text}",
+                fix="choose one with node=",
                 item=r.text,
             )
         subject = self._connection.subjects.route("w", r.addr)
@@ -249,7 +256,7 @@ class WriteClient:
         return SiteWritten(_decode(document, owners[0]), owners[0].name)
 
     async def _wait_for_owners(self, r: Route[Any], node: str | None, end: float) -> list[Identity]:
-        """Return the owners, after all earlier requests for the route have got them."""
+        """Return the owners, after all earlier requests for the route have received them."""
         if (r.address, node) not in self._waiting:
             self._scope.spawn(f"looking for the owner of {r.text}", self._search(r, node))
         owners_found: asyncio.Future[list[Identity]] = self._scope.loop.create_future()
@@ -285,7 +292,7 @@ class WriteClient:
         del self._waiting[r.address, node]
 
     def _owners(self, r: Route[Any], node: str | None = None) -> list[Identity]:
-        """The living nodes that share the route and may own it; with `node` only the one of that name."""
+        """Return the live nodes that share the route and may own it, or only the one named `node`."""
         directory = self._trust.directory
         book = self._trust.book
         return [
@@ -303,8 +310,8 @@ def _within(write: Write, seconds: float, owner_now_ms: int) -> Write:
 
 def _no_owner(r: Route[Any], node: str | None) -> TransportTimeout:
     return TransportTimeout(
-        f"no node that answered shares {r.text}{'' if node is None else f' as {node}'}; nothing was asked",
-        fix="check with `meshfold status` that its owner runs and can be reached;"
+        f"no node that answered shares {r.text}{'' if node is None else f' as {node}'}; nothing was sent",
+        fix="check with `meshfold status` that its owner is running and reachable;"
         " the owner must call node.share(route)",
         subject=r.text,
     )
@@ -314,7 +321,7 @@ def _decode(document: msgspec.Raw, owner: Identity) -> WriteOutcome:
     try:
         return _OUTCOME.decode(document)
     except (ValueError, RecursionError):
-        raise FrameRejected("format", f"{owner.name} answers a request with what is none") from None
+        raise FrameRejected("format", f"{owner.name} sent an invalid response to a write request") from None
 
 
 def _read(r: Route[T], outcome: WriteOutcome, owner: str) -> WriteResponse[T]:

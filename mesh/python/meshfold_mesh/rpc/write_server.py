@@ -1,14 +1,16 @@
-"""The owner's side of write requests: who may write, in which order, and what is answered.
+"""The owner's side of write requests: authorisation, ordering and the response.
 
-An accepted request becomes an event of the owner's request route, like a local one. The answer has the
-device's acknowledgement; if there is none in time, the first report that the request caused; else only
-that it was taken.
+An accepted request becomes an event on the owner's request route, like a local one. The response contains the
+device's acknowledgement. If none arrives in time, it contains the first report that the request caused, or
+else only that the request was accepted.
 
-A request is published in a thread, because the device may block. Handing it over takes longer than a quick
-device does. So after many quick requests they are published in the event loop, until they become slow.
+A request is published in a thread, because the device may block. Handing it to the thread takes longer than a
+fast device does, so after many fast requests they are published in the event loop, until they become slow
+again.
 
-Invariants: sender, grant, budget and fence are checked for every request; requests of one writer are accepted
-in the order in which they were sent; a refused request changes nothing; none is accepted after its deadline.
+Invariants: sender, grant, budget and fence are checked for every request. One writer's requests are accepted
+in the order in which they were sent. A rejected request changes nothing. No request is accepted after its
+deadline.
 """
 
 from __future__ import annotations
@@ -52,17 +54,17 @@ from meshfold_security.leadership import check_leadership
 
 __all__ = ("WriteServer",)
 
-#: Requests of one route that a node works on at once: of all writers, and of one.
-#: Further ones are refused, counted as `limit`.
+#: The maximum concurrent requests on one route, in total and per writer. Further ones are rejected, and
+#: counted as `limit`.
 WRITES_MAX: Final = 256
 WRITES_EACH_MAX: Final = 64
-#: The newest requests whose end is remembered, for `left_s`.
+#: The number of recent requests whose deadline is remembered for `left_s`.
 ENDS_MAX: Final = 1024
-#: The longest wait for the device. The answer must leave before the server stops to let it through.
+#: The maximum wait for the device. The response must be sent while the server still permits it.
 WAIT_S_MAX: Final = RESPONSE_S - 10.0
-#: Requests are published in the event loop while the score of the route is at least `QUICK_MIN`. A request
-#: that takes less than `QUICK_S` adds 1, up to twice that score. Another one costs `PENALTY`, and one above
-#: `SLOW_S` the whole score.
+#: Requests are published in the event loop while the route's score is at least `QUICK_MIN`. A request that
+#: takes less than `QUICK_S` adds 1, up to twice `QUICK_MIN`. A slower one costs `PENALTY`, and one above
+#: `SLOW_S` resets the score.
 QUICK_MIN: Final = 32
 QUICK_S: Final = 0.0005
 PENALTY: Final = 4
@@ -105,8 +107,7 @@ class WriteServer:
         self._refused: Counter[str] = Counter()
         self._publishing = asyncio.Lock()
         self._quick = 0
-        #: when the wait for the device ends, by the monotonic clock:
-        #: of the request that is being published, and by event id
+        #: the monotonic deadlines for the device: of the request that is being published, and by event id
         self._publishing_end_ms = math.inf
         self._ends_ms: OrderedDict[str, float] = OrderedDict()
         self._device = DeviceReplies(me.graph, route, scope)
@@ -118,16 +119,16 @@ class WriteServer:
         return {"taken": self._taken, "refused": dict(self._refused)}
 
     def left_s(self, request: Event[Any]) -> float:
-        """Return for how long the asker of a new request still waits for the device.
+        """Return how much longer the sender of a recent request will wait for the device.
 
-        Infinite if it was published directly.
+        The result is infinite if the request was published directly.
         """
         # In this order, because a thread may finish publishing in between.
         publishing_end_ms = self._publishing_end_ms
         return (self._ends_ms.get(request.id, publishing_end_ms) - self._me.clock.mono_ms()) / 1000
 
     async def start(self, scope: Scope) -> None:
-        """Take the requests of other nodes until the scope closes.
+        """Accept the requests of other nodes until the scope closes.
 
         The broker has confirmed the subscription on return.
 
@@ -195,7 +196,8 @@ class WriteServer:
                 self._check_leadership(writer, write)
                 device.expect()
                 if self._quick >= QUICK_MIN and self._fence is None:
-                    # It only waited for its turn. Without this the queue of a busy route would never end.
+                    # The request only waited for its turn. Without this, the queue of a busy route would
+                    # never drain.
                     event = self._publish_fenced(write).id
                 else:
                     event = (await asyncio.to_thread(self._publish_fenced, write)).id
@@ -208,7 +210,7 @@ class WriteServer:
         return device.outcome(event) or await device.wait(event, min(write.wait_s, WAIT_S_MAX))
 
     def _check_leadership(self, writer: Identity, write: Write) -> None:
-        """Return if the request has no token, or the writer won it."""
+        """Check that the request has no token, or that the writer won the token."""
         if self._fence is None or not write.token:
             return
         claimed = _Leader(writer.tag, write.token, write.proof)
@@ -226,7 +228,7 @@ class WriteServer:
         now_mono_ms = clock.mono_ms()
         left_ms = math.inf if write.deadline_ms is None else write.deadline_ms - clock.now_ms()
         if left_ms <= 0:
-            what = f"the request for {self._route.text} has come after its deadline, and was not taken"
+            what = f"the request for {self._route.text} arrived after its deadline, and was not accepted"
             raise TransportTimeout(what, subject=self._route.text, may_have_run=False)
         self._publishing_end_ms = now_mono_ms + min(left_ms, 1000 * write.wait_s)
         begun_s = perf_counter()
@@ -258,7 +260,7 @@ class WriteServer:
         if self._fence is None:
             if text:
                 raise WiringError(
-                    f"{self._route.text} has no fence, so a token guards nothing there",
+                    f"{self._route.text} has no fence, so a token has no effect there",
                     fix="share it with fence=",
                     item=self._route.text,
                 )
@@ -266,7 +268,7 @@ class WriteServer:
             return
         if not text:
             raise Fenced(
-                f"{self._route.text} is written by a leader alone, and this request brings no token",
+                f"only a leader may write {self._route.text}, and this request has no token",
                 fix="pass token=lease.token",
             )
         with self._fence.hold(Token.parse(text)):

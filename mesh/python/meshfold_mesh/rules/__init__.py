@@ -1,11 +1,11 @@
-"""The rules of a mesh: what `rules.toml` says, and which capabilities follow from it. No network, no clock.
+"""Parses `rules.toml`, and derives the capabilities of each node. It uses no network and no clock.
 
-A *role* has *rights*. A right is a *verb* with a *target*: `reads` with a route, `runs` with the name of a
-consumer. A node has the roles whose *names* match its own, and the rights of all of them. A *check* says what
-a role can or cannot do.
+A *role* has *permissions*. A permission is a *verb* with a *target*, such as `reads` with a route or `runs`
+with a consumer name. A node has every role whose *names* match its own name, and the permissions of all those
+roles. A *check* asserts what a role can or cannot do.
 
-Invariants: `MeshRules` exist only for a valid file whose checks hold. The same text gives the same
-capabilities, in the same order. No target names the routes in which the mesh keeps checkpoints, elections or
+Invariants: `MeshRules` exist only for a valid file whose checks pass. The same text always yields the same
+capabilities in the same order. No target can name the internal routes for checkpoints, elections or
 invitations, except through `runs`, `consumes` and `leads`.
 """
 

@@ -1,7 +1,7 @@
-"""The `[[checks]]` of a file: what the nodes of a role can do, and what they cannot.
+"""Evaluates the `[[checks]]` of a rules file: what the nodes of a role can and cannot do.
 
-A check is about the nodes, so it counts their other roles, too.
-It leaves out that every node has the routes of its own name.
+A check applies to the nodes, so their other roles count too. It ignores that every node owns the routes under
+its own name.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from meshfold_security.capability import Capability, pattern_covers, pattern_ove
 
 __all__ = ("CHECKED_VERBS", "Finding", "check_can", "check_cannot", "may_be_one_node")
 
-#: The verbs as checks write them.
+#: The verbs as they are spelled in checks.
 CHECKED_VERBS: Final[dict[str, Verb]] = {
     "publish": "publishes",
     "read": "reads",
@@ -27,7 +27,7 @@ CHECKED_VERBS: Final[dict[str, Verb]] = {
     "consume": "consumes",
     "lead": "leads",
 }
-#: Each of these actions is enough for the verb.
+#: Any one of these actions satisfies the verb.
 _ENOUGH: Final[dict[Verb, Action]] = {
     "publishes": Action.OWN,
     "reads": Action.PAYLOAD_OPEN,
@@ -37,22 +37,22 @@ _ENOUGH: Final[dict[Verb, Action]] = {
     "consumes": Action.WRITE_REQUEST | Action.OWN,
     "leads": Action.LEAD,
 }
-#: Stands in for what is not known of a name.
+#: A placeholder for the unknown part of a name.
 _ANY: Final = "x0x"
 
 
 class Finding(NamedTuple):
-    """What speaks against a check."""
+    """Evidence against a check."""
 
     text: str
-    #: if not, the check holds, and this is a note
+    #: if False, the check passes, and this is only a note
     fails: bool = True
 
 
 def may_be_one_node(name: str, other: str) -> bool:
-    """Whether one node could match two names of `[nodes]`.
+    """Return whether one node could match both names of `[nodes]`.
 
-    Two names with `*` are compared by their beginnings and ends.
+    Two names with `*` are compared by their prefixes and suffixes.
     """
     if "*" not in name or "*" not in other:
         return fnmatchcase(name, other) or fnmatchcase(other, name)
@@ -62,9 +62,9 @@ def may_be_one_node(name: str, other: str) -> bool:
 
 
 def check_can(rules: MeshRules, role: Role, permission: Permission) -> Iterator[Finding]:
-    """Find the nodes of a role that do not have all of a right.
+    """Yield a finding for each node of a role that lacks some part of a permission.
 
-    That they have it only until some day is a note.
+    A permission that expires yields only a note.
     """
     for name in role.nodes or ("*",):
         node = name.replace("*", _ANY)[:48]
@@ -88,10 +88,10 @@ def check_can(rules: MeshRules, role: Role, permission: Permission) -> Iterator[
 
 
 def check_cannot(rules: MeshRules, role: Role, permission: Permission) -> Iterator[Finding]:
-    """Find the rights by which a node of a role has some of a right.
+    """Yield a finding for each permission that gives a node of a role any part of `permission`.
 
-    `line-7/>` and `*/kiln/reading` have `line-7/kiln/reading` in common, although neither is a part of the
-    other. That fails only if `line-7` is a name of `[nodes]`. Otherwise it is a note.
+    `line-7/>` and `*/kiln/reading` overlap in `line-7/kiln/reading`, although neither contains the other.
+    Such an overlap fails the check only if `line-7` is a name in `[nodes]`. Otherwise it yields a note.
     """
     names = [name for other in rules.roles for name in other.nodes]
     for name in role.nodes or (_ANY,):
@@ -101,7 +101,9 @@ def check_cannot(rules: MeshRules, role: Role, permission: Permission) -> Iterat
             if other is not role and not any(may_be_one_node(name, given) for given in other.nodes):
                 continue
             if other.admin:
-                yield Finding(f"{name} has `admin` from the role {other.name}, and can give itself any right")
+                yield Finding(
+                    f"{name} has `admin` from the role {other.name}, and can give itself any permission"
+                )
             for phrase, capability in _held(other, node):
                 pattern = capability.pattern if _ANY in refused else capability.pattern.replace(_ANY, "*")
                 common = pattern_overlap(pattern, refused)
@@ -115,9 +117,9 @@ def check_cannot(rules: MeshRules, role: Role, permission: Permission) -> Iterat
 
 
 def _held(role: Role, node: str) -> Iterator[tuple[str, Capability]]:
-    """The capabilities of a role, each with its right in words.
+    """Yield the capabilities of a role, each with a description of its permission.
 
-    Those for the node's own routes are left out.
+    Capabilities for the node's own routes are omitted.
     """
     for permission in role.permissions:
         if not permission.target.startswith(f"{SELF}/"):

@@ -1,6 +1,6 @@
-"""Finds the line of a value in a TOML text.
+"""Finds the line of a value in a TOML document.
 
-The parser of the standard library knows lines only for errors of syntax.
+The standard library's parser reports lines only for syntax errors.
 """
 
 from __future__ import annotations
@@ -11,16 +11,16 @@ from typing import Any
 
 __all__ = ("Place", "line_of")
 
-#: The keys and indexes that lead to a value.
+#: The path of keys and indexes that leads to a value.
 Place = tuple[str | int, ...]
 
 
 def line_of(text: str, place: Place) -> int:
-    """Return the number of the line that defines a value of a valid text. The first line is 1."""
+    """Return the 1-based number of the line that defines a value in a valid document."""
     lines = text.split("\n")
 
     def parsed(count: int) -> tuple[int, dict[str, Any]]:
-        """The longest beginning with at most so many lines that is a document."""
+        """Parse the longest valid prefix of at most `count` lines."""
         while True:
             try:
                 return count, tomllib.loads("\n".join(lines[:count]) + "\n")
@@ -32,7 +32,7 @@ def line_of(text: str, place: Place) -> int:
     )
     last = max(1, last)
     first = parsed(last - 1)[0] + 1
-    # The definition is in these lines. An item of an array may have one of its own.
+    # The definition is within these lines. An array item may be on a line of its own.
     value = _at(parsed(len(lines))[1], place)
     for number in range(first, last + 1):
         if f'"{value}"' in lines[number - 1] or f"'{value}'" in lines[number - 1]:

@@ -1,4 +1,4 @@
-"""Reads the tables of `[links]`."""
+"""Parses the tables of `[links]`."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ def _budget(text: str) -> tuple[int, int]:
 def _interval_s(text: str) -> float:
     seconds = parse_duration(text, "interval", most_s=INTERVAL_S_MAX)
     if seconds < INTERVAL_S_MIN:
-        raise ConfigError(f"the interval is at least {INTERVAL_S_MIN} s", item="interval")
+        raise ConfigError(f"the interval must be at least {INTERVAL_S_MIN} s", item="interval")
     return seconds
 
 
 def _retention_bytes(text: str) -> int:
     if not SIZE_BYTES_MIN <= parse_size(text) <= ROUTE_BYTES_MAX:
         raise ConfigError(
-            "a link keeps at least 1MiB of each route, and at most 1024TiB", item="retention_bytes"
+            "a link must retain at least 1MiB of each route, and at most 1024TiB", item="retention_bytes"
         )
     return parse_size(text)
 
@@ -69,7 +69,7 @@ _site_name: Final = _matching(
     r"[a-z0-9*-]{1,32}", "a site's name", "use a-z, 0-9 and -, and * for any of them"
 )
 _fingerprint: Final = _matching(r"[0-9a-f]{32}", "a fingerprint", "`meshfold link ls` at that site shows it")
-#: The keys whose values are texts: their fields, and what reads them.
+#: The keys with string values, each with its field and its parser.
 _TEXT_KEYS: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
     "relay": (
         "relay",
@@ -90,7 +90,7 @@ _TEXT_KEYS: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
 
 
 def parse_link(document: Document, name: str, value: object) -> LinkTable:
-    """Return one table. Raises as `parse_rules`."""
+    """Parse one table. Raises the same errors as `parse_rules`."""
     place = ("links", name)
     with document.at(place):
         check_site(name)

@@ -1,4 +1,4 @@
-"""What a table of `[links]` lets the nodes that run the links do, and how a plan describes it."""
+"""The capabilities that a table of `[links]` gives the link nodes, and how a plan describes them."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ __all__ = ("CARRYING", "carrying_permissions", "link_pattern", "link_phrases", "
 
 #: Marks a grant whose other capabilities let routes leave the site.
 CARRYING: Final = Capability(Action.REPLAY_READ, "state.internal.invitations.>")
-#: Stands in for `{site}` while a route is checked.
+#: Replaces `{site}` while a route is validated.
 _SOME_SITE: Final = "x0site0x"
 
 
 def link_pattern(route: str, start: str = EVENTS) -> str:
-    """Return the pattern of a route in a table of `[links]`. Raises as `route_pattern`."""
+    """Return the pattern of a route in a table of `[links]`. Raises the same errors as `route_pattern`."""
     return route_pattern(route.replace(SITE, _SOME_SITE), start).replace(_SOME_SITE, SITE)
 
 
 def carrying_permissions(table: LinkTable) -> Iterator[Capability]:
-    """With REPLAY_READ a node may fetch sealed frames.
+    """Yield the capabilities that a node needs to carry a link's routes.
 
-    The keys of a mirror only reveal the sealed frames in it.
+    REPLAY_READ lets it fetch encrypted frames. The keys of a mirror reveal only the encrypted frames in it.
     """
     forwarding = Action.REPLAY_READ | Action.META_READ | Action.PAYLOAD_OPEN
     sending = Action.REPLAY_READ if table.blind else Action.REPLAY_READ | Action.META_READ
@@ -36,7 +36,7 @@ def carrying_permissions(table: LinkTable) -> Iterator[Capability]:
 
 
 def serving_permissions(table: LinkTable) -> Iterator[Capability]:
-    """What a node needs to make calls and to fetch payloads for other sites."""
+    """Yield the capabilities that a node needs to make calls and fetch payloads for other sites."""
     for pattern in _for_all(table.serves):
         yield Capability(Action.WRITE_REQUEST, pattern)
     for pattern in _for_all(table.payloads):
@@ -44,13 +44,13 @@ def serving_permissions(table: LinkTable) -> Iterator[Capability]:
 
 
 def _for_all(patterns: tuple[str, ...]) -> Iterator[str]:
-    """A part that has the name of a site may be any part."""
+    """Yield the patterns with a wildcard for each segment that contains the site name."""
     for pattern in patterns:
         yield ".".join("*" if SITE in token else token for token in pattern.split("."))
 
 
 def link_phrases(table: LinkTable) -> Iterator[str]:
-    """What a table allows, in words, one thing at a time."""
+    """Yield a phrase for each thing that a table allows."""
     sites = ", ".join(table.sites)
     yield from (f"sends {spell(pattern)} to {sites}" for pattern in table.leaving)
     yield from (f"accepts {spell(pattern)} from {sites}" for pattern in table.entering)

@@ -1,4 +1,4 @@
-"""Reads `rules.toml`. Every error names its line."""
+"""Parses `rules.toml`. Every error names its line."""
 
 from __future__ import annotations
 
@@ -24,23 +24,25 @@ __all__ = ("RULES_BYTES_MAX", "parse_rules")
 
 
 RULES_BYTES_MAX: Final = 64 * 1024
-#: The subjects in the login of one node may take so many bytes for its roles.
-#: A NATS server refuses a much longer login.
+#: The maximum bytes of subjects that a node's roles may add to its login. A NATS server rejects a much longer
+#: login.
 LOGIN_BYTES_MAX: Final = 28 * 1024
 DORMANT_S_MAX: Final = 100 * 366 * 86_400.0
 _ROLE_KEYS: Final = (*VERBS, "admin", "reads_since", "until", "store", "dormant_after")
 
 
 def parse_rules(text: str, source: str = "rules.toml") -> MeshRules:
-    """Return the rules of a text.
+    """Parse and validate a rules file.
 
-    :param source: the name of the file, for errors
-    :raises ConfigError: if the text is not valid, or one of its checks fails.
-        The message begins with `SOURCE:LINE`
+    :param source: the file's name, for error messages
+    :raises ConfigError: if the text is invalid, or one of its checks fails. The message begins with
+        `SOURCE:LINE`
     """
     if len(text.encode(errors="replace")) > RULES_BYTES_MAX:
         raise ConfigError(
-            f"{source} has more than {RULES_BYTES_MAX} bytes", fix="name many nodes with *", item=source
+            f"{source} has more than {RULES_BYTES_MAX} bytes",
+            fix="use * to match many nodes with one name",
+            item=source,
         )
     try:
         document = tomllib.loads(text)
@@ -79,7 +81,8 @@ class _Parser(Document):
         ]
         if "reads_since" in table and not table.get("reads"):
             raise self.error(
-                (*place, "reads_since"), "reads_since is about the routes of `reads`, and there are none"
+                (*place, "reads_since"),
+                "reads_since applies to the routes of `reads`, but this role has none",
             )
         return Role(
             name,
@@ -110,7 +113,7 @@ class _Parser(Document):
         return name
 
     def _time_ms(self, place: Place, value: object) -> int | None:
-        """A date means its beginning. Without a time zone, it is in UTC."""
+        """Convert a date or time to Unix milliseconds. A date means midnight, and the default zone is UTC."""
         if value is None:
             return None
         day = self.typed(place, value, date)
@@ -132,7 +135,7 @@ class _Parser(Document):
             return int(parse_duration(text, str(place[-1]), most_s=DORMANT_S_MAX) * 1000)
 
     def _check_sizes(self, rules: MeshRules) -> None:
-        """Refuse roles that one node could have together, and whose subjects would not fit into its login."""
+        """Reject any combination of roles that one node could have and that would not fit in its login."""
         sizes = {role.name: _login_bytes(role) for role in rules.roles}
         if sum(sizes.values()) <= LOGIN_BYTES_MAX:
             return
@@ -143,7 +146,7 @@ class _Parser(Document):
                     for other in rules.roles
                     if any(may_be_one_node(name, given) for given in other.nodes)
                 ]
-                # Nodes with a name of their own are checked under that name.
+                # Nodes that are listed by their exact name are checked under that name.
                 if "*" in name:
                     globs = {
                         other.name for other in rules.roles if any("*" in given for given in other.nodes)
@@ -152,7 +155,7 @@ class _Parser(Document):
                 if sum(sizes[other] for other in roles) > LOGIN_BYTES_MAX:
                     raise self.error(
                         ("nodes", role.name, index),
-                        f"{name} would have more rights than fit into a login, from {', '.join(roles)}",
+                        f"{name} would have more permissions than fit into a login, from {', '.join(roles)}",
                         "name several routes at once, with * or >",
                     )
 
@@ -182,9 +185,9 @@ class _Parser(Document):
 
 
 def _login_bytes(role: Role) -> int:
-    """An estimate from above.
+    """Return an upper bound for the bytes that a role adds to a login.
 
-    An owner has ten subjects for a pattern and others have three, each with the mesh's id.
+    An owner needs ten subjects per pattern and other nodes need three. Each contains the mesh's id.
     """
     return sum(
         (10 if capability.actions & Action.OWN else 3) * (len(capability.pattern) + 48)

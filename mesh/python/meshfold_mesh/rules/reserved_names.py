@@ -1,6 +1,6 @@
-"""The owners under which the mesh keeps its own routes.
+"""The owner names under which the mesh stores its internal routes.
 
-A node owns the routes of its name, so no node may have one of these.
+A node owns the routes under its name, so no node may have one of these names.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from meshfold_mesh.protocol.replicas import member_of
 
 __all__ = ("RESERVED_NAMES", "reject_reserved_name")
 
-#: Each with what is kept under it.
+#: Each name, with what is stored under it.
 RESERVED_NAMES: Final = {
     "consumers": "the checkpoints of all consumers",
     "elections": "all elections",
@@ -21,7 +21,7 @@ RESERVED_NAMES: Final = {
 
 
 def reject_reserved_name(name: str) -> None:
-    """Return if a node may have this name.
+    """Check that a node may have this name.
 
     :raises ConfigError: if it is reserved
     """

@@ -1,4 +1,4 @@
-"""`MeshRules`: the roles of a mesh, the nodes that have them, and the grants that follow."""
+"""The roles of a mesh, the nodes that have them, and the grants that follow from them."""
 
 from __future__ import annotations
 
@@ -22,37 +22,40 @@ from meshfold_security.grant import CAPS_MAX
 
 __all__ = ("NO_RULES", "GrantedPermissions", "MeshRules", "Permission", "Role", "date_text")
 
-#: Bytes of the patterns in one grant. The rest of its 4096 is for the links of the chain.
+#: The maximum bytes of patterns in one grant. The rest of its 4096 bytes is for the delegation chain.
 PATTERN_BYTES_MAX: Final = 2048
 
 
 class Permission(NamedTuple):
-    """A verb and its target, as the file has them."""
+    """A verb and its target, as they are written in the file."""
 
     verb: Verb
     target: str
 
     def capabilities(self, node: str) -> tuple[Capability, ...]:
-        """What the right allows a node. Raises as `capabilities_of`."""
+        """Return the capabilities that this permission gives a node.
+
+        Raises the same errors as `capabilities_of`.
+        """
         parts = (escape_token(node) if part == SELF else part for part in self.target.split("/"))
         return capabilities_of(self.verb, "/".join(parts))
 
 
 class GrantedPermissions(NamedTuple):
-    """What one grant of a node has to contain."""
+    """The capabilities that one of a node's grants must contain."""
 
     capabilities: tuple[Capability, ...]
-    #: ms since 1970; None if they have no end
+    #: Unix time in milliseconds; None if they never expire
     until_ms: int | None
 
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """One table of `[roles]`. Times are in ms since 1970."""
+    """One table of `[roles]`. Times are Unix times in milliseconds."""
 
     name: str
     permissions: tuple[Permission, ...] = ()
-    #: names of nodes, in which `*` stands for any characters
+    #: node names, where `*` matches any characters
     nodes: tuple[str, ...] = ()
     admin: bool = False
     reads_since_ms: int | None = None
@@ -61,25 +64,26 @@ class Role:
     dormant_after_ms: int | None = None
 
     def has(self, node: str) -> bool:
-        """Whether a node has this role.
+        """Return whether a node has this role.
 
-        The end of a link needs a name that begins with `link-`: a blind one must get no keys.
+        A link's role requires a name that begins with `link-`, because the end of a blind link must get no
+        keys.
         """
         is_link = node.startswith(LINK_PREFIX)
         return any(fnmatchcase(node, name) and is_link == name.startswith(LINK_PREFIX) for name in self.nodes)
 
     def holds_at(self, now_ms: int) -> bool:
-        """Whether the role has not ended."""
+        """Return whether the role has not expired at `now_ms`."""
         return self.until_ms is None or now_ms < self.until_ms
 
     def publishes_under(self, owner: str) -> bool:
         """Whether the role names this owner in `publishes` or `serves`."""
         targets = (target for verb, target in self.permissions if verb in ("publishes", "serves"))
-        # In full, the owner follows the plane and the layer.
+        # In a full address, the owner follows the plane and the layer.
         return any(target.startswith(f"{owner}/") or target.split(".")[2:3] == [owner] for target in targets)
 
     def capabilities(self, node: str) -> Iterator[Capability]:
-        """What the role allows a node."""
+        """Yield the capabilities that the role gives a node."""
         if self.admin:
             yield ADMIN
         for permission in self.permissions:
@@ -90,7 +94,7 @@ class Role:
                     yield Capability(Action.REPLAY_READ, capability.pattern, (since,))
 
     def phrases(self) -> Iterator[str]:
-        """What the role gives, in words, one thing at a time."""
+        """Yield a phrase for each thing that the role allows."""
         until = "" if self.until_ms is None else f" until {date_text(self.until_ms)}"
         if self.admin:
             yield f"admin{until}"
@@ -106,11 +110,11 @@ class Role:
 
 @dataclass(frozen=True, slots=True)
 class MeshRules:
-    """A valid file of rules. Make it with `parse_rules`."""
+    """A validated rules file. Create it with `parse_rules`."""
 
     text: str = ""
     roles: tuple[Role, ...] = ()
-    #: what is valid, but may not be meant
+    #: warnings about things that are valid but may be unintended
     notes: tuple[str, ...] = ()
     links: tuple[LinkTable, ...] = ()
 
@@ -119,12 +123,15 @@ class MeshRules:
         return next((table for table in self.links if table.name == name), None)
 
     def link_to(self, site: str, link: str) -> LinkTable | None:
-        """The table of the link that a site has joined. None if it is gone, or no longer names the site."""
+        """Return the table of the link that a site has joined.
+
+        Return None if the table was removed or no longer matches the site.
+        """
         table = self.link(link)
         return table if table is not None and table.has(site) else None
 
     def sent_to(self, site: str, link: str) -> tuple[str, ...]:
-        """The patterns of the routes that go to a site which has joined a link."""
+        """Return the patterns of the routes that are sent to a site on a link."""
         table = self.link_to(site, link)
         return () if table is None else for_site(table.leaving, site)
 
@@ -132,17 +139,17 @@ class MeshRules:
         return self.links if node.startswith(LINK_PREFIX) else ()
 
     def roles_of(self, node: str) -> list[Role]:
-        """The roles of a node, also those that have ended. A replica has those of its member."""
+        """Return a node's roles, including expired ones. A replica has the roles of its member."""
         return [role for role in self.roles if role.has(member_of(node))]
 
     def roles_at(self, node: str, now_ms: int) -> list[Role]:
-        """The roles of a node that have not ended."""
+        """Return a node's roles that have not expired."""
         return [role for role in self.roles_of(node) if role.holds_at(now_ms)]
 
     def publisher_under(self, name: str) -> Role | None:
-        """A role whose routes a node with this name would own, although the rules do not mean it to.
+        """Return a role whose routes a node with this name would own unintentionally, if there is one.
 
-        They mean it if `[nodes]` has exactly this name, or if the node has such a role itself.
+        Ownership is intended if `[nodes]` lists exactly this name, or if the node has such a role itself.
         """
         owning = [role for role in self.roles if role.publishes_under(name)]
         if any(name in role.nodes for role in self.roles) or any(role.has(name) for role in owning):
@@ -150,7 +157,7 @@ class MeshRules:
         return next(iter(owning), None)
 
     def grants_of(self, node: str, now_ms: int) -> list[GrantedPermissions]:
-        """The grants that a node has to hold, beside that for the routes of its own name."""
+        """Return the grants that a node must hold, besides the grant for the routes under its own name."""
         by_end: dict[int | None, list[Capability]] = {}
         for role in self.roles_at(node, now_ms):
             by_end.setdefault(role.until_ms, []).extend(role.capabilities(member_of(node)))
@@ -169,34 +176,37 @@ class MeshRules:
         ]
 
     def phrases_of(self, node: str, now_ms: int) -> list[str]:
-        """What the roles of a node give it, in words."""
+        """Return a phrase for each thing that a node's roles allow."""
         roles = self.roles_at(node, now_ms)
         phrases = [phrase for role in roles for phrase in role.phrases()]
         phrases += (phrase for table in self._links_of(node) for phrase in link_phrases(table))
         return list(dict.fromkeys(phrases))
 
     def store_bytes(self, node: str, now_ms: int) -> int | None:
-        """The largest `store` of a node's roles that have not ended; None if none has one."""
+        """Return the largest `store` among a node's unexpired roles, or None if none sets it."""
         sizes = (role.store_bytes for role in self.roles_at(node, now_ms))
         return max((size for size in sizes if size is not None), default=None)
 
     def dormant_after_ms(self, node: str) -> int | None:
-        """The shortest `dormant_after` of a node's roles; None if none has one."""
+        """Return the shortest `dormant_after` among a node's roles, or None if none sets it."""
         times = (role.dormant_after_ms for role in self.roles_of(node))
         return min((after_ms for after_ms in times if after_ms is not None), default=None)
 
 
-#: The rules of a mesh to which none were applied.
+#: The rules of a mesh before any are applied.
 NO_RULES: Final = MeshRules()
 
 
 def date_text(at_ms: int) -> str:
-    """Return a time in UTC as the file has it."""
+    """Format a time in UTC, as it is written in the file."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at_ms // 1000)).removesuffix("T00:00:00Z")
 
 
 def _widest(capabilities: Iterable[Capability]) -> list[Capability]:
-    """Those that no other one covers. They are sorted, so that moving a line of the file changes no grant."""
+    """Return the capabilities that no other one covers.
+
+    They are sorted, so that reordering the file changes no grant.
+    """
     different = sorted(
         set(capabilities),
         key=lambda permission: (permission.pattern, permission.actions, repr(permission.caveats)),
@@ -209,7 +219,7 @@ def _widest(capabilities: Iterable[Capability]) -> list[Capability]:
 
 
 def _in_grants(capabilities: Iterable[Capability], most: int = CAPS_MAX) -> list[tuple[Capability, ...]]:
-    """Divide capabilities among as few grants as hold them."""
+    """Pack capabilities into as few grants as possible."""
     grants: list[list[Capability]] = []
     size_bytes = 0
     for capability in capabilities:

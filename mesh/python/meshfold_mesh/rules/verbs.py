@@ -1,7 +1,7 @@
-"""What each verb of the rules allows, and the way back from a refused action to the line that would allow it.
+"""Maps each verb of the rules to capabilities, and a denied action to the line that would allow it.
 
-Users write a route as `OWNER/FAMILY/STREAM`. The verb decides which addresses that means.
-Only a route for which a program has chosen a plane or a layer is written in full, as Meshfold prints it.
+Users write a route as `OWNER/FAMILY/STREAM`, and the verb determines which addresses that means. A route is
+written in full, as Meshfold prints it, only if a program has chosen its plane or layer.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ __all__ = (
 
 Verb = Literal["publishes", "reads", "calls", "serves", "runs", "consumes", "leads"]
 VERBS: Final[tuple[Verb, ...]] = ("publishes", "reads", "calls", "serves", "runs", "consumes", "leads")
-#: Stands for the name of the node.
+#: The placeholder for the node's name.
 SELF: Final = "{self}"
 
 READING: Final = Action.META_READ | Action.PAYLOAD_OPEN | Action.VALIDATE
@@ -43,15 +43,16 @@ ADMIN: Final = Capability(
     READING | Action.LEAD | Action.DEBUG_READ | Action.REPLAY_READ | Action.KEY_ADMIN, ">"
 )
 
-#: Where the addresses of events, of write requests, and of the state of a setpoint begin.
+#: The address prefixes of events, of write requests, and of a setpoint's state.
 EVENTS: Final = "read.logical"
 REQUESTS: Final = "write.logical"
 SHADOWS: Final = "write.shadow"
-#: Where the addresses of calls begin.
+#: The address prefix of calls.
 CALLS: Final = "query.logical"
 _CHECKPOINTS: Final = "state.internal.consumers"
 _ELECTIONS: Final = "state.internal.elections"
-#: Ends the address that stands for the keys of an owner in the control log. They go with all its routes.
+#: The suffix of the address that represents an owner's keys in the control log. A permission for all of the
+#: owner's routes includes them.
 _APP_KEYS: Final = ".control.log.state"
 #: An owner has the keys of its routes, so it may read them, too.
 _OWNING: Final = Action.OWN | READING
@@ -65,9 +66,9 @@ _ROUTE_FIX: Final = "write OWNER/FAMILY/STREAM; * stands for one part, and a fin
 
 
 def capabilities_of(verb: Verb, target: str) -> tuple[Capability, ...]:
-    """Return what a right allows. The first capability is the one that the verb is about.
+    """Return the capabilities of a permission. The first is the verb's primary capability.
 
-    :param target: without `{self}`
+    :param target: the target, with `{self}` already substituted
     :raises WiringError: if the target is not valid for the verb
     """
     if verb == "leads":
@@ -93,11 +94,11 @@ def capabilities_of(verb: Verb, target: str) -> tuple[Capability, ...]:
 
 
 def route_pattern(route: str, start: str = EVENTS) -> str:
-    """Return the pattern of a route as users write it.
+    """Convert a route as users write it to a pattern.
 
-    It covers all variants of the route. `@SITE` or `@*` may follow it.
+    The pattern covers all variants of the route. The route may end with `@SITE` or `@*`.
 
-    :raises WiringError: if the text is no such route
+    :raises WiringError: if the text is not a valid route
     """
     path, at, site = route.partition("@")
     parts = path.split("/")
@@ -128,7 +129,7 @@ def _check_part(part: str, route: str) -> None:
 
 
 def full_pattern(text: str) -> str:
-    """Check an address, or the beginning of one, with plane and layer."""
+    """Validate a full address or address prefix, which includes the plane and the layer."""
     try:
         check_pattern(text)
     except FrameRejected:
@@ -146,7 +147,7 @@ def full_pattern(text: str) -> str:
 
 
 def spell(pattern: str) -> str:
-    """Return a pattern or an address as users write it, if they can."""
+    """Return a pattern or address in the short form that users write, if it has one."""
     tokens = pattern.split(".")
     if tokens[1:2] == ["site"]:
         parts = [token for token in tokens[2:5] if token != ">"]
@@ -162,7 +163,7 @@ def spell(pattern: str) -> str:
 
 
 def advice(node: str, action: Action, pattern: str, election: str = "") -> str:
-    """Say which line of the rules would let a node take an action.
+    """Return advice that names the line of the rules that would allow a node an action.
 
     :param pattern: an address or a pattern; empty if any route would do
     :param election: the name of the election, for LEAD

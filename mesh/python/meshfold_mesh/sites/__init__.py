@@ -1,4 +1,7 @@
-"""Links between meshes. README.md has the terms and the rules."""
+"""Links that replicate durable routes between meshes.
+
+`README.md` defines the terms and lists the invariants.
+"""
 
 from meshfold_mesh.sites.folder import LinkFolder
 from meshfold_mesh.sites.report import status, verify

@@ -1,4 +1,7 @@
-"""`Channel`: how far one route has come in one direction of a link. The journal saves it."""
+"""The replication state of one route in one direction of a link.
+
+The journal saves each `Channel` in the same transaction as its bundles.
+"""
 
 from __future__ import annotations
 
@@ -14,49 +17,49 @@ __all__ = ("Channel", "EarlyBundles", "Gap", "Statement")
 
 
 class Gap(NamedTuple):
-    """Bundles that the sender gave up: those after a mark, up to the floor of its signed offer."""
+    """A range of bundles that the sender discarded: from an offset to the floor of its signed offer."""
 
     after: ChannelOffset
     offer: bytes
 
 
 class Statement(msgspec.Struct, frozen=True):
-    """The last offer or receipt of the other end."""
+    """The last offer or receipt that the peer sent."""
 
-    #: as that end signed it
+    #: the statement exactly as the peer signed it
     signed: bytes = b""
     head: ChannelOffset = ChannelOffset()
-    #: when it came, by the wall clock
+    #: the wall-clock time at which it arrived
     at_ms: int = 0
-    #: since when the oldest bundle of an offer has waited, by the journal's clock
+    #: the journal time since which the offer's oldest bundle has been waiting
     since_ms: int = 0
 
 
 class EarlyBundles(msgspec.Struct):
-    """Bundles that reached the receiver ahead of missing ones.
+    """Bundles that arrived out of order, ahead of missing ones.
 
-    They have no mark yet. The sender knows only their `events`.
+    They are not in the hash chain yet, so they have no offset. On the sender, only `events` is set.
     """
 
     numbers: SequenceRanges = msgspec.field(default_factory=SequenceRanges)
     events: int = 0
     size_bytes: int = 0
-    #: the bundle that is still arriving; it is not counted above
+    #: the bundle that is still arriving, which the fields above do not count
     begun: PartialBundle = msgspec.field(default_factory=PartialBundle)
 
     @property
     def first(self) -> int | None:
-        """The lowest number; None if there is none."""
+        """The lowest bundle number, or None if there are no early bundles."""
         return self.numbers.ranges[0][0] if self.numbers.ranges else None
 
     def add(self, number: int, bundle: Bundle) -> None:
-        """Count a bundle that is not among them yet."""
+        """Add a bundle that is not recorded yet."""
         self.numbers.add(number, number)
         self.events += bundle.events
         self.size_bytes += bundle.size_bytes
 
     def remove_first(self, bundle: Bundle) -> None:
-        """Forget the bundle with the lowest number."""
+        """Remove the bundle with the lowest number."""
         number, last = self.numbers.ranges[0]
         self.numbers.ranges[:1] = [(number + 1, last)] if number < last else []
         self.events -= bundle.events
@@ -64,46 +67,45 @@ class EarlyBundles(msgspec.Struct):
 
 
 class Channel(msgspec.Struct):
-    """One route in one direction.
+    """One route in one direction of a link.
 
-    The journal has its bundles after `floor`, up to `head`, and the early ones.
+    The journal holds the bundles after `floor` up to `head`, plus the early bundles.
     """
 
     key: int
     route: str
     outgoing: bool
-    #: names one hash chain; the sender chooses another if the ends disagree
+    #: identifies the hash chain; the sender picks a new id if the two ends disagree
     id: bytes
     latest: bool
     floor: ChannelOffset = ChannelOffset()
     head: ChannelOffset = ChannelOffset()
     statement: Statement = Statement()
-    #: the numbers that were ever sent
+    #: the numbers of all bundles that have ever been sent
     sent: SequenceRanges = msgspec.field(default_factory=SequenceRanges)
     early: EarlyBundles = msgspec.field(default_factory=EarlyBundles)
     open_run: OpenRun = msgspec.field(default_factory=OpenRun)
-    #: events in gaps, and the last gaps
+    #: the number of events lost in gaps, and the most recent gaps
     missed: int = 0
     gaps: list[Gap] = []
-    #: bundles that are in this mesh's store (incoming), or were acknowledged to their producers (outgoing)
+    #: the number of bundles stored in this mesh (incoming) or acknowledged to their producers (outgoing)
     done: int = 0
-    #: the generation of that store (incoming), or the offset in it (outgoing)
+    #: the generation of this mesh's store (incoming), or the collector's cursor in it (outgoing)
     cursor: bytes = b""
     #: number and digest of the mirror's entries whose loss the voters might not notice yet
     entries: list[tuple[int, bytes]] = []
-    #: events that the sender's store had lost, or that could not be verified,
-    #: before they came into the channel
+    #: events that never entered the channel, because the sender's store lost them or they failed verification
     skipped: int = 0
     #: events in the sender's store that wait for room in the channel
     unread: int = 0
     #: what the receiving mesh has stored. The receiver keeps only `shortened` here
     held: StoredTotals = StoredTotals()
-    #: why the receiver takes nothing
+    #: why the receiver currently rejects the channel
     refused: str = ""
 
     @property
     def theirs(self) -> ChannelOffset:
-        """The head of the other end, by its last statement."""
+        """The peer's head, according to its last statement."""
         return self.statement.head
 
     @property
@@ -117,10 +119,10 @@ class Channel(msgspec.Struct):
 
     @property
     def size_bytes(self) -> int:
-        """The size of its bundles in the journal."""
+        """The size of the channel's bundles in the journal."""
         return self.head.size_bytes - self.floor.size_bytes + self.early.size_bytes
 
     @property
     def backlog(self) -> int:
-        """The bundles of an outgoing channel that wait for a receipt."""
+        """The number of bundles of an outgoing channel that have no receipt yet."""
         return max(0, self.head.bundles - max(self.theirs.bundles, self.floor.bundles))

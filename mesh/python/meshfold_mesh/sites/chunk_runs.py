@@ -1,6 +1,7 @@
-"""Runs: consecutive bundles that share the chunks of a large batch.
+"""Runs: consecutive bundles that hold the chunks of one large batch.
 
-A reader holds only a few incomplete batches. So with newest first, a run overtakes only as a whole.
+A reader buffers only a few incomplete batches. With `newest_first`, a run therefore overtakes older bundles
+only as a whole.
 """
 
 from __future__ import annotations
@@ -16,12 +17,16 @@ from meshfold_security.frame import Flags, Header
 
 __all__ = ("RUN_MAX", "OpenRun", "fill_bundles")
 
-#: Bundles of a run. The largest batch has 128 chunks; a producer may have died before its last one.
+#: The maximum bundles in a run. The largest batch has 128 chunks, but a producer may crash before it sends
+#: the last one.
 RUN_MAX: Final = 1024
 
 
 def fill_bundles(frames: list[bytes]) -> Iterator[list[bytes]]:
-    """Divide frames into bundles. One ends with each last chunk, or else large batches would share a run."""
+    """Split frames into bundles.
+
+    A bundle ends at each final chunk, because consecutive large batches would otherwise form a single run.
+    """
     start = 0
     for end, frame in enumerate(frames, 1):
         if end == len(frames) or Header.parse(frame).flags & Flags.LAST:
@@ -37,7 +42,7 @@ class OpenRun(msgspec.Struct):
     producers: list[bytes] = []
 
     def add(self, headers: Iterable[Header]) -> int:
-        """Take the frames of the next bundle. Return the length of the run if it ends here, or else 0."""
+        """Add the frames of the next bundle. Return the run's length if this completes it, otherwise 0."""
         waiting = dict.fromkeys(self.producers, True)
         for header in headers:
             waiting[header.sender_tag] = header.kind is FrameKind.CHUNK and not header.flags & Flags.LAST

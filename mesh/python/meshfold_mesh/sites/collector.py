@@ -1,7 +1,6 @@
-"""`FrameCollector`: the sealed frames of a durable route or of a mirror, verified, with vouchers,
-and each once.
+"""Collects the encrypted frames of a durable route or a mirror for a link.
 
-It decrypts none.
+Each frame is verified, paired with a voucher and deduplicated. Original frames are never decrypted.
 """
 
 from __future__ import annotations
@@ -37,27 +36,27 @@ from meshfold_security.epochs import unpack_vector
 
 __all__ = ("FrameCollector", "first_cursor")
 
-#: Frames are collected up to this size.
+#: The collector stops adding frames to a result at this size.
 BUNDLE_BYTES: Final = 64 * 1024
 
 
 class _Cursor(msgspec.Struct, array_like=True):
-    """Where a collector continues: in the store, by the counters of frames, and by the numbers of events."""
+    """Where a collector resumes: its offsets in the store, in frame counters and in event numbers."""
 
     store: ReaderOffset = msgspec.field(default_factory=ReaderOffset)
     frames: ReaderOffset = msgspec.field(default_factory=ReaderOffset)
     events: ReaderOffset = msgspec.field(default_factory=ReaderOffset)
-    #: events in gaps between the numbers of a run, but for those that `store` has counted as expired
+    #: events missing from a producer's sequence numbers, except those that `store` has counted as expired
     skipped: int = 0
-    #: the expired events that no gap can show any more
+    #: expired events that can no longer show up as a gap
     claimed: int = 0
 
 
 def first_cursor(route: Route[Any], *, is_new: bool) -> bytes:
-    """Return the place of a new channel.
+    """Return the cursor of a new channel.
 
-    :param is_new: whether the route is newer than the link,
-        so that all its events that have expired count as skipped
+    :param is_new: whether the route was created after the link, in which case all its expired events count as
+        skipped
     """
     return encode(_Cursor(ReaderOffset(passed={route.address: PassedCount("", 0, 0)} if is_new else {})))
 
@@ -65,7 +64,7 @@ def first_cursor(route: Route[Any], *, is_new: bool) -> bytes:
 class FrameCollector:
     """Collects the frames of one route.
 
-    After an error or a cancellation, make a new one from the last `cursor`.
+    After an error or a cancellation, create a new collector from the last `cursor`.
 
     :param recipient: the name of the other site
     :param peer: the fingerprint of the other site, whose own frames are not sent back
@@ -99,30 +98,31 @@ class FrameCollector:
         self._recipient = recipient
         self._peer = peer
         self._vouchers = Vouchers(voters)
-        #: frames with a valid signature, each with the voucher that it came with, if any
+        #: frames with a valid signature, each with the voucher that it arrived with, if any
         self._verified: list[tuple[bytes, bytes]] = []
         self._verified_bytes = 0
 
     @property
     def cursor(self) -> bytes:
-        """The place behind the frames that `collect` has returned."""
+        """The position after the last frame that `collect` returned."""
         return encode(self._cursor)
 
     @property
     def skipped(self) -> int:
-        """Events that were published, and will never be collected:
-        they have expired in the store, or it has lost them.
-        """
+        """The number of published events that will never be collected, because they expired or were lost."""
         return min(2**60, self._cursor.skipped + self._cursor.store.missed)
 
     async def unread(self) -> int:
-        """Return how many events are stored behind the collected ones. Raises as `VoterClient.ask`."""
+        """Return the number of stored events after the cursor.
+
+        Raises the same errors as `VoterClient.ask`.
+        """
         state = await self._log.state(self._route)
         return 0 if state is None else self._cursor.store.lag(self._route, state) or 0
 
     @property
     def caught_up(self) -> bool:
-        """Whether nothing was stored behind the last frame when that was sent."""
+        """Whether the last frame was the newest in the store when the broker delivered it."""
         return self._frames.caught_up
 
     async def aclose(self) -> None:
@@ -134,9 +134,10 @@ class FrameCollector:
         self._missing.count(route, entry, events)
 
     def _learn_from_consumer(self) -> None:
-        """The answer that creates a consumer says what has expired before its first entry.
+        """Count the events that expired before the JetStream consumer's first entry.
 
-        That finds whole runs, too.
+        The response that creates the consumer reports them. This also detects producer runs that expired
+        completely.
         """
         following = self.entries.following
         if following is not self._following and self.entries.is_open:
@@ -159,19 +160,21 @@ class FrameCollector:
             mirrored = unwrap(batch.meta, batch.payload)
             voucher = self._vouchers.check(mirrored.voucher)
             if mirror_of(voucher.address, route.addr.variant).address != route.address:
-                raise FrameRejected("route", "the voucher is about another route")
+                raise FrameRejected("route", "the voucher is for a different route")
             for inner in mirrored.frames if voucher.fingerprint != self._peer else ():
                 header, _ = opener.verify_stored(voucher.address, inner, voucher.producer, "none")
-                # Such a copy could not be opened, and would displace the one that comes another way.
+                # Nobody could decrypt such a copy, and it would displace a valid copy that arrives on another
+                # path.
                 if unpack_vector(header.key_epochs) != voucher.vector:
-                    raise FrameRejected("epoch", "the voucher has other keys")
+                    raise FrameRejected("epoch", "the voucher is for different key epochs")
                 self._verified.append((voucher.raw, inner))
         self._verified_bytes += len(frame)
 
     async def collect(self, linger_s: float, *, latest: bool) -> list[tuple[bytes, bytes]]:
-        """Return the next (voucher, frame) and those that follow soon; none if there are none for a while.
+        """Return the next (voucher, frame) pairs, waiting up to `linger_s` for more after the first.
 
-        Raises as `LogReader.next` and `Vouchers.write`.
+        The list is empty if nothing arrives for a while. Raises the same errors as `LogReader.next` and
+        `Vouchers.write`.
         """
         await self._frames.poll(self._take)
         self._learn_from_consumer()
@@ -208,7 +211,10 @@ class FrameCollector:
         return new
 
     def _is_new(self, header: Header, site: str) -> bool:
-        """Record a frame. It is sealed only once, so its counter identifies it on whichever way it comes."""
+        """Record a frame, and return whether it is new.
+
+        A frame is encrypted only once, so its counter identifies it on every path.
+        """
         cursor = self._cursor
         source = bytes.fromhex(site) + header.sender_tag + header.incarnation
         frames = cursor.frames.touch(source + header.generation.to_bytes(4))

@@ -1,8 +1,8 @@
-"""`CrossingCalls`: calls, write requests and lazy payloads that cross a link.
+"""Forwards calls, write requests and lazy payload fetches across a link.
 
-The asker's end checks the asker's grant on the route with the other site's name. The other end
-checks what its rules let that site do, and then asks its own mesh, with the time that is left. Both
-ends see these values.
+The caller's end checks the caller's grant on the route's remote name. The remote end checks what its rules
+allow the calling site, and then sends the request into its own mesh with the remaining time. Both ends see
+these values in plaintext.
 """
 
 from __future__ import annotations
@@ -32,17 +32,18 @@ __all__ = ("CrossingCalls",)
 _CALL: Final = SiteCall("call", InvocationRequest, InvocationOutcome)
 _WRITE: Final = SiteCall("write", SiteWrite, SiteWritten)
 _PAYLOAD: Final = SiteCall("payload", SiteChunk, ChunkPart, urgent=False)
-#: Bytes of a payload in one answer. On a slow line, a part that comes too late is sent again.
+#: The maximum payload bytes in one response. On a slow connection, a part that arrives too late is sent
+#: again.
 PART_BYTES: Final = 64 * 1024
-#: The part of the time that the other site has to find a server.
-#: The rest lets the caller learn that the call has not run.
+#: The fraction of the timeout in which the remote site must find a server. The remainder leaves time to
+#: report to the caller that the call did not run.
 SEARCH_SHARE: Final = 0.8
 
 
 class CrossingCalls:
-    """Serves the members of this mesh from its creation on.
+    """Serves the members of this mesh as soon as it is created.
 
-    :param links: by site, as they change
+    :param links: a live mapping from site name to link
     """
 
     def __init__(self, parts: LinkParts, links: Mapping[str, SiteLink]) -> None:
@@ -54,7 +55,7 @@ class CrossingCalls:
         parts.responder.serve(SITE_PAYLOAD, self._pass_payload)
 
     def serve(self, link: SiteLink) -> None:
-        """Also serve the other site of a link."""
+        """Also serve requests from the remote site of `link`."""
         link.exchange.serve(_CALL, partial(self._call, link))
         link.exchange.serve(_WRITE, partial(self._write, link))
         link.exchange.serve(_PAYLOAD, partial(self._fetch, link))
@@ -69,7 +70,7 @@ class CrossingCalls:
         return link
 
     def _check_request(self, sender: Identity, text: str, size_bytes: int) -> Address:
-        """Return an address if the sender may make requests there, within the budget of its grant."""
+        """Parse an address, and check that the sender's grant and its rate limits allow requests to it."""
         trust = self._parts.trust
         address = Address.parse(text)
         decision = trust.book.require(sender.tag, Action.WRITE_REQUEST, address)
@@ -96,7 +97,7 @@ class CrossingCalls:
         address = self._check_request(sender, request.address, len(request.value.data))
         left_s = self._left_s(request.left_s, request.deadline_ms)
         if left_s <= 0:
-            what = f"the request for {address.short} has reached the link too late, and was not sent"
+            what = f"the request for {address.short} reached the link too late, and was not sent"
             raise TransportTimeout(what, fix="check the clocks", subject=address.short, may_have_run=False)
         passed = structs.replace(request, address=address.at_home.text)
         return await self._link_to(address).exchange.ask(_WRITE, passed, left_s)
@@ -108,17 +109,20 @@ class CrossingCalls:
             self._parts.trust.book, sender, address, Reference.parse(request.query.reference)
         ).limits:
             raise _denied(
-                sender.name, "PAYLOAD_OPEN", address, "a grant with limits opens no payloads of other sites"
+                sender.name,
+                "PAYLOAD_OPEN",
+                address,
+                "a grant with limits cannot open payloads from other sites",
             )
         link = self._link_to(address)
         query = structs.replace(request.query, route=(link.home_of(address.tag) or address.at_home).text)
         return await link.exchange.ask(_PAYLOAD, structs.replace(request, query=query), request.timeout_s)
 
     def _served(self, link: SiteLink, text: str, plane: str) -> Address:
-        """Return an address if the rules let the other site make requests there."""
+        """Parse an address, and check that the rules allow the remote site to send requests to it."""
         address = Address.parse(text)
         if address.plane != plane or address.placeholders:
-            raise WiringError(f"{address.short} takes no such requests", item=address.short)
+            raise WiringError(f"{address.short} does not accept this kind of request", item=address.short)
         if not covers_for_site(link.table.serves, link.name, address.text):
             fix = f"at that site, add it to `serves` of [links.{link.table.name}]"
             raise _denied(link.name, "WRITE_REQUEST", address, fix)

@@ -1,8 +1,8 @@
-"""`CrossingSpans`: the spans of a site travel on a durable route, so they arrive after an outage,
-with their own times.
+"""Replicates trace spans between sites.
 
-The node that runs the links collects them from the nodes of its mesh. It gets only those of routes whose
-metadata it may read. At the other site, that node exports them, and keeps the newest for `meshfold trace`.
+Spans travel on a durable route, so they survive an outage and keep their original timestamps. The node that
+runs the links collects them from the nodes of its mesh, but only for routes whose metadata it may read. The
+link node of the receiving site exports them, and retains the newest for `meshfold trace`.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from meshfold_mesh.sites.parts import LinkNode, LinkParts
 __all__ = ("CrossingSpans",)
 
 ROUTE: Final[Route[bytes]] = Route(SPANS, Schema.bytes()).with_options(retention="30d")
-#: Seconds between two collections, and the pages that one takes of a node.
+#: The seconds between collections, and the maximum pages that one collection fetches from a node.
 COLLECT_S: Final = 10.0
 PAGES_MAX: Final = 16
-#: Spans of other sites that are kept for `meshfold trace`.
+#: The maximum remote spans that are retained for `meshfold trace`.
 KEPT_MAX: Final = 32_768
-#: Runs of nodes whose places are remembered.
+#: The maximum node runs whose collection offsets are remembered.
 RUNS_MAX: Final = 4096
 FILE: Final = "span-places.json"
 
@@ -46,9 +46,9 @@ _log = get_logger("meshfold.mesh")
 
 
 class CrossingSpans:
-    """Sends and takes spans while this node runs the links.
+    """Sends and receives spans while this node runs the links.
 
-    :param links: by site, as they change
+    :param links: a live mapping from site name to link
     """
 
     def __init__(self, parts: LinkParts, node: LinkNode, scope: Scope, links: Mapping[str, SiteLink]) -> None:
@@ -66,7 +66,7 @@ class CrossingSpans:
         self._is_reading = False
 
     async def follow(self, *, leads: bool) -> None:
-        """Begin or stop."""
+        """Start or stop, depending on whether this node leads the links."""
         if leads and self._running is None:
             self._running = self._scope.child("running")
             self._running.every("spans", COLLECT_S, self._step, at_once=False, quiet=TRANSIENT)
@@ -100,7 +100,10 @@ class CrossingSpans:
             await asyncio.to_thread(write_private, self._path, msgspec.json.encode(self._places))
 
     def _leaves(self, route: str) -> bool:
-        """All sites get the same spans. So a route has to be sent to each of them."""
+        """Return whether a route's spans may be sent.
+
+        All sites receive the same spans, so the route must be sent to every one of them.
+        """
         address = Address.parse(route)
         links = (link for link in self._links.values() if link.table.spans)
         return address != SPANS and all(
@@ -120,7 +123,7 @@ class CrossingSpans:
         )
         if not await asyncio.to_thread(self._parts.diagnostics.recorder.export_foreign, spans):
             raise TransportClosed(
-                "the receiver of traces does not take the spans", address="", because="refused"
+                "the trace collector did not accept the spans", address="", because="refused"
             )
 
     def _renamed(self, traced: TracedSpan, site: str) -> TracedSpan:
@@ -134,5 +137,5 @@ class CrossingSpans:
         )
 
     def of_trace(self, trace_id: str) -> list[TracedSpan]:
-        """Return the spans that have arrived of a trace."""
+        """Return the spans of a trace that have arrived from other sites."""
         return [traced for traced in self._kept if traced.trace_id == trace_id]

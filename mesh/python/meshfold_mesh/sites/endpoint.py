@@ -1,4 +1,8 @@
-"""`Endpoint`: the protocol of one end of a link. It takes messages and times, and returns messages."""
+"""The protocol state machine of one end of a link.
+
+It performs no I/O on the network: callers pass in messages and the current time, and send the messages that
+it returns.
+"""
 
 from __future__ import annotations
 
@@ -36,17 +40,18 @@ from meshfold_security.tunnel import Tunnel, check_statement
 
 __all__ = ("BUDGET", "Endpoint", "Now")
 
-#: Receipts that wait for the line, and notes that wait to be taken.
+#: The maximum receipts that wait to be sent, and received RPC messages that wait to be handled.
 RECEIPTS_MAX: Final = 4 * CHANNELS_MAX
 RPC_MESSAGES_MAX: Final = 4096
-#: The part of the budget that routes without priority may use, if others have it or metadata goes first.
+#: The fraction of the budget that routes without priority may use, if other routes have priority or metadata
+#: is sent first.
 ORDINARY_SHARE: Final = 0.8
-#: The subject under which an end says that its budget makes it lag.
+#: The problem subject under which an end reports that its budget causes lag.
 BUDGET: Final = "budget"
 
 
 class _Conversation:
-    """What an end knows for as long as neither starts again."""
+    """The state that is valid until either end restarts."""
 
     def __init__(self, number: int, receiver: ChannelReceiver) -> None:
         self.number = number
@@ -57,18 +62,18 @@ class _Conversation:
         self.urgent_rpcs = RpcQueue(urgent=True)
         self.other_rpcs = RpcQueue(urgent=False)
         self.assembly = RpcReassembler()
-        #: the problems that the other end knows, and since when
+        #: the problems that were last reported to the peer, and when
         self.told: dict[str, str] | None = None
         self.told_ms = 0
 
 
 class Endpoint:
-    """Copies the outgoing channels of a journal to the other end, and fills its incoming ones.
+    """Replicates a journal's outgoing channels to the peer, and fills its incoming channels.
 
-    :param may_leave: whether a route may be sent now
-    :param refusal: says why a route may not enter now; empty if it may
+    :param may_leave: returns whether a route may be sent now
+    :param refusal: returns why a route is currently rejected, or an empty string if it is accepted
     :param new_id: returns 8 random bytes
-    :param quota_bytes: as in `ChannelReceiver`
+    :param quota_bytes: see `ChannelReceiver`
     """
 
     def __init__(
@@ -96,28 +101,28 @@ class Endpoint:
         self._prune_ms = 0
         #: when the budget last held something back
         self._limited_ms: int | None = None
-        #: notes that have arrived
+        #: received RPC messages
         self.rpcs: deque[RpcMessage] = deque()
 
     def _new_conversation(self) -> _Conversation:
-        """Assume nothing about the other end: it may have started with another journal."""
+        """Discard all assumptions about the peer, which may have restarted with a different journal."""
         receiver = ChannelReceiver(self._journal, self._rules, self._refusal, self._quota_bytes)
         return _Conversation(self._connection.conversations, receiver)
 
     @property
     def conversations(self) -> int:
-        """How often the ends have met anew, because one of them had started.
+        """The number of conversations so far. A new one begins whenever either end restarts.
 
-        Notes that were on their way then are lost.
+        RPC messages that are in flight at that moment are lost.
         """
         return self._connection.conversations
 
     def present(self, now: Now) -> bool:
-        """Return whether the other end answers."""
+        """Return whether the peer is responding."""
         return self._connection.is_present(now)
 
     def receive(self, message: bytes, now: Now) -> None:
-        """Take any bytes from the path. Invalid ones are counted by reason, and change nothing else."""
+        """Handle untrusted bytes from the network. Invalid input is only counted by reason."""
         messages = self._connection.receive(message, now)
         if self._conversation.number != self._connection.conversations:
             self._conversation = self._new_conversation()
@@ -140,7 +145,7 @@ class Endpoint:
             self._totals.their_problems = message.problems
         elif (rpc := conversation.assembly.take(message, now.mono_ms)) is not None:
             if len(self.rpcs) >= RPC_MESSAGES_MAX:
-                raise FrameRejected("limit", "too many notes wait")
+                raise FrameRejected("limit", "too many RPC messages are pending")
             self.rpcs.append(rpc)
 
     def _sender_of(self, channel_id: bytes) -> ChannelSender | None:
@@ -154,7 +159,7 @@ class Endpoint:
         message = decode_statement(check_statement(self._tunnel.id, self._tunnel.theirs, statement))
         if isinstance(message, Offer):
             if len(conversation.receipts) >= RECEIPTS_MAX:
-                raise FrameRejected("limit", "too many receipts wait")
+                raise FrameRejected("limit", "too many receipts are pending")
             conversation.receipts[message.route] = conversation.receiver.answer(
                 message, statement, now.wall_ms
             )
@@ -164,16 +169,15 @@ class Endpoint:
     def post(
         self, kind: str, body: bytes, now: Now, *, within_ms: int | None = None, urgent: bool = True
     ) -> bool:
-        """Send a note with the next `poll`.
+        """Queue an RPC message for the next `poll`.
 
-        Return False if the other end is away, the budget is spent or the queue is full.
+        Return False if the peer is offline, the budget is spent or the queue is full. Messages of the same
+        urgency arrive in order and at most once.
 
-        Notes of one urgency arrive in order, and at most once.
-
-        :param within_ms: the other end drops it after this time, whatever its wall clock shows and however
-            long the relay holds it
-        :param urgent: whether it goes before all events.
-            Otherwise it takes turns with the routes that have no priority
+        :param within_ms: the peer drops the message after this time, regardless of its wall clock and of how
+            long the relay delays the message
+        :param urgent: whether the message is sent before all events. Otherwise it takes turns with the routes
+            that have no priority
         """
         until_ms = None if within_ms is None else now.mono_ms + within_ms
         deadline_ms = None if until_ms is None else self._connection.peer_clock.at(until_ms)
@@ -187,7 +191,7 @@ class Endpoint:
     def poll(self, now: Now, *, online: bool = True) -> list[bytes]:
         """Commit the journal, and return the messages to send. Call it after changes, and after `pause_ms`.
 
-        :param online: False while the path takes no messages; none are returned then
+        :param online: False while the relay is disconnected, in which case no messages are returned
         """
         self._meter.renew(now)
         if now.mono_ms >= self._prune_ms:
@@ -206,12 +210,12 @@ class Endpoint:
         return out
 
     def pause_ms(self, now: Now) -> int:
-        """Return how long no `poll` is needed, unless a message arrives or a channel or a problem changes."""
+        """Return the time until the next `poll`, unless a message arrives or a channel or problem changes."""
         conversation = self._conversation
         soonest_ms = self._rules.interval_ms // 2
         pause_ms = self._connection.due_ms(now) - now.mono_ms
         if pause_ms <= 0:
-            # It waits for the allowance of control messages.
+            # The connection is waiting for the control message allowance.
             return soonest_ms
         senders = conversation.senders
         is_settled = (
@@ -231,7 +235,7 @@ class Endpoint:
         self._connection.lagging = lag_ms > SILENT_INTERVALS * rules.interval_ms
 
     def _problems(self, now: Now) -> dict[str, str]:
-        """Return what the other end should know about why this one does not send or store."""
+        """Return the reasons why this end does not send or store events, to report to the peer."""
         problems: dict[str, str] = {}
         since_ms = now.mono_ms - SILENT_INTERVALS * self._rules.interval_ms
         if self._connection.lagging and self._limited_ms is not None and self._limited_ms > since_ms:
@@ -250,7 +254,7 @@ class Endpoint:
         return [sender for route, sender in senders.items() if self._may_leave(route)]
 
     def _rank_of(self, sender: ChannelSender) -> tuple[int, bool]:
-        """Channels are sent by priority, and metadata first within one."""
+        """Return the sort key of a channel: by priority, and metadata first within the same priority."""
         default = ORDINARY if self._rules.metadata_first else 0
         return default if sender.rank is None else sender.rank, not sender.channel.route.endswith(METADATA)
 
@@ -291,8 +295,8 @@ class Endpoint:
         lowest = ORDINARY if any(sender.rank is not None for sender in senders) else 0
         ordinary = ranks.setdefault(max([(lowest, True), *ranks]), deque())
         if conversation.other_rpcs:
-            # Before or behind the channels, as the count of packets has it,
-            # so that neither waits for the other to finish.
+            # Use the packet count to vary the position among the channels, so that neither RPCs nor events
+            # starve.
             ordinary.insert(self._tunnel.sent % (len(ordinary) + 1), conversation.other_rpcs)
         for rank, turns in ranks.items():
             share = ORDINARY_SHARE if rank == (ORDINARY, True) else 1
@@ -301,7 +305,7 @@ class Endpoint:
     def _send_fragments(
         self, turns: deque[ChannelSender | RpcQueue], share: float, now: Now, *, urgent: bool
     ) -> None:
-        """Send fragments in turns, while the line has room and a part of the budget lasts."""
+        """Send fragments round-robin, while the window has room and `share` of the budget is not spent."""
         connection = self._connection
         senders = self._conversation.senders
         while turns and (room_bytes := connection.room_bytes(now, urgent=urgent)):

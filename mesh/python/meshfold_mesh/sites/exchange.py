@@ -1,9 +1,7 @@
-"""`SiteExchange`: questions to the other end of a link, and its answers.
+"""Requests and responses between the two ends of a link.
 
-They travel as notes, beside the events.
-
-Invariants: a question is sent once. Its handler does not begin after the asker's deadline, whatever the wall
-clocks show and however long the relay holds it.
+They travel as RPC messages alongside the events. A request is sent only once. Its handler never starts after
+the caller's deadline, regardless of the wall clocks and of how long the relay delays it.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
 T = TypeVar("T")
 
-#: Questions of the other site that are worked on at once, and their bytes.
+#: The maximum concurrent requests from the remote site, and their total size.
 OPEN_MAX: Final = 256
 OPEN_BYTES_MAX: Final = 8 * 1024 * 1024
 _RESPONSE: Final = "answer"
@@ -39,12 +37,12 @@ _RESPONSE: Final = "answer"
 
 @dataclass(frozen=True, slots=True)
 class SiteCall(Generic[RequestT, ResponseT]):
-    """A kind of question, with the types of its request and its answer."""
+    """The declaration of a call between sites: its name, request type and response type."""
 
     name: str
     request: type[RequestT]
     response: type[ResponseT]
-    #: whether it goes before the events
+    #: whether it is sent before all events
     urgent: bool = True
 
 
@@ -58,7 +56,7 @@ def _decode(data: bytes | msgspec.Raw, kind: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(data, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise FrameRejected("decode", f"a message of the other site: {error!s:.200}") from None
+        raise FrameRejected("decode", f"invalid message from the other site: {error!s:.200}") from None
 
 
 def _encode(number: int, body: object, error: ErrorRecord | None = None) -> bytes:
@@ -66,9 +64,9 @@ def _encode(number: int, body: object, error: ErrorRecord | None = None) -> byte
 
 
 class SiteExchange:
-    """The questions of one running end.
+    """The RPC client and server of one running end.
 
-    :param post: as `RunningEnd.post`
+    :param post: see `RunningEnd.post`
     """
 
     def __init__(self, scope: Scope, clock: HybridClock, site: str, post: Callable[..., bool]) -> None:
@@ -76,7 +74,7 @@ class SiteExchange:
         self._clock = clock
         self._site = site
         self._post = post
-        # An answer to a question of an earlier run must match none.
+        # Start at a random id, so that a response to a request from an earlier run matches nothing.
         self._numbers = itertools.count(int.from_bytes(os.urandom(7)))
         self._waiting: dict[int, asyncio.Future[_Envelope]] = {}
         self._served: dict[str, tuple[SiteCall[Any, Any], Callable[[Any, float], Awaitable[Any]]]] = {}
@@ -86,31 +84,31 @@ class SiteExchange:
     def serve(
         self, call: SiteCall[RequestT, ResponseT], handler: Callable[[RequestT, float], Awaitable[ResponseT]]
     ) -> None:
-        """Answer a question with `handler(request, seconds left)`.
+        """Handle a call with `handler(request, seconds_left)`.
 
-        A `MeshfoldError` that it raises is raised at the asker.
+        A `MeshfoldError` from the handler is raised again at the caller.
         """
         self._served[call.name] = call, handler
 
     async def ask(
         self, call: SiteCall[RequestT, ResponseT], request: RequestT, timeout_s: float
     ) -> ResponseT:
-        """Return the other site's answer.
+        """Send a request to the remote site, and return its response.
 
-        :raises TransportTimeout: if there is none in time;
-            `may_have_run` is false if the question has not left
-        :raises MeshfoldError: what the other end has raised
+        :raises TransportTimeout: if no response arrives in time; `may_have_run` is false if the request was
+            never sent
+        :raises MeshfoldError: the error that the remote handler raised
         """
         number = next(self._numbers)
         body = _encode(number, request)
         if not self._post(call.name, body, within_ms=int(1000 * timeout_s), urgent=call.urgent):
-            what = f"{self._site} is away, or the budget of its link is spent"
+            what = f"{self._site} is offline, or the budget of its link is spent"
             raise TransportTimeout(what, fix="see `meshfold link ls`", subject=self._site, may_have_run=False)
         waiting = self._waiting[number] = asyncio.Future[_Envelope]()
         try:
             response = await asyncio.wait_for(waiting, timeout_s)
         except TimeoutError:
-            what = f"{self._site} has not answered within {timeout_s:.3g} s"
+            what = f"{self._site} did not respond within {timeout_s:.3g} s"
             raise TransportTimeout(what, subject=self._site, timeout_s=timeout_s, may_have_run=True) from None
         finally:
             del self._waiting[number]
@@ -119,7 +117,7 @@ class SiteExchange:
         return _decode(response.body, call.response)
 
     def take(self, rpc: RpcMessage) -> None:
-        """Take a note of the other end.
+        """Handle an RPC message from the peer.
 
         :raises FrameRejected: if it is malformed
         """
@@ -128,7 +126,7 @@ class SiteExchange:
             if (waiting := self._waiting.get(envelope.id)) is not None and not waiting.done():
                 waiting.set_result(envelope)
         elif self._open >= OPEN_MAX or self._open_bytes + len(rpc.body) > OPEN_BYTES_MAX:
-            busy = WouldBlock("the other site has too many open questions", route="")
+            busy = WouldBlock("the other site has too many pending requests", route="")
             self._post(_RESPONSE, _encode(envelope.id, None, ErrorRecord.of(busy)))
         else:
             self._open += 1
@@ -140,7 +138,9 @@ class SiteExchange:
         try:
             if rpc.kind not in self._served:
                 raise ConfigError(
-                    f"the other site does not know {rpc.kind!r:.60}", fix="upgrade it", item="link"
+                    f"the other site does not support the call {rpc.kind!r:.60}",
+                    fix="upgrade Meshfold at that site",
+                    item="link",
                 )
             call, handler = self._served[rpc.kind]
             with contextlib.suppress(TimeoutError):

@@ -1,5 +1,6 @@
-"""`ChannelExporter`: fills an outgoing channel from this mesh's store,
-and tells producers what the other site has.
+"""Fills an outgoing channel from this mesh's store.
+
+The exporter also notifies producers when the remote site has confirmed their events.
 """
 
 from __future__ import annotations
@@ -32,18 +33,18 @@ from meshfold_security.voucher import Voucher
 
 __all__ = ("ChannelExporter",)
 
-#: Attempts to tell a producer that its events have arrived.
+#: The attempts to notify a producer that its events were replicated.
 ACKNOWLEDGE_ATTEMPTS: Final = 5
-#: Intervals of lag beyond which a `latest` route that is sent newest first waits in the store.
+#: When a `latest` route with `newest_first` lags by more intervals than this, new values stay in the store.
 STALE_INTERVALS: Final = 10
-#: A full channel takes events again when its backlog is below this part of its space.
+#: A full channel accepts events again when its backlog falls below this fraction of its capacity.
 REFILL_SHARE: Final = 0.9
-#: Intervals between two counts of the events that wait for that.
+#: The intervals between counts of the events that wait in the store for a full channel.
 UNREAD_INTERVALS: Final = 30
 
 
 class ChannelExporter:
-    """One channel that leaves.
+    """Exports one outgoing channel.
 
     :param collector: creates a `FrameCollector` from `route`, `cursor`, `recipient` and `peer`
     """
@@ -70,11 +71,11 @@ class ChannelExporter:
         channel.cursor = channel.cursor or first_cursor(
             route, is_new=selects(journal.totals.listed, route.address)
         )
-        #: when the channel last had all that was stored, by the clock of the event loop
+        #: the event loop time at which the channel had last caught up with the store
         self.caught_up_s = 0.0
 
     def _waits_in_store(self) -> bool:
-        """Whether new values are left in the store, where snapshots replace them by newer ones."""
+        """Return whether new values should stay in the store, where snapshots replace them."""
         channel = self._channel
         rules = self._rules
         if not (channel.latest and covered(rules.newest_first, self._route.address)):
@@ -85,7 +86,7 @@ class ChannelExporter:
     async def fill(self, working: Callable[[], None]) -> None:
         """Add frames to the channel until cancelled, or until they should wait in the store.
 
-        Raises as `FrameCollector.collect`.
+        Raises the same errors as `FrameCollector.collect`.
 
         :param working: is called after each step
         """
@@ -113,7 +114,7 @@ class ChannelExporter:
         return channel.head.size_bytes - max(channel.floor.size_bytes, channel.theirs.size_bytes)
 
     async def _wait_for_room(self, collector: FrameCollector, working: Callable[[], None]) -> None:
-        """Return when the channel has room. Until then, count what waits in the store."""
+        """Wait until the channel has room. Until then, count what waits in the store."""
         rules = self._rules
 
         def has_room() -> bool:
@@ -125,7 +126,7 @@ class ChannelExporter:
             await self._until(has_room, UNREAD_INTERVALS * rules.interval_s)
 
     async def _until(self, condition: Callable[[], bool], timeout_s: float | None = None) -> None:
-        """Return when a condition holds after a commit of the journal, or when the time is over."""
+        """Wait until `condition` holds after a journal commit, or until the timeout expires."""
         holds = asyncio.Event()
 
         def check() -> None:
@@ -170,7 +171,7 @@ class ChannelExporter:
             self._journal.end_run(channel, channel.open_run.add(headers))
 
     async def acknowledge(self) -> None:
-        """Tell producers which of their events the other site has signed for, until cancelled."""
+        """Notify producers of the events for which the remote site has signed a receipt, until cancelled."""
         channel = self._channel
         attempts = 0
         while True:
@@ -207,7 +208,7 @@ class ChannelExporter:
             bundle = self._journal.bundle(self._channel, number)
             with contextlib.suppress(FrameRejected):
                 for header in filter(ends_batch, map(Header.parse, unpack(bundle.frames))):
-                    # After a restart, the receipt may come before the voters have named the producer.
+                    # After a restart, the receipt can arrive before the voters have listed the producer.
                     if directory.lookup(header.sender_tag) is None:
                         directory.admit(Voucher.check(bundle.voucher).producer.raw)
                     newest[header.sender_tag, header.incarnation, header.schema_id == SNAPSHOT_SCHEMA] = (

@@ -1,7 +1,7 @@
-"""`LinkFleet`: the links that run in this process. It makes them equal to the plan of the voters.
+"""Reconciles the links that run in this process with the voters' plan.
 
-A link whose table or site has changed starts again, and the others do not notice it.
-One that fails does not stop the others.
+A link restarts when its table or its site changes. Neither a restart nor a failure of one link affects the
+others.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from meshfold_security import Identity
 
 __all__ = ("LinkFleet",)
 
-#: Seconds that a grant may be missing before that is a problem, and between two questions for it.
+#: The seconds that a grant may be missing before it is reported, and between requests for it.
 GRANT_S: Final = 5.0
 
 _Entries = dict[ChannelImporter, list[tuple[int, bytes]]]
@@ -42,9 +42,9 @@ class _ManagedLink(NamedTuple):
 
 
 class LinkFleet:
-    """Runs no link until it is given a plan.
+    """The running links of this process. It is empty until `follow` receives a plan.
 
-    :param on_start: gets each link when it begins to run
+    :param on_start: is called with each link when it starts
     :param on_admitted: is called when the voters have a new plan
     """
 
@@ -62,7 +62,7 @@ class LinkFleet:
         self._on_start = on_start
         self._on_admitted = on_admitted
         self._clients: dict[RelayPlan, RelayClient] = {}
-        #: by site: the links that should run, those that do, and why the others do not
+        #: by site: the desired links, the running links, and why the remaining ones are not running
         self._managed: dict[str, _ManagedLink] = {}
         self.links: dict[str, SiteLink] = {}
         self._failures: dict[str, str] = {}
@@ -73,9 +73,9 @@ class LinkFleet:
         scope.spawn("checking the store", self._check_store())
 
     async def follow(self, plan: LinkPlan) -> None:
-        """Start and stop links and their doors."""
+        """Start and stop links and relay clients to match `plan`."""
         tables = {(link.table.name, link.key_id): link for link in plan.links}
-        # Tokens do not concern the sites that have joined.
+        # Ignore `invites`: issuing a token must not restart the links of sites that have already joined.
         wanted = {
             site.name: PlannedEnd(structs.replace(tables[site.link, site.key_id], invites=False), site)
             for site in plan.sites
@@ -156,7 +156,7 @@ class LinkFleet:
         self._on_start(link)
 
     def summaries(self, sender: Identity, *, with_reasons: bool) -> list[LinkSummary]:
-        """Return the state of each link, as a member may see it."""
+        """Return the state of each link, filtered to what `sender` may see."""
         running = [
             summary_of(link.report(sender), link.silent_s, link.table.offline_max_s)
             for link in self.links.values()
@@ -172,12 +172,12 @@ class LinkFleet:
             link.set_problem(subject, problem)
 
     async def _check_grants(self) -> None:
-        """Ask for grants that the plan needs, so that no link waits for the next regular refresh."""
+        """Request the grants that the plan needs, so that no link waits for the next periodic refresh."""
         lacking = {name for name, link in self.links.items() if link.lacks_grant()}
         for name, link in self.links.items():
             lasts = name in lacking and name in self._lacking
             link.set_problem(
-                "grant", f"{self._parts.me.name} lacks one that the rules give it" if lasts else ""
+                "grant", f"{self._parts.me.name} lacks a grant that the rules give it" if lasts else ""
             )
         if lacking & self._lacking:
             self._parts.policy_sync.refresh_needed.set()
@@ -202,18 +202,15 @@ class LinkFleet:
             link.journal.totals.listed = link.settings.rules.routes
 
     def _leaving_starts(self) -> set[str]:
-        """Return patterns that cover what leaves.
+        """Return patterns that cover all outgoing routes.
 
-        What has arrived from fifty sites is not listed unless it is forwarded.
+        They exclude the mirrors of other sites, which can be numerous, unless those are forwarded.
         """
         patterns = (pattern for link in self.links.values() for pattern in link.settings.rules.routes)
         return {".".join((*pattern.split(".")[:2], ">")) for pattern in patterns}
 
     async def _check_store(self) -> None:
-        """Have the voters check the stream.
-
-        That is done once in each interval, so a loss is found within two.
-        """
+        """Have the voters check the stream once per interval, so that a loss is detected within two."""
         while True:
             intervals_s = (link.settings.rules.interval_s for link in self.links.values())
             await asyncio.sleep(min(intervals_s, default=RETRY_S))

@@ -1,6 +1,7 @@
-"""`LinkFolder`: the files of one end of a link, in `links/SITE` of a state folder.
+"""The files of one end of a link, in `links/SITE` of a state folder.
 
-Nothing in it is secret or has to be saved. The voters know the link, and a journal is filled again.
+The folder contains no secrets and needs no backup: the voters hold the link's configuration, and a lost
+journal is refilled.
 """
 
 from __future__ import annotations
@@ -31,13 +32,13 @@ FILE_BYTES_MAX: Final = 1024 * 1024
 
 
 class LinkSettings(msgspec.Struct, frozen=True):
-    """What an end runs with.
+    """The configuration of a running end.
 
-    It leaves a copy in `link.json`, with which its journal can be checked while it does not run.
+    The end saves a copy in `link.json`, so that its journal can be verified while it is stopped.
     """
 
     site: str
-    #: the table of the rules
+    #: the name of the link's table in the rules
     link: str
     rules: LinkRules
     ours: Card
@@ -45,7 +46,7 @@ class LinkSettings(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, link: PlannedLink, site: LinkedSite) -> LinkSettings:
-        """Return what the voters' plan says for one site."""
+        """Return the settings for one site of the voters' plan."""
         table = link.table
         rules = LinkRules(
             routes=for_site(table.leaving, site.name),
@@ -63,9 +64,9 @@ class LinkSettings(msgspec.Struct, frozen=True):
 
 
 class LinkFolder:
-    """This site's end of the link to another one.
+    """The folder of this site's end of a link.
 
-    :param state_dir: the state folder of the mesh, or of the link's node if that has joined
+    :param state_dir: the state folder of the mesh, or of the link's node if that node has joined
     :raises WiringError: if `site` is not a valid name
     :raises NewerFormat: if a newer version has written the folder
     """
@@ -86,7 +87,7 @@ class LinkFolder:
         return (self.path / FILE).exists()
 
     def lock(self) -> FolderLock:
-        """Return the lock of whoever changes the folder."""
+        """Return the lock that a process must hold to change the folder."""
         return FolderLock(self.path, f"link to {self.site}", fix="stop it first")
 
     @contextlib.contextmanager
@@ -102,7 +103,7 @@ class LinkFolder:
 
     @contextlib.contextmanager
     def running(self) -> Generator[None]:
-        """Hold `lock`, and a second one that `is_running` can try without keeping an end from starting."""
+        """Hold `lock`, plus a second lock that `is_running` can probe without blocking a start."""
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         with self.lock(), self._flock(fcntl.LOCK_EX):
             yield
@@ -126,7 +127,9 @@ class LinkFolder:
             raise ConfigError(f"{path} is invalid: {error}", item=str(path)) from None
 
     def prepare(self, settings: LinkSettings) -> None:
-        """Save the settings. A journal whose statements are for other keys is removed. Hold `running` for it.
+        """Save the settings, and delete the journal if it was signed with different keys.
+
+        The caller must hold `running`.
 
         :raises OSError: if the folder cannot be written
         """

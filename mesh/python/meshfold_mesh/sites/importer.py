@@ -1,6 +1,4 @@
-"""`ChannelImporter`: stores the bundles of an incoming channel in this mesh,
-and again if the broker loses them.
-"""
+"""Stores the bundles of an incoming channel in a mirror, and stores them again if the broker loses them."""
 
 from __future__ import annotations
 
@@ -28,15 +26,15 @@ from meshfold_security.voucher import Voucher
 
 __all__ = ("ChannelImporter",)
 
-#: Entries that are tracked until the voters have counted them.
-#: Of further ones, only the last of each connection to the broker is: a broker loses the end of its stream.
+#: The maximum entries that are tracked until the voters have counted them. Beyond that, only the last entry
+#: of each broker connection is tracked, because a broker loses the tail of its stream.
 ENTRIES_MAX: Final = 256
-#: Seconds that the voters have to say how full a mirror is.
+#: The timeout in seconds for querying the size of a mirror.
 ASK_S: Final = 1.0
 
 
 class ChannelImporter:
-    """One channel that enters. Each batch of its mirror has one or more bundles."""
+    """Imports one incoming channel. Each batch in its mirror holds one or more bundles."""
 
     def __init__(
         self,
@@ -51,7 +49,7 @@ class ChannelImporter:
         self._channel = channel
         self.mirror = mirror
         self._rules = rules
-        #: the last voucher whose schema the mirror was given
+        #: the voucher from which the mirror last took its schema
         self._voucher = b""
         #: set it when the channel has new bundles
         self.wake = asyncio.Event()
@@ -66,9 +64,9 @@ class ChannelImporter:
         return list(self._channel.entries)
 
     def check(self, asked: list[tuple[int, bytes]], checked: CheckResponse) -> None:
-        """Take the voters' answer about `unchecked`.
+        """Apply the voters' response about `unchecked`.
 
-        Store the journal again if the broker has lost anything.
+        If the broker has lost anything, the journal's bundles are stored again.
         """
         channel = self._channel
         if channel.cursor != checked.generation.encode():
@@ -78,7 +76,7 @@ class ChannelImporter:
                 self._store_again()
         else:
             counted = [entry for entry in asked if entry[0] <= checked.counted_seq]
-            # Until the count is saved, the last of them stands for all.
+            # Until the voters have saved their count, keep the last counted entry to represent the others.
             safe = {entry for entry in counted if entry[0] <= checked.saved_seq or entry != counted[-1]}
             channel.entries = [entry for entry in channel.entries if entry not in safe]
 
@@ -91,7 +89,9 @@ class ChannelImporter:
         self._declare_again()
 
     async def run(self, working: Callable[[], None]) -> None:
-        """Store until cancelled. Raises as `DurableLog.declare` and `DurableLog.store_with_retries`.
+        """Store bundles until cancelled.
+
+        Raises the same errors as `DurableLog.declare` and `DurableLog.store_with_retries`.
 
         :param working: is called after each step
         """
@@ -114,9 +114,9 @@ class ChannelImporter:
             await self._store(declared, working)
 
     def _takes_new_schema(self, voucher: bytes) -> bool:
-        """Give the mirror the schema of a bundle, so that commands can show its values.
+        """Set the mirror's schema from a voucher, so that commands can decode its values.
 
-        Return whether it was another one.
+        Return whether the schema changed.
         """
         before = self.mirror.schema.id
         if voucher != self._voucher:
@@ -131,8 +131,7 @@ class ChannelImporter:
         channel = self._channel
         journal = self._journal
         payloads = not self._channel.route.endswith(METADATA)
-        # Readers detect duplicates by the original frames,
-        # so the batches of a mirror only need numbers that are new.
+        # Readers deduplicate by the original frames, so the batches of a mirror only need unique numbers.
         origin = Origin.logical(b"link", os.urandom(8))
         numbers = itertools.count(1)
         while self._declared:

@@ -1,4 +1,4 @@
-"""`LinkJournal`: the bundles of one end of a link, and how far each channel has come, in SQLite."""
+"""The SQLite journal of one end of a link: its bundles, and the offsets of each channel."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from meshfold_security import Header
 
 __all__ = ("CHANNELS_MAX", "LinkJournal", "LinkTotals", "open_journal")
 
-#: Routes in each direction.
+#: The maximum routes in each direction.
 CHANNELS_MAX: Final = 256
-#: Bundles of one channel that one call of `prune` removes.
+#: The maximum bundles of a channel that one `prune` call removes.
 PRUNED_MAX: Final = 1024
 #: The journal's clock is saved with each change, and otherwise after this time.
 CLOCK_SAVED_MS: Final = 600 * 1000
-#: Bytes of frames that `joined` puts into one bundle.
+#: The maximum frame bytes that `joined` combines into one bundle.
 JOINED_BYTES_MAX: Final = 32 * 1024
 _SETUP: Final = """
 CREATE TABLE IF NOT EXISTS channels (key INTEGER PRIMARY KEY, state BLOB);
@@ -46,41 +46,40 @@ CREATE TABLE IF NOT EXISTS totals (key INTEGER PRIMARY KEY, state BLOB);
 
 
 class LinkTotals(msgspec.Struct):
-    """The figures of one end, over all its runs."""
+    """The metrics of one end, accumulated across restarts."""
 
-    #: everything that was sent, the frames in it that were sent for the first time,
-    #: and the messages that were repairs
+    #: all bytes sent, the frame bytes sent for the first time, and the retransmitted bytes
     sent_bytes: int = 0
     frame_bytes: int = 0
     repair_bytes: int = 0
     received_bytes: int = 0
-    #: how often the ends disagreed about a channel, and how often a route was put into a store
-    #: that had lost data
+    #: how often the ends disagreed about a channel, and how often a route was stored again after the store
+    #: lost data
     resets: int = 0
     refills: int = 0
-    #: refused messages by reason
+    #: rejected messages by reason
     rejected: dict[str, int] = {}
-    #: the number of the budget's period, and the bytes sent in it
+    #: the number of the current budget period, and the bytes sent in it
     period: int = 0
     spent_bytes: int = 0
     their_budget: Budget | None = None
     heard_ms: int = 0
-    #: whether the other end said last that one of its channels lags
+    #: whether the peer last reported that one of its channels lags
     sender_lagging: bool = False
-    #: whether the other end does not answer
+    #: whether the peer is not responding
     offline: bool = False
-    #: by subject: those of this end, and those that the other one has told
+    #: by subject: the problems of this end, and those that the peer reported
     problems: dict[str, str] = {}
     their_problems: dict[str, str] = {}
-    #: the patterns whose routes all had a channel once.
-    #: A route of them that has none yet is newer than the link
+    #: the patterns for which every matching route has been given a channel. A matching route without a
+    #: channel must be newer than the link
     listed: tuple[str, ...] = ()
-    #: the journal's clock and the wall clock, when it was last saved
+    #: the journal's clock and the wall clock at the last save
     clock_ms: int = 0
     saved_ms: int = 0
 
     def reject(self, reason: str) -> None:
-        """Count a refused message."""
+        """Count a rejected message."""
         self.rejected[reason] = self.rejected.get(reason, 0) + 1
 
 
@@ -94,16 +93,16 @@ def _is_well_formed(bundle: Bundle) -> bool:
 
 
 class LinkJournal:
-    """Changes become durable together, at `commit`. After an error it must be opened again.
+    """The journal of one end. Changes become durable atomically at `commit`.
 
-    Ages are measured by a clock of its own, which counts only the time for which an end has run.
-    No step of the wall clock moves it.
+    After an error, the journal must be reopened. Ages are measured on the journal's own clock, which advances
+    only while the end runs, so a jump of the wall clock does not expire anything.
     """
 
     def __init__(self, db: sqlite3.Connection) -> None:
         self._db = db
         db.executescript(_SETUP)
-        # A reader sees one moment, while the link goes on.
+        # Open a transaction, so that a reader sees a consistent snapshot while the link keeps running.
         db.execute("BEGIN")
         self._saved: dict[int, bytes] = dict(db.execute("SELECT key, state FROM channels").fetchall())
         channels = [msgspec.msgpack.decode(state, type=Channel) for state in self._saved.values()]
@@ -113,17 +112,17 @@ class LinkJournal:
         self.totals = msgspec.msgpack.decode(self._saved[0], type=LinkTotals)
         self._clock: Callable[[], int] | None = None
         self._committed_changes = db.total_changes
-        #: each is called after a commit that has changed something
+        #: callbacks that run after each commit that changed something
         self.watchers: list[Callable[[], None]] = []
 
     def run_clock(self, mono_ms: Callable[[], int]) -> None:
-        """Let the journal's clock go on with a monotonic one."""
+        """Advance the journal's clock with the given monotonic clock from now on."""
         offset_ms = (self.totals.clock_ms if self._clock is None else self._clock()) - mono_ms()
         self._clock = lambda: mono_ms() + offset_ms
 
     @property
     def now_ms(self) -> int:
-        """The journal's clock. Without `run_clock` it is estimated, for a report."""
+        """The journal's clock. Without `run_clock`, this is an estimate that is only suitable for reports."""
         if self._clock is not None:
             return self._clock()
         return self.totals.clock_ms + max(0, time.time_ns() // 1_000_000 - self.totals.saved_ms)
@@ -140,7 +139,7 @@ class LinkJournal:
         return channel
 
     def append(self, channel: Channel, bundle: Bundle) -> None:
-        """Add a bundle behind the head."""
+        """Append a bundle after the head."""
         self._append(channel, bundle, self.totals.clock_ms if self._clock is None else self._clock())
 
     def _append(self, channel: Channel, bundle: Bundle, at_ms: int) -> None:
@@ -161,24 +160,22 @@ class LinkJournal:
         return msgspec.msgpack.decode(row[0], type=Bundle)
 
     def entry(self, channel: Channel, number: int) -> tuple[ChannelOffset, int]:
-        """Return the mark of a bundle after the floor, and when it was added."""
+        """Return the offset of a bundle after the floor, and the journal time at which it was added."""
         row = self._row("SELECT mark, at_ms FROM bundles WHERE channel = ? AND number = ?", channel, number)
         return msgspec.msgpack.decode(row[0], type=ChannelOffset), row[1]
 
     def contradicts(self, channel: Channel, mark: ChannelOffset) -> bool:
-        """Return whether this end has another mark at that place."""
+        """Return whether this end has different totals or a different hash at that bundle number."""
         if channel.floor.bundles < mark.bundles <= channel.head.bundles:
             return mark != self.entry(channel, mark.bundles)[0]
         return mark.bundles == channel.floor.bundles and mark != channel.floor
 
     def stored_offset(self, channel: Channel) -> ChannelOffset:
-        """Return the mark up to which an incoming channel is in this mesh's store."""
+        """Return the offset up to which an incoming channel is in this mesh's store."""
         return self.entry(channel, channel.done)[0] if channel.done > channel.floor.bundles else channel.floor
 
     def lag_ms(self, channel: Channel) -> int:
-        """Return how long the oldest bundle has waited:
-        for a receipt, or on its way into this mesh's store.
-        """
+        """Return how long the oldest bundle has waited for a receipt, or to be stored in this mesh."""
         now_ms = self.now_ms
         oldest = (
             max(channel.theirs.bundles, channel.floor.bundles) if channel.outgoing else channel.done
@@ -189,13 +186,13 @@ class LinkJournal:
         return max(0, now_ms - since_ms)
 
     def end_run(self, channel: Channel, length: int) -> None:
-        """Record that so many bundles up to the head are one run."""
+        """Record that the last `length` bundles form one run."""
         if length > 1:
             last = channel.head.bundles
             self._db.execute("INSERT INTO runs VALUES (?, ?, ?)", (channel.key, last - length + 1, last))
 
     def run_of(self, channel: Channel, number: int) -> tuple[int, int] | None:
-        """Return the first and the last number of an outgoing bundle's run; None while that is open."""
+        """Return the first and last number of an outgoing bundle's run, or None while the run is open."""
         if number > channel.head.bundles - channel.open_run.bundles:
             return None
         query = "SELECT low, high FROM runs WHERE channel = ? AND high >= ? ORDER BY high LIMIT 1"
@@ -203,14 +200,14 @@ class LinkJournal:
         return run if run is not None and run[0] <= number else (number, number)
 
     def overtake(self, channel: Channel, first: int, last: int) -> None:
-        """Let a run be stored in the mesh before earlier bundles, if all of it has arrived."""
+        """Allow a run to be stored ahead of earlier bundles, if the whole run has arrived."""
         arrived = last <= channel.head.bundles or channel.early.numbers.leading(first, last) > last - first
         if arrived and last - first < RUN_MAX:
             rows = ((channel.key, number) for number in range(max(first, channel.done + 1), last + 1))
             self._db.executemany("INSERT OR IGNORE INTO overtaking VALUES (?, ?, 0)", rows)
 
     def add_fragment(self, channel: Channel, number: int, data: bytes) -> None:
-        """Keep the next bytes of the bundle that is arriving."""
+        """Save the next fragment of the bundle that is arriving."""
         begun = channel.early.begun
         self._db.execute(
             "INSERT OR REPLACE INTO fragments VALUES (?, ?, ?)", (channel.key, begun.size_bytes, data)
@@ -218,7 +215,7 @@ class LinkJournal:
         channel.early.begun = PartialBundle(number, begun.size_bytes + len(data), zlib.crc32(data, begun.crc))
 
     def take_fragments(self, channel: Channel) -> bytes:
-        """Remove and return the bytes that `add_fragment` has kept."""
+        """Remove and return the bytes that `add_fragment` has saved."""
         if not channel.early.begun.number:
             return b""
         rows = self._db.execute(
@@ -229,20 +226,20 @@ class LinkJournal:
         return b"".join(data for (data,) in rows)
 
     def hold(self, channel: Channel, number: int, bundle: Bundle) -> None:
-        """Add a bundle that has arrived, as an early one."""
+        """Add a received bundle to the early bundles."""
         self._db.execute(
             "INSERT INTO bundles VALUES (?, ?, 0, NULL, ?)", (channel.key, number, encode(bundle))
         )
         channel.early.add(number, bundle)
 
     def _release(self, channel: Channel, number: int) -> Bundle:
-        """Return the first early bundle, which is then not early any more."""
+        """Remove the first bundle from the early bundles, and return it."""
         bundle = self.bundle(channel, number)
         channel.early.remove_first(bundle)
         return bundle
 
     def close_up(self, channel: Channel) -> None:
-        """Move the head over the early bundles that follow it."""
+        """Advance the head over the early bundles that directly follow it."""
         while channel.early.first == channel.head.bundles + 1:
             self.append(channel, self._release(channel, channel.head.bundles + 1))
 
@@ -253,7 +250,7 @@ class LinkJournal:
     def unstored(self, channel: Channel) -> int | None:
         """Return the number of the next bundle to store in the mesh.
 
-        Those that overtake come first, as they arrived.
+        Overtaking bundles come first, in order of arrival.
         """
         while channel.done < channel.head.bundles and self._has_overtaken(channel, channel.done + 1):
             channel.done += 1
@@ -263,11 +260,10 @@ class LinkJournal:
         return channel.done + 1 if channel.done < channel.head.bundles else None
 
     def joined(self, channel: Channel, first: int) -> tuple[range, Bundle]:
-        """Return a bundle from `unstored`, joined with those that can share its batch in the mirror,
-        and their numbers.
+        """Join a bundle from `unstored` with the following ones that can share its batch in the mirror.
 
-        A voucher is several times a small frame, so a backlog would otherwise take much more space
-        there than here.
+        Return their numbers and the joined bundle. A voucher is several times larger than a small frame, so
+        without joining, a backlog would need much more space in the mirror than in the journal.
         """
         bundles = [self.bundle(channel, first)]
         size_bytes = len(bundles[0].frames)
@@ -292,7 +288,7 @@ class LinkJournal:
             channel.done = number
 
     def store_again(self, channel: Channel) -> None:
-        """Record that the mesh's store has none of the bundles. Only the early ones still overtake."""
+        """Record that the mesh's store has lost all bundles. Only the early bundles still overtake."""
         self._db.execute(
             "DELETE FROM overtaking WHERE channel = ? AND number <= ?", (channel.key, channel.head.bundles)
         )
@@ -301,10 +297,10 @@ class LinkJournal:
         channel.entries = []
 
     def restart(self, channel: Channel, channel_id: bytes, floor: ChannelOffset) -> int:
-        """Go on from a mark.
+        """Continue the channel from `floor`.
 
-        Only early bundles behind it stay, if the chain is the same.
-        Return the events that overtook before it.
+        Early bundles after `floor` are retained if the hash chain is unchanged. Return the number of events
+        before `floor` that have already overtaken.
         """
         last = floor.bundles if channel_id == channel.id else 2**62
         events = 0
@@ -326,9 +322,9 @@ class LinkJournal:
         self._db.execute("DELETE FROM runs WHERE channel = ? AND high <= ?", (channel.key, last))
 
     def rechain(self, channel: Channel) -> None:
-        """Compute the marks anew from the bundles.
+        """Recompute the offsets from the bundles.
 
-        Otherwise the ends could never agree about a damaged one.
+        Without this, the ends could never agree after a bundle is damaged.
         """
         last = channel.head.bundles
         channel.head = channel.floor
@@ -336,9 +332,9 @@ class LinkJournal:
             self._append(channel, self.bundle(channel, number), self.entry(channel, number)[1])
 
     def prune(self, channel: Channel, before_ms: int, retention_bytes: int) -> None:
-        """Remove the oldest bundles beyond the limits.
+        """Remove the oldest bundles that exceed the limits.
 
-        Only its age removes an undelivered one, and only at the sender.
+        An undelivered bundle is removed only because of its age, and only on the sender.
         """
         last = channel.head.bundles if channel.outgoing else channel.done
         for number in range(channel.floor.bundles + 1, min(last, channel.floor.bundles + PRUNED_MAX) + 1):
@@ -351,16 +347,16 @@ class LinkJournal:
             channel.floor = mark
 
     def waiting_bytes(self) -> int:
-        """Return the size of the bundles that have arrived, and are early or not in the mesh's store yet."""
+        """Return the size of the received bundles that are early or not yet in the mesh's store."""
         return sum(
             channel.head.size_bytes - self.stored_offset(channel).size_bytes + channel.early.size_bytes
             for channel in self.incoming.values()
         )
 
     def make_room(self, limit_bytes: int, wanted_bytes: int) -> None:
-        """Free about `wanted_bytes`, as far as the incoming channels exceed a limit.
+        """Free about `wanted_bytes`, but no more than the incoming channels exceed `limit_bytes`.
 
-        Only stored bundles go, from the largest channels.
+        Only stored bundles are removed, from the largest channels first.
         """
         channels = self.incoming.values()
         excess_bytes = min(wanted_bytes, sum(channel.size_bytes for channel in channels) - limit_bytes)
@@ -374,7 +370,7 @@ class LinkJournal:
             largest.floor = mark
 
     def commit(self) -> None:
-        """Write all changes to the disk, those of channels and totals too."""
+        """Write all changes to disk, including those of the channels and the totals."""
         for channel in self.channels:
             self._save("INSERT OR REPLACE INTO channels VALUES (?, ?)", channel.key, encode(channel))
         totals = self.totals
@@ -396,7 +392,7 @@ class LinkJournal:
 
 @contextlib.contextmanager
 def open_journal(path: Path) -> Generator[LinkJournal]:
-    """Open or create a journal. What is not committed at the end of the block is discarded.
+    """Open or create a journal. Uncommitted changes are discarded at the end of the block.
 
     :raises StoreUnavailable: if the disk is full or fails, also within the block
     :raises StoreDamaged: if the file is damaged

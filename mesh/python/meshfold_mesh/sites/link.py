@@ -1,4 +1,4 @@
-"""`SiteLink`: the link to one site while it runs: its end, and an exporter or importer for each route."""
+"""A running link to one site: its endpoint, and an exporter or importer for each route."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ from meshfold_security.tunnel import LinkKey, Tunnel
 
 __all__ = ("RETRY_S", "PlannedEnd", "SiteLink")
 
-#: Seconds before work that failed begins again.
+#: The backoff in seconds before a failed task is retried.
 RETRY_S: Final = 2.0
-#: The journal treats a smaller quota as this one. Otherwise what is in flight would fill it.
+#: The journal raises a smaller quota to this value, because the bundles in flight would fill it.
 JOURNAL_QUOTA_BYTES_MIN: Final = 16 * 1024 * 1024
 NO_GRANT: Final = "the receiving end has no grant to store it"
 
@@ -50,15 +50,16 @@ _parse: Final = lru_cache(16 * CHANNELS_MAX)(Address.parse)
 
 
 class PlannedEnd(NamedTuple):
-    """What the voters say about the link to one site."""
+    """The part of the voters' plan that describes the link to one site."""
 
     link: PlannedLink
     site: LinkedSite
 
 
 def _journal_quota_bytes(table: LinkTable) -> int | None:
-    """The other site and each one that it forwards have a quota of their own in the store,
-    but share the journal.
+    """Return the journal's quota.
+
+    The remote site and each site that it forwards have separate quotas in the store, but share the journal.
     """
     if table.store_bytes is None:
         return None
@@ -66,7 +67,7 @@ def _journal_quota_bytes(table: LinkTable) -> int | None:
 
 
 class SiteLink:
-    """Runs until its scope closes. An error of the journal fails the scope."""
+    """Runs a link until its scope closes. A journal error fails the scope."""
 
     def __init__(
         self,
@@ -80,7 +81,7 @@ class SiteLink:
         self._parts = parts
         self.scope = scope
         self.name = site.name
-        #: what the other site calls this one
+        #: the name that the remote site uses for this site
         self.our_name = site.our_name
         self.table = link.table
         self.settings = LinkSettings.of(link, site)
@@ -116,7 +117,7 @@ class SiteLink:
         self.exchange = SiteExchange(scope, parts.me.clock, site.name, self.end.post)
 
     def report(self, sender: Identity) -> LinkReport:
-        """Return its state, with the routes whose metadata the sender may read."""
+        """Return the link's state, listing only the routes whose metadata `sender` may read."""
         book = self._parts.trust.book
         report = describe(self.name, self.settings, self.journal)
         if self._parts.me.is_ours(sender) or administers(book, sender):
@@ -126,12 +127,12 @@ class SiteLink:
             for row in report.routes
             if book.probe(sender.tag, Action.META_READ, _parse(row.mirror or row.route)).allowed
         ]
-        # Problems name routes.
+        # Omit the problems, because they can name routes that the sender may not see.
         return structs.replace(report, routes=routes, problems={}, their_problems={})
 
     @property
     def silent_s(self) -> float:
-        """For how long nothing has come from the other site."""
+        """The seconds since the last message from the remote site."""
         clock = self._parts.me.clock
         heard_ms = self.journal.totals.heard_ms
         return (clock.now_ms() - heard_ms if heard_ms else clock.mono_ms() - self._began_ms) / 1000
@@ -141,7 +142,7 @@ class SiteLink:
         return selects(self._rules.routes, address)
 
     def lacks_grant(self) -> bool:
-        """Whether this node may not send or store what the rules say."""
+        """Whether this node lacks a grant to send or store a route that the rules specify."""
         parts = self._parts
         held = carried(parts.trust.book.grants_of(parts.me.identity.tag))
         may_send = all(selects(held, pattern) for pattern in self._rules.routes)
@@ -151,11 +152,11 @@ class SiteLink:
         parts = self._parts
         route = address_of(channel)
         allowed = self.sends(route) and carries(parts.trust.book.grants_of(parts.me.identity.tag), route)
-        # A node that hears no voter would not learn of a revocation.
+        # A node that cannot reach a voter would not learn of a revocation.
         return allowed and parts.policy_sync.may_send(None)
 
     def refusal(self, channel: str) -> str:
-        """Say why a channel may not enter; empty if it may."""
+        """Return why an incoming channel is rejected, or an empty string if it is accepted."""
         route = address_of(channel)
         try:
             address = _parse(route)
@@ -170,7 +171,7 @@ class SiteLink:
         return "" if owns else NO_GRANT
 
     def set_problem(self, subject: str, problem: str = "") -> None:
-        """Set or clear a problem. The reports and the other end show it."""
+        """Set or clear a problem, which appears in reports and is sent to the peer."""
         problems = self.journal.totals.problems
         if problems.get(subject, "") == problem:
             return
@@ -182,7 +183,7 @@ class SiteLink:
         self.end.wake()
 
     def _keep(self, subject: str, work: Callable[[Callable[[], None]], Awaitable[None]]) -> None:
-        """Run work again and again. Its error is a problem until it calls its argument."""
+        """Run `work` in a retry loop. An error is reported as a problem until `work` calls its callback."""
 
         def working() -> None:
             self.set_problem(subject)
@@ -204,7 +205,7 @@ class SiteLink:
             self.journal.totals.reject(error.reason)
 
     def export(self, routes: Iterable[ListedRoute]) -> None:
-        """Begin to send those of this mesh's durable routes that the rules name, and that are new."""
+        """Start exporting each of these durable routes that the rules select and that is not exported yet."""
         for listed in routes:
             text = listed.address
             if text in self.exporters or not self.sends(text) or _parse(text).site == self.name:
@@ -221,7 +222,7 @@ class SiteLink:
         channel = journal.outgoing.get(name)
         if channel is None and len(journal.outgoing) >= CHANNELS_MAX:
             self.set_problem(
-                "sending", f"a link carries at most {CHANNELS_MAX} routes; name fewer in `sends`"
+                "sending", f"a link carries at most {CHANNELS_MAX} routes; select fewer in `sends`"
             )
             return
         channel = channel or journal.add_channel(name, os.urandom(8), outgoing=True, latest=latest)
@@ -233,7 +234,7 @@ class SiteLink:
     def _after_step(self) -> None:
         self._import()
         waits = any(channel.backlog for channel in self._withdrawn)
-        self.set_problem("backlog", "it has routes that `sends` names no more" if waits else "")
+        self.set_problem("backlog", "it contains routes that are no longer in `sends`" if waits else "")
 
     def _import(self) -> None:
         journal = self.journal
@@ -250,9 +251,9 @@ class SiteLink:
                 self.importers[name].wake.set()
 
     def home_of(self, tag: bytes) -> Address | None:
-        """Return the address that the other site has for the route that has a tag here.
+        """Return the remote site's own address for the mirror with this tag.
 
-        None if it has sent no such route.
+        Return None if the site has sent no such route.
         """
         channels = (name for name, importer in self.importers.items() if importer.mirror.tag == tag)
         return next((_parse(address_of(name)) for name in channels), None)

@@ -1,4 +1,4 @@
-"""The server of a direct link: a nats-server that belongs to one end, and carries only that link."""
+"""The server of a direct link: a nats-server that one end runs, and that carries only that link."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from meshfold_mesh.transport.broker.server import find_server, guarded
 
 __all__ = ("serve",)
 
-#: A server that has run for so many seconds has its port.
+#: A server that is still running after this many seconds has bound its port.
 START_S: Final = 1.0
 
 
@@ -23,7 +23,7 @@ async def serve(folder: Path, address: str, subjects: Sequence[str], working: Ca
     """Run the server until cancelled. A client needs no login, but can use only the link's random subjects.
 
     :param address: HOST:PORT
-    :raises ConfigError: if it ends, or nats-server is not installed
+    :raises ConfigError: if the server exits, or nats-server is not installed
     """
     user = {"user": "link", "permissions": {"publish": subjects, "subscribe": subjects}}
     config = folder / "server.conf"

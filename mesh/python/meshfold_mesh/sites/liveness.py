@@ -1,6 +1,7 @@
-"""`Liveness`: whether the other end is there, and when to call it. Any packet of it proves that it is.
+"""Failure detection and keepalive timing for the peer of a link.
 
-The longer a link is idle, or the other end away, the rarer the calls.
+Any packet from the peer proves that it is alive. A "call" is a keepalive probe: a ping or a handshake. Probes
+back off the longer the link is idle or the peer is offline.
 """
 
 from __future__ import annotations
@@ -9,45 +10,45 @@ from typing import Final
 
 __all__ = ("CALL_INTERVALS_MAX", "SILENT_INTERVALS", "Liveness")
 
-#: Intervals of silence before a call: after traffic, and at most.
+#: The intervals of silence before a probe: directly after traffic, and at most.
 CALL_INTERVALS: Final = 10
 CALL_INTERVALS_MAX: Final = 60
-#: Intervals of silence after traffic, after which the other end is away.
-#: A channel that lags by as much is behind.
+#: The intervals of silence after traffic until the peer counts as offline. A channel with this much lag
+#: counts as lagging.
 SILENT_INTERVALS: Final = 30
 
 
 class Liveness:
-    """The timers of one end. Times are those of a monotonic clock."""
+    """The keepalive timers of one end. All times are monotonic."""
 
     def __init__(self, interval_ms: int) -> None:
         self._interval_ms = interval_ms
         self._heard_ms: int | None = None
-        #: when a segment last left or arrived
+        #: when a segment was last sent or received
         self._active_ms = 0
-        #: the first call since the other end was heard, and the last call
+        #: the time of the first unanswered probe, and of the last probe
         self._unanswered_ms: int | None = None
         self.called_ms: int | None = None
 
     def heard(self, now_ms: int) -> None:
-        """Record a packet of the other end."""
+        """Record that a packet arrived from the peer."""
         self._heard_ms = now_ms
         self._unanswered_ms = None
 
     def active(self, now_ms: int) -> None:
-        """Record a segment."""
+        """Record that a segment was sent or received."""
         self._active_ms = now_ms
 
     def called(self, now_ms: int) -> None:
-        """Record a call."""
+        """Record that a probe was sent."""
         self.called_ms = now_ms
         if self._unanswered_ms is None:
             self._unanswered_ms = now_ms
 
     def offline_ms(self, response_timeout_ms: int) -> int | None:
-        """Return from when on the other end counts as away; None if no call is unanswered.
+        """Return the time from which the peer counts as offline, or None if no probe is unanswered.
 
-        :param response_timeout_ms: the time that an answer may take on this line
+        :param response_timeout_ms: how long a response may take on this connection
         """
         if self._unanswered_ms is None:
             return None
@@ -55,14 +56,14 @@ class Liveness:
         return self._unanswered_ms + max(intervals * self._interval_ms, 2 * response_timeout_ms)
 
     def is_present(self, now_ms: int, response_timeout_ms: int) -> bool:
-        """Return whether the other end was heard, and has not failed to answer since."""
+        """Return whether the peer has been heard from, and has not timed out since."""
         offline_ms = self.offline_ms(response_timeout_ms)
         return self._heard_ms is not None and (offline_ms is None or now_ms < offline_ms)
 
     def due_ms(self, wanted_ms: int | None, response_timeout_ms: int) -> int:
-        """Return when the next call is due.
+        """Return when the next probe is due.
 
-        :param wanted_ms: from when on this end needs an answer, if it does
+        :param wanted_ms: the time from which this end needs a response, or None if it needs none
         """
         interval_ms = self._interval_ms
         longest_ms = CALL_INTERVALS_MAX * interval_ms

@@ -1,4 +1,4 @@
-"""`Merge`: reads a `latest` route of several sites, and publishes one value for each key."""
+"""Merges a `latest` route from several sites into one value per key."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ from meshfold_native import forget_producer
 
 __all__ = ("Merge",)
 
-#: Keys of one site. Values of further ones are refused, and counted as `limit`.
+#: The maximum keys per site. Values for further keys are rejected, and counted as `limit`.
 KEYS_MAX: Final = 1_000_000
-#: Seconds before a value is published again that a full reader refused.
+#: The backoff in seconds before publishing a value again when a reader's queue was full.
 FULL_S: Final = 0.05
 
 
 class _SiteValues(LatestReader):
     """The latest events of one site.
 
-    They are decoded in a graph of their own, so observers of the route do not get them.
+    They are decoded in a separate graph, so observers of the route do not receive them.
     """
 
     def __init__(
@@ -110,9 +110,10 @@ class _SiteValues(LatestReader):
 
 
 class Merge(Bridge):
-    """See `Node.merge`.
+    """The bridge that `Node.merge` returns.
 
-    It is ready when it has published the stored values of all sites, and fails while a site cannot be read.
+    It is ready once it has published the stored values of all sites, and is failed while any site cannot be
+    read.
     """
 
     def __init__(
@@ -132,7 +133,7 @@ class Merge(Bridge):
         self._diagnostics = diagnostics
         if isinstance(sites, str) or "*" in sites or not 0 < len(set(sites)) == len(sites):
             raise WiringError(
-                "a merge needs a list of different sites", fix='write [None, "oslo"]', item="sites"
+                "a merge needs a list of distinct sites", fix='write [None, "oslo"]', item="sites"
             )
         if into.address == route.address:
             raise WiringError(
@@ -156,7 +157,7 @@ class Merge(Bridge):
             )
             for of_site in routes
         ]
-        #: for each key the ids of the events that its value comes from, and of those that lost
+        #: by key: the ids of the events that produced its value, and of the events that lost
         self._published: dict[str | None, tuple[list[str], list[str]]] = {}
         self._delivered = self._conflicts = 0
         for merged_site in self._sites:
@@ -165,7 +166,7 @@ class Merge(Bridge):
 
     @property
     def counters(self) -> dict[str, Any]:
-        """The values that were `delivered`, and the events that lost in `conflicts`."""
+        """The number of values `delivered`, and the number of events that lost in `conflicts`."""
         return {"delivered": self._delivered, "conflicts": self._conflicts}
 
     async def _run(self) -> None:
@@ -201,13 +202,13 @@ class Merge(Bridge):
         audit.record(self._node_name, "merge", self._input.text, False, f"{loser} lost to {winner} ({rule})")
         self._conflicts += 1
         if not self._conflicts % (PENDING_EACH_MAX // 8):
-            # Too many entries between two writes would only be counted.
-            # The log itself reports a disk that fails.
+            # Flush, because the audit log would only count the entries that exceed its buffer. It reports
+            # disk errors itself.
             with contextlib.suppress(OSError):
                 await audit.flush()
 
     async def _publish(self, key: str | None, merged: MergeResult) -> None:
-        # The parents are not in this graph, so it does not know their taints.
+        # The parents are not in this graph, so the graph cannot propagate their taints.
         taints: list[str] = [taint for parent in merged.parents for taint in parent.taints]
         taints += [Taint.COHERENCE_CONFLICT] if merged.losers else []
         time = max(parent.time for parent in merged.parents)

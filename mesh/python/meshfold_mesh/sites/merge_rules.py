@@ -1,6 +1,6 @@
-"""The rules that make one value of the latest values that several sites have for a key.
+"""The conflict resolution rules that combine the latest values of several sites for a key.
 
-None depends on the order of arrival.
+No rule depends on the order of arrival.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class SiteValue(NamedTuple):
 
 
 class MergeResult(NamedTuple):
-    """A value, the events that it comes from, and those with another value that lost."""
+    """A merged value, the events that produced it, and the events with a different value that lost."""
 
     value: Any
     parents: list[Event[Any]]

@@ -1,4 +1,4 @@
-"""What the two ends of a link say to each other, as MessagePack on their line."""
+"""The messages that the two ends of a link exchange, encoded as MessagePack."""
 
 from __future__ import annotations
 
@@ -51,21 +51,22 @@ __all__ = (
 )
 
 
-#: Bytes and bundles of one channel that may be sent before a receipt.
+#: The maximum bytes and bundles of a channel that may be in flight without a receipt.
 IN_FLIGHT_BYTES_MAX: Final = 4 * 1024 * 1024
 IN_FLIGHT_MAX: Final = 256
-#: Ranges of bundles that a receiver holds ahead of missing ones. A reader can fill more gaps than that.
+#: The maximum ranges of early bundles that a receiver holds. A reader can fill more gaps than this.
 RANGES_MAX: Final = 200
-#: Vouchers of a channel that a sender refers to by their hash. A receiver remembers twice as many.
+#: The number of recent vouchers per channel that a sender refers to by hash. A receiver remembers twice as
+#: many.
 VOUCHERS_MAX: Final = 32
 VOUCHER_BYTES_MAX: Final = 4096 + DESCRIPTION_BYTES_MAX
 FRAMES_BYTES_MAX: Final = 1024 * 1024
-#: Each fragment of a bundle but the last has at least so many bytes, however little room there is.
+#: The minimum size of every fragment except the last, even if the window has less room.
 FRAGMENT_BYTES_MIN: Final = 512
-#: Problems that one end tells the other, and the length of each subject and text.
+#: The maximum problems that an end reports to its peer, and the maximum length of each subject and message.
 PROBLEMS_MAX: Final = 10
 PROBLEM_CHARACTERS_MAX: Final = 300
-#: A bundle counts as at least so large, so that the other site cannot fill the disk with tiny ones.
+#: The minimum size that a bundle counts as, so that the remote site cannot fill the disk with tiny bundles.
 BUNDLE_BYTES_MIN: Final = 512
 
 T = TypeVar("T")
@@ -81,34 +82,34 @@ class Bundle(msgspec.Struct, frozen=True, array_like=True):
     events: Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
     #: see `meshfold_security.voucher`; on the wire, one that was sent before is replaced by `short_voucher`
     voucher: Annotated[bytes, msgspec.Meta(max_length=VOUCHER_BYTES_MAX)]
-    #: as `entry.pack` joins them
+    #: the frames, joined by `entry.pack`
     frames: Annotated[bytes, msgspec.Meta(min_length=1, max_length=FRAMES_BYTES_MAX)]
 
     @property
     def size_bytes(self) -> int:
-        """The space that it takes."""
+        """The size that counts against limits and quotas."""
         return max(len(self.voucher) + len(self.frames), BUNDLE_BYTES_MIN)
 
 
 def short_voucher(voucher: bytes) -> bytes:
-    """Return the 8 bytes that stand for a voucher."""
+    """Return the 8-byte hash that replaces a voucher that was sent before."""
     return hashlib.sha256(voucher).digest()[:8]
 
 
 def ends_batch(header: Header, *, payloads: bool = True) -> bool:
-    """Return whether a batch ends in a frame."""
+    """Return whether this frame completes a batch."""
     ends = header.kind is FrameKind.EVENT or header.flags & Flags.LAST
     return bool(ends) and is_for_reader(header, payloads=payloads)
 
 
 def events_of(header: Header, *, payloads: bool = True) -> int:
-    """Return how many events end in a frame."""
+    """Return the number of events that this frame completes."""
     counts = ends_batch(header, payloads=payloads) and header.schema_id != SNAPSHOT_SCHEMA
     return header.n_events if counts else 0
 
 
 class ChannelOffset(msgspec.Struct, frozen=True, array_like=True):
-    """A place in a channel: the sums and the hash chain of all bundles up to there."""
+    """An offset in a channel: the totals and the hash chain of all bundles up to that point."""
 
     bundles: Number = 0
     events: Number = 0
@@ -116,7 +117,7 @@ class ChannelOffset(msgspec.Struct, frozen=True, array_like=True):
     digest: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)] = bytes(32)
 
     def after(self, bundle: Bundle) -> ChannelOffset:
-        """Return the mark behind the next bundle."""
+        """Return the offset after appending `bundle`."""
         sizes = struct.pack(">II", bundle.events, len(bundle.voucher))
         digest = hashlib.sha256(self.digest + sizes + bundle.voucher + bundle.frames).digest()
         return ChannelOffset(
@@ -125,26 +126,26 @@ class ChannelOffset(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """The sender's statement: it has the bundles after `floor`, up to `head`."""
+    """The sender's statement that it holds the bundles after `floor`, up to `head`."""
 
     channel: _ChannelId
-    #: rises with each offer of this route in one run
+    #: increases with each offer for this route within one run
     serial: Number
     route: _Text
-    #: whether the route has only its latest values, which do not expire
+    #: whether the route retains only its latest values, which never expire
     latest: bool
     floor: ChannelOffset
     head: ChannelOffset
     #: how long the oldest bundle without a receipt has waited
     lag_ms: Number = 0
-    #: events that were published, and are not in the channel:
-    #: those that never will be, and those that still wait in the store
+    #: published events that are not in the channel: those that never will be, and those that still wait in
+    #: the store
     skipped: Number = 0
     unread: Number = 0
 
 
 class PartialBundle(NamedTuple):
-    """The first bytes of a bundle whose last fragment is missing. The number 0 stands for none."""
+    """The received prefix of an incomplete bundle. A `number` of 0 means that there is none."""
 
     number: Number = 0
     size_bytes: Number = 0
@@ -152,25 +153,23 @@ class PartialBundle(NamedTuple):
 
 
 class ChannelReceipt(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The receiver's statement, in answer to an offer:
-    all up to `head` reached its disk, but for `missed` events.
-    """
+    """The receiver's response to an offer: everything up to `head` is on disk, except `missed` events."""
 
     channel: _ChannelId
     serial: Number
     head: ChannelOffset
     missed: Number = 0
-    #: first and last numbers of later bundles that reached its disk, their events,
-    #: and whether it wants no more of such
+    #: the ranges of later bundles that are on disk, their number of events, and whether the receiver has no
+    #: room for more
     early: Annotated[tuple[tuple[Number, Number], ...], msgspec.Meta(max_length=RANGES_MAX)] = ()
     early_events: Number = 0
     full: bool = False
-    #: its priority for the route, and its budget
+    #: the receiver's priority for the route, and its budget
     rank: Number | None = None
     budget: Budget | None = None
     #: where a bundle can be resumed
     begun: PartialBundle = PartialBundle()
-    #: why it takes nothing at the moment; the other fields then say nothing
+    #: why the receiver currently rejects the channel; if set, the other fields are meaningless
     refused: _Text = ""
 
 
@@ -181,16 +180,16 @@ class Signed(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class BundleTrailer(NamedTuple):
-    """What the last fragment of a bundle says about it."""
+    """The metadata of a bundle, which is sent with its last fragment."""
 
     events: Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
     voucher_bytes: Annotated[int, msgspec.Meta(ge=0, le=VOUCHER_BYTES_MAX)]
-    #: if readers may get it before earlier ones: the first and the last number of its run
+    #: the first and last number of the bundle's run, if readers may receive it before earlier bundles
     overtakes: tuple[Number, Number] | None
 
 
 class BundleFragment(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Some bytes of a bundle: of its frames, and then of its voucher. Bundles are numbered from 1."""
+    """A slice of a bundle's frames followed by its voucher. Bundles are numbered from 1."""
 
     channel: _ChannelId
     number: Number
@@ -200,37 +199,37 @@ class BundleFragment(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class Shortened(NamedTuple):
-    """The space of a mirror allows less than the link's `retention`."""
+    """Reports that a mirror's size limit removes events before the link's `retention` ends."""
 
-    #: how long events stay there, and how many are gone
+    #: how long events are actually retained, and how many were removed
     kept_s: Number
     removed: Number
 
 
 class StoredTotals(msgspec.Struct, frozen=True, array_like=True):
-    """What readers at the receiving site can get of a channel."""
+    """How much of a channel is available to readers at the receiving site."""
 
-    #: the bundles that were stored there, and their events, as in a `ChannelOffset`
+    #: the number of stored bundles and events, as in a `ChannelOffset`
     bundles: Number = 0
     events: Number = 0
     shortened: Shortened | None = None
 
 
 class StoredReport(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """The receiver's word on what it has stored in its mesh."""
+    """The receiver's report of what it has stored in its mesh."""
 
     channel: _ChannelId
     held: StoredTotals
 
 
 class Problems(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """All that keeps the sender from sending or storing, by subject."""
+    """The problems that prevent an end from sending or storing, by subject."""
 
     problems: Annotated[dict[_Problem, _Problem], msgspec.Meta(max_length=PROBLEMS_MAX)]
 
 
 class RpcFragment(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """The next bytes of a note. Only the last fragment has its kind and its deadline."""
+    """A slice of an RPC message. Only the last fragment carries the kind and the deadline."""
 
     urgent: bool
     data: bytes
@@ -242,9 +241,7 @@ Message = Signed | BundleFragment | StoredReport | Problems | RpcFragment
 
 
 def decoder_of(decoder: msgspec.msgpack.Decoder[T]) -> Callable[[bytes], T]:
-    """Return a function that decodes, and raises `FrameRejected` with reason `decode` for what
-    is malformed.
-    """
+    """Return a decode function that raises `FrameRejected` with reason `decode` for malformed input."""
 
     def decode(data: bytes) -> T:
         try:

@@ -1,8 +1,8 @@
-"""`BudgetMeter`: counts the bytes that one end sends, and says what its budget still allows.
+"""Counts the bytes that one end sends, and enforces its budget.
 
-Events may use the budget of each period. Control messages have an allowance that grows evenly, so
-that they go on when the budget is spent. It is a fifth of the budget, so a debt always shrinks, and
-events get the rest.
+Events may use the whole budget of each period. Control messages have a separate allowance that refills
+continuously, so that they continue when the budget is spent. The allowance is at most a fifth of the budget,
+so an overdraft always shrinks and events get the rest.
 """
 
 from __future__ import annotations
@@ -15,30 +15,31 @@ from meshfold_mesh.sites.rules import Budget
 
 __all__ = ("BudgetMeter", "Now")
 
-#: The part of a budget that control messages earn in each period, and the part that they can save up.
+#: The fraction of the budget that the control allowance gains per period, and the fraction that it can
+#: accumulate.
 CONTROL_SHARE: Final = 0.15
 SAVED_SHARE: Final = 0.05
-#: They can save at least so much, which is enough for a handshake and a few statements.
+#: The minimum burst of control messages, which is enough for a handshake and a few statements.
 SAVED_BYTES_MIN: Final = 4096
 
 
 class Now(NamedTuple):
-    """The wall clock dates reports and the budget's periods. The monotonic clock runs the timers."""
+    """The current time. Reports and budget periods use the wall clock, and timers use the monotonic one."""
 
     wall_ms: int
     mono_ms: int
 
 
 class BudgetMeter:
-    """The bytes of one end.
+    """The byte accounting of one end.
 
-    :param budget: its own; None takes that of the other end, if that has one
+    :param budget: this end's budget; with None, the peer's budget applies, if it has one
     """
 
     def __init__(self, totals: LinkTotals, budget: Budget | None) -> None:
         self._totals = totals
         self._own = budget
-        #: bytes of control messages that the allowance has not paid for yet
+        #: control bytes that the allowance has not covered yet
         self._control_bytes = 0.0
         self._renewed_ms: int | None = None
 
@@ -47,7 +48,7 @@ class BudgetMeter:
         return self._own or self._totals.their_budget
 
     def renew(self, now: Now) -> None:
-        """Add what the time since the last call has earned."""
+        """Refill the allowance and the budget for the time since the last call."""
         budget = self._budget
         totals = self._totals
         passed_ms = 0 if self._renewed_ms is None else now.mono_ms - self._renewed_ms
@@ -58,20 +59,23 @@ class BudgetMeter:
         allowance_bytes = CONTROL_SHARE * budget.size_bytes * passed_ms / 1000 / budget.period_s
         self._control_bytes = max(0.0, self._control_bytes - allowance_bytes)
         if (period := now.wall_ms // 1000 // budget.period_s) != totals.period:
-            # What exceeded the budget is taken from the next periods. A clock that is set back gives nothing.
+            # An overdraft is charged to the following periods. Setting the clock back gains nothing.
             earned_bytes = max(0, period - totals.period) * budget.size_bytes
             totals.period = period
             totals.spent_bytes = max(0, totals.spent_bytes - earned_bytes)
 
     def left_bytes(self, share: float = 1.0) -> int:
-        """Return what is left of a part of this period's budget; 0 or less if nothing is."""
+        """Return the unspent part of `share` of this period's budget.
+
+        It is 0 or negative if that is spent.
+        """
         budget = self._budget
         return sys.maxsize if budget is None else round(share * budget.size_bytes) - self._totals.spent_bytes
 
     def allows_control(self, *, needed: bool = True) -> bool:
         """Return whether a control message may be sent.
 
-        One that no event waits for leaves half of the savings to the others.
+        A message that no event depends on may use only half of the burst.
         """
         budget = self._budget
         if budget is None:
@@ -80,12 +84,12 @@ class BudgetMeter:
         return self._control_bytes < (saved_bytes if needed else saved_bytes / 2)
 
     def count(self, size_bytes: int) -> None:
-        """Count a message that leaves."""
+        """Count a sent message."""
         self._totals.sent_bytes += size_bytes
         if self._budget is not None:
             self._totals.spent_bytes += size_bytes
 
     def count_control(self, size_bytes: int) -> None:
-        """Take bytes from the allowance of control messages."""
+        """Charge bytes to the control allowance."""
         if self._budget is not None:
             self._control_bytes += size_bytes

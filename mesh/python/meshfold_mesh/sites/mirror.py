@@ -1,6 +1,6 @@
-"""A bundle as a batch of a mirror.
+"""Converts a bundle into a batch of a mirror.
 
-The payloads of its frames are in the payload section, so a reader of metadata never has them.
+The payloads of its frames go into the batch's payload section, so a metadata reader never receives them.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ __all__ = ("split_frame", "wrap")
 
 
 def split_frame(frame: bytes) -> tuple[bytes, bytes]:
-    """Return a frame with the digest of its payload in place of the payload, and the payload.
+    """Split a frame into the frame with a digest in place of its payload, and the payload.
 
-    Its signature stays valid.
+    The frame's signature remains valid.
 
     :raises FrameRejected: if its header is invalid
     """
@@ -29,10 +29,10 @@ def split_frame(frame: bytes) -> tuple[bytes, bytes]:
 
 
 def wrap(number: int, bundle: Bundle, *, payloads: bool, after_gap: bool = False) -> Sections:
-    """Return the batch of a bundle.
+    """Return the mirror batch for a bundle.
 
-    :param payloads: whether its frames have them
-    :raises FrameRejected: if it has no frames
+    :param payloads: whether the bundle's frames include their payloads
+    :raises FrameRejected: if the bundle has no frames
     """
     parts = [split_frame(frame) if payloads else (frame, b"") for frame in unpack(bundle.frames)]
     meta = MirroredBatch(bundle.voucher, [frame for frame, _ in parts], after_gap)

@@ -1,6 +1,4 @@
-"""`MirrorSpace`: finds out whether a mirror's space ends the life of its events before the
-link's `retention` does.
-"""
+"""Detects when a mirror's size limit removes events before the link's `retention` ends."""
 
 from __future__ import annotations
 
@@ -16,27 +14,27 @@ from meshfold_mesh.sites.rules import LinkRules
 
 __all__ = ("MirrorSpace",)
 
-#: Intervals between two questions to the voters.
+#: The intervals between queries to the voters.
 ASK_INTERVALS: Final = 5
-#: Questions after the last entry, because the voters count and trim a little later.
+#: The number of queries after the last entry, because the voters count and trim with a delay.
 ASKS_AFTER: Final = 3
-#: Bytes that the broker needs for an entry, beyond its frames.
+#: The broker's overhead per entry, in bytes.
 ENTRY_BYTES: Final = 512
-#: Events that stay for this part of `retention` have stayed long enough. The voters remove them in steps.
+#: Retaining events for this fraction of `retention` is enough, because the voters remove them in steps.
 ENOUGH: Final = 0.9
 
 
 class MirrorSpace:
-    """The space of one mirror.
+    """Tracks the space of one mirror.
 
-    The voters are asked only when it may be used up. Times are those of the journal's clock.
+    It queries the voters only when the mirror may be full. All times are on the journal's clock.
     """
 
     def __init__(self, journal: LinkJournal, channel: Channel, rules: LinkRules) -> None:
         self._journal = journal
         self._channel = channel
         self._rules = rules
-        #: what can be stored before the voters have to be asked
+        #: the bytes that can be stored before the next query to the voters
         self._room_bytes = 0
         self._asks_left = 0
         self._asked_ms = -math.inf
@@ -44,12 +42,12 @@ class MirrorSpace:
     def stored(self, size_bytes: int) -> None:
         """Record a new entry of the mirror."""
         self._room_bytes -= size_bytes + ENTRY_BYTES
-        # The values of `latest` have no time to stay.
+        # A `latest` route has no retention time that could be shortened.
         if self._room_bytes < 0 and not self._channel.latest:
             self._asks_left = ASKS_AFTER
 
     def ask_in_s(self) -> float | None:
-        """Return in how many seconds `take` needs the mirror's state; None if it does not."""
+        """Return the seconds until `take` needs the mirror's state, or None if it does not need it."""
         if not self._asks_left:
             return None
         return max(
@@ -57,7 +55,7 @@ class MirrorSpace:
         )
 
     def take(self, state: RouteState | None) -> None:
-        """Take what the voters know of the mirror; None if they have not answered."""
+        """Apply the mirror's state from the voters, which is None if they did not respond."""
         self._asked_ms = self._journal.now_ms
         if state is None:
             return
@@ -69,9 +67,7 @@ class MirrorSpace:
         self._channel.shortened = Shortened(int(kept_s), state.expired_events) if is_short else None
 
     def _kept_s(self, events: int) -> float:
-        """Return the age of the oldest of the last so many events,
-        or else of the oldest one in the journal.
-        """
+        """Return the age of the oldest of the last `events` events, or else of the oldest in the journal."""
         journal = self._journal
         channel = self._channel
         numbers = range(channel.floor.bundles + 1, channel.done + 1)

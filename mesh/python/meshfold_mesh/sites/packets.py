@@ -1,4 +1,7 @@
-"""What the tunnel encrypts: packets, as MessagePack. They acknowledge and carry the segments of a stream."""
+"""The packets that the tunnel encrypts, encoded as MessagePack.
+
+Packets carry and acknowledge the segments of a stream.
+"""
 
 from __future__ import annotations
 
@@ -10,22 +13,22 @@ from meshfold_mesh.sites.messages import Number, decoder_of
 
 __all__ = ("SPAN_MAX", "Acknowledgement", "Packet", "Ping", "Segment", "decode_packet")
 
-#: Segments from the first one that is missing to the last one that may be sent.
+#: The maximum distance from the first missing segment to the last segment that may be sent.
 SPAN_MAX: Final = 1024
 
 
 class Acknowledgement(NamedTuple):
-    """What has arrived."""
+    """A selective acknowledgement of the received segments."""
 
-    #: the highest counter of a packet
+    #: the highest packet counter received
     seen: Number = 0
-    #: the first segment that is missing, and a bit for each later one that is here, from the lowest
+    #: the first missing segment, and a bitmap of the later segments that arrived, lowest bit first
     missing: Number = 0
     held: Annotated[bytes, msgspec.Meta(max_length=SPAN_MAX // 8)] = b""
 
 
 class Segment(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """A list of messages, and its place in the stream."""
+    """A list of messages, and its sequence number in the stream."""
 
     number: Number
     deflated: bool
@@ -33,7 +36,7 @@ class Segment(msgspec.Struct, frozen=True, array_like=True, tag=0):
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Asks for a packet of the other end, or answers that."""
+    """A keepalive probe, or the response to one."""
 
     answer: bool
     #: the sender's monotonic clock
@@ -44,8 +47,8 @@ class Packet(NamedTuple):
     """One message of the tunnel."""
 
     acknowledgement: Acknowledgement
-    #: whether a channel of the sender lags. Every packet says so,
-    #: because the relay can choose which ones arrive
+    #: whether one of the sender's channels lags. It is in every packet, because the relay could drop packets
+    #: selectively
     lagging: bool
     content: Segment | Ping | None
 

@@ -1,4 +1,4 @@
-"""Builds the merges and exporters of this package from the parts of a running node."""
+"""The dependencies that this package takes from a running node, and factories for merges and exporters."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ class LinkAdmin(Protocol):
         node: str | None = None,
         timeout: float | None = None,
     ) -> Awaitable[ResponseT]:
-        """Ask one node."""
+        """Query one node."""
         ...
 
     def query_all(
         self, call: Call[RequestT, ResponseT], request: RequestT, /, *, timeout: float | None = None
     ) -> Awaitable[Responses[ResponseT]]:
-        """Ask all nodes."""
+        """Query all nodes."""
         ...
 
 
@@ -81,16 +81,16 @@ class LinkNode(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class LinkParts:
-    """What this package uses of a node.
+    """The components of a node that this package uses.
 
-    A link gets all of it, and the classes that are built here only what they use.
+    A link receives all of them. The objects that are created here receive only what they use.
     """
 
     me: ThisNode
     trust: MeshTrust
     sealing: Sealing
     diagnostics: Diagnostics
-    #: says whether the node would hear of a revocation
+    #: determines whether the node would learn of a revocation
     policy_sync: PolicySync
     voter_client: VoterClient
     responder: Handlers
@@ -98,11 +98,11 @@ class LinkParts:
     calls: Callable[[], CallClient]
     writes: WriteClient
     payloads: PayloadClient
-    #: adds the links to the reports of the node; its argument returns what an asker may see
+    #: adds the links to the node's reports; its argument returns the links that a requester may see
     show_links: Callable[[Callable[[Identity], list[LinkSummary]]], None]
 
     def merge(self, scope: Scope, route: Route[Any], sites: Sequence[str | None], into: Route[Any]) -> Merge:
-        """Begin a merge; see `Node.merge`."""
+        """Start a merge; see `Node.merge`."""
         return Merge(
             me=self.me,
             trust=self.trust,
@@ -117,7 +117,7 @@ class LinkParts:
     def exporter(
         self, journal: LinkJournal, channel: Channel, route: Route[Any], settings: LinkSettings
     ) -> ChannelExporter:
-        """Return what fills one channel of a link."""
+        """Create the exporter for one channel of a link."""
         log = self.durable.log
         collector = partial(
             FrameCollector,

@@ -1,7 +1,7 @@
-"""`PeerClock`: what the monotonic clock of the other end shows at least.
+"""A lower bound for the peer's monotonic clock.
 
-A reading is older than its arrival, by however long the relay has held it.
-So a deadline that is converted with it can only be early.
+A reading is already stale when it arrives, by however long the relay delayed it. A deadline that is converted
+with it can therefore be early, but never late.
 """
 
 from __future__ import annotations
@@ -11,26 +11,26 @@ from typing import Final
 
 __all__ = ("PeerClock",)
 
-#: Readings of which the least delayed one counts.
+#: The number of recent readings, of which the least delayed one is used.
 READINGS_MAX: Final = 3
-#: The other clock may lose a millisecond in so many.
+#: The peer's clock may lose up to one millisecond in this many.
 DRIFT: Final = 5000
-#: A reading that is so much lower than expected was held back,
-#: or the other machine has slept and its clock has stood still.
+#: A reading that is this much lower than expected was delayed, or the peer was suspended and its clock
+#: stopped.
 SURPRISE_MS: Final = 2000
 
 
 class PeerClock:
-    """The last readings of the other end's clock."""
+    """The most recent readings of the peer's clock."""
 
     def __init__(self) -> None:
-        #: (our time of arrival, their time)
+        #: (local arrival time, peer time)
         self._readings: deque[tuple[int, int]] = deque(maxlen=READINGS_MAX)
         self._is_surprised = False
 
     @property
     def read_ms(self) -> int | None:
-        """When the last reading arrived; None if another one is needed now."""
+        """When the last reading arrived, or None if a new reading is needed now."""
         return self._readings[-1][0] if self._readings and not self._is_surprised else None
 
     def take(self, theirs_ms: int, now_ms: int) -> None:
@@ -42,7 +42,7 @@ class PeerClock:
         self._readings.append((now_ms, theirs_ms))
 
     def at(self, ours_ms: int) -> int | None:
-        """Return a time that their clock has reached when ours shows `ours_ms`; None without a reading."""
+        """Return a lower bound for the peer's clock at `ours_ms`, or None without a reading."""
         bounds = (
             theirs_ms + (ours_ms - arrived_ms) * (DRIFT - 1) // DRIFT
             for arrived_ms, theirs_ms in self._readings

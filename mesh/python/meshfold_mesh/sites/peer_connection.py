@@ -1,8 +1,7 @@
-"""`PeerConnection`: carries messages to the other end, once and in order, at the rate of the path.
+"""Reliable, ordered, congestion-controlled delivery of messages to the peer.
 
-It has no socket, clock or task.
-
-It goes on over reconnects and new keys. When an end starts again, both forget what was on its way.
+`PeerConnection` has no socket, clock or task. It survives reconnects and rekeying. When either end restarts,
+both discard the messages in flight.
 """
 
 from __future__ import annotations
@@ -23,11 +22,11 @@ from meshfold_security.tunnel import KNOCK, Tunnel, is_handshake
 
 __all__ = ("PeerConnection",)
 
-#: Replies to hellos that wait for `finish`.
+#: The maximum handshake replies that wait for the next round.
 REPLIES_MAX: Final = 4
-#: Intervals between two handshakes that anybody on the path can ask for.
+#: The minimum intervals between handshakes that an unauthenticated party on the path can trigger.
 KNOCK_INTERVALS: Final = 2
-#: The age at which the other end's clock is read again.
+#: The age at which the peer's clock is read again.
 READING_MS: Final = 300 * 1000
 #: A segment is deflated if none of its messages is larger. Larger ones are mostly ciphertext.
 DEFLATED_BYTES_MAX: Final = 2048
@@ -45,7 +44,7 @@ class _SegmentBuffer:
 
 
 class PeerConnection:
-    """One end of the line. Each round is `start`, any number of `send`, and `finish`."""
+    """One end of the connection. Each round is `start`, any number of `send` calls, and `finish`."""
 
     def __init__(self, tunnel: Tunnel, totals: LinkTotals, meter: BudgetMeter, interval_ms: int) -> None:
         self._tunnel = tunnel
@@ -56,15 +55,15 @@ class PeerConnection:
         self._out: list[bytes] = []
         self._replies: dict[bytes, None] = {}
         self._online = False
-        #: whether the other end seems to lack this session
+        #: whether the peer seems not to know the current tunnel session
         self._knocked = False
-        #: the `answer` of the ping that has to be sent; None if none has
+        #: the `answer` field of the pending ping, or None if no ping is pending
         self._ping: bool | None = None
-        #: whether the allowance had room when this round began
+        #: whether the control allowance had room when this round began
         self._may_send_control = False
-        #: said in each packet
+        #: reported in every packet
         self.lagging = False
-        #: how often the ends have met anew
+        #: the number of conversations; a new one begins whenever either end restarts
         self.conversations = 0
         self._begin()
 
@@ -80,13 +79,13 @@ class PeerConnection:
         return ACKNOWLEDGE_MS + 2 * self._outbound.window.round_trip_ms
 
     def is_present(self, now: Now) -> bool:
-        """Return whether the other end answers."""
+        """Return whether the peer is responding."""
         return self._tunnel.connected and self._liveness.is_present(now.mono_ms, self._response_timeout_ms)
 
     def receive(self, message: bytes, now: Now) -> list[Message]:
-        """Take any bytes from the path, and return the messages that are next in order.
+        """Handle untrusted bytes from the network, and return the messages that are next in order.
 
-        Invalid bytes are counted by reason.
+        Invalid input is counted by reason.
         """
         try:
             if message == KNOCK:
@@ -109,7 +108,7 @@ class PeerConnection:
         if tunnel.refusal:
             self._totals.their_problems = {"admission": tunnel.refusal}
         if self._follow_conversation() or tunnel.rekey_ms != rekey_ms:
-            # The other end uses the new keys once it has a packet under them.
+            # The peer switches to the new keys once it receives a packet that is encrypted with them.
             self._knocked = False
             self._ping = False
 
@@ -172,9 +171,9 @@ class PeerConnection:
         return min(at_ms for at_ms in times_ms if at_ms is not None)
 
     def start(self, now: Now, *, online: bool) -> None:
-        """Begin a round with the handshakes, calls and repairs that are due.
+        """Start a round by sending the handshakes, probes and retransmissions that are due.
 
-        :param online: False while the path takes no messages
+        :param online: False while the relay is disconnected
         """
         tunnel = self._tunnel
         tunnel.expire(now.mono_ms)
@@ -212,7 +211,7 @@ class PeerConnection:
 
     @property
     def unsent_bytes(self) -> int:
-        """Bytes that `send` has taken, and that the meter has not counted yet."""
+        """The bytes that `send` has accepted but the meter has not counted yet."""
         return self._buffer.size_bytes
 
     def room_bytes(self, now: Now, *, urgent: bool) -> int:
@@ -233,7 +232,7 @@ class PeerConnection:
         encoded = encode(message)
         buffer.messages.append(msgspec.Raw(encoded))
         buffer.size_bytes += len(encoded)
-        # A note may have plaintext, which the length of a deflated segment would give away.
+        # An RPC message can contain plaintext, which the length of a compressed segment would leak.
         buffer.deflate &= len(encoded) <= DEFLATED_BYTES_MAX and not isinstance(message, RpcFragment)
         if not isinstance(message, BundleFragment | RpcFragment):
             self._meter.count_control(len(encoded))
@@ -248,7 +247,7 @@ class PeerConnection:
         self._liveness.active(now.mono_ms)
 
     def finish(self, now: Now) -> list[bytes]:
-        """End a round, and return what has to be sent."""
+        """Finish a round, and return the packets to send."""
         if self._buffer.messages:
             self._flush(now)
         if self._may_send_control and self._tunnel.connected:

@@ -1,8 +1,8 @@
-"""`SiteQueries`: passes `why` and `trace` to the other sites, and answers theirs.
+"""Forwards `why` and `trace` queries to other sites, and responds to theirs.
 
-The answering end leaves out every route that the rules do not send to the asking site. The asking end gives
-each route the name of its site, so this mesh's grants on those routes decide who sees the answer. A query is
-sent once, and never waits for a site that is away.
+The responding end omits every route that its rules do not send to the requesting site. The requesting end
+adds the site name to each route, so this mesh's grants on those routes decide who sees the response. A query
+is sent only once, and never waits for an offline site.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ from meshfold_security import Identity
 
 __all__ = ("SiteQueries",)
 
-#: The answers are JSON documents.
+#: The responses are JSON documents.
 _WHY: Final = SiteCall("why", LineageQuery, bytes, urgent=False)
 _TRACE: Final = SiteCall("trace", TraceQuery, bytes, urgent=False)
-#: Seconds that the other site has to answer. It is less for spans,
-#: because all nodes are asked for them with one timeout.
+#: The timeouts for the remote site, in seconds. The one for spans is shorter, because a trace query to all
+#: nodes has a single timeout.
 SITE_S: Final = 9.0
 SPANS_S: Final = 4.0
-#: Seconds that the nodes of this site have for their spans.
+#: The timeout in seconds for collecting spans from this site's nodes.
 NODE_S: Final = 3.0
 ANSWER_BYTES_MAX: Final = 256 * 1024
 
@@ -64,10 +64,10 @@ def _document(answer: object) -> bytes:
 
 
 class SiteQueries:
-    """Serves the members of this mesh from its creation on.
+    """Serves the members of this mesh as soon as it is created.
 
-    :param links: by site, as they change
-    :param arrived: returns the spans of a trace that other sites have sent by themselves
+    :param links: a live mapping from site name to link
+    :param arrived: returns the spans of a trace that other sites have already replicated
     """
 
     def __init__(
@@ -82,13 +82,13 @@ class SiteQueries:
         self._node = node
         self._links = links
         self._arrived = arrived
-        #: by site and subject: the queries that were passed on, and wait
+        #: by site and subject: the number of forwarded queries that are pending
         self._open: Counter[tuple[str, str]] = Counter()
         parts.responder.serve(SITE_WHY, self._why)
         parts.responder.serve(TRACE, self._trace)
 
     def serve(self, link: SiteLink) -> None:
-        """Also serve the other site of a link."""
+        """Also serve queries from the remote site of `link`."""
         link.exchange.serve(_WHY, partial(self._answer_why, link))
         link.exchange.serve(_TRACE, partial(self._answer_trace, link))
 
@@ -102,8 +102,9 @@ class SiteQueries:
             self._open -= Counter([(link.name, subject)])
 
     def _sites_for(self, subject: str, depth: int, *, is_passed_on: bool) -> list[SiteLink]:
-        """A query of another site is passed on only where routes are forwarded,
-        and not where it has come round in a circle.
+        """Return the links to forward a query to.
+
+        A query from another site is forwarded only if this site forwards routes, and never around a cycle.
         """
         links = self._links.values()
         forwards = any(is_mirror(pattern) for link in links for pattern in link.table.sends)
@@ -115,12 +116,12 @@ class SiteQueries:
             if link.end.present and not (is_passed_on and self._open[link.name, subject])
         ]
 
-    # This site asks.
+    # Outgoing queries.
 
     def _renamed(self, link: SiteLink, route: str, node: str) -> tuple[str, str]:
-        """Return the names that a route and a node of the other site have here.
+        """Return the local names of a remote route and node.
 
-        A site speaks only for those that it forwards.
+        A site may report only on itself and on the sites that it forwards.
         """
         mirror = mirror_of(Address.parse(route), link.name)
         if mirror.addr.site not in (link.name, *link.table.origins):
@@ -130,7 +131,7 @@ class SiteQueries:
 
     def _renamed_causes(self, link: SiteLink, tree: Cause) -> Cause:
         if tree.route and (address := Address.parse(tree.route)).site == link.our_name:
-            # The causes have returned to this site, which knows them better.
+            # The lineage has led back to this site, whose own records are authoritative.
             return unknown_event(_with_tag(tree.event, address.home_tag))
         route, node = self._renamed(link, tree.route, tree.node) if tree.route else ("", "")
         if not route:
@@ -142,7 +143,7 @@ class SiteQueries:
         return bool(route) and self._book.probe(sender.tag, Action.META_READ, Address.parse(route)).allowed
 
     async def _why(self, sender: Identity, asked: LineageQuery) -> Cause:
-        """Answer `SITE_WHY`: the causes of an event as another site knows them."""
+        """Handle `SITE_WHY`: return the causes of an event as another site knows them."""
         require_action(self._book, sender, Action.META_READ, "ask another site")
         return filter_causes(await self._causes(asked, is_passed_on=False), partial(self._may_read, sender))
 
@@ -168,7 +169,7 @@ class SiteQueries:
         return unknown_event(asked.event)
 
     async def _trace(self, sender: Identity, asked: TraceQuery) -> Trace:
-        """Answer `TRACE` with the spans that the other sites have of a trace or of an event."""
+        """Handle `TRACE`: return the spans that other sites hold for a trace or an event."""
         require_action(self._book, sender, Action.META_READ, "ask another site")
         links = self._sites_for(
             asked.trace or asked.event, asked.depth, is_passed_on=self._me.is_ours(sender)
@@ -197,7 +198,7 @@ class SiteQueries:
         route, service = self._renamed(link, span.route, span.service)
         return structs.replace(span, route=route, service=service)
 
-    # Another site asks.
+    # Incoming queries.
 
     def _may_show(self, link: SiteLink, route: str) -> bool:
         address = Address.parse(route) if route else None

@@ -1,4 +1,4 @@
-"""`ChannelReceiver`: puts arriving bundles into the journal, in order and once, and answers offers."""
+"""Writes incoming bundles to the journal, in order and exactly once, and responds to offers."""
 
 from __future__ import annotations
 
@@ -29,28 +29,29 @@ from meshfold_mesh.sites.rules import LinkRules
 
 __all__ = ("ChannelReceiver",)
 
-#: Bytes of early bundles that a full channel still takes, because they may have been on their way.
+#: The bytes of early bundles that a full channel still accepts, because they may already be in flight.
 SPARE_BYTES: Final = 2 * IN_FLIGHT_BYTES_MAX
-#: Signed records of gaps that a channel keeps.
+#: The maximum signed gap records that a channel retains.
 GAPS_MAX: Final = 64
-#: No honest sender has sums above this, and the journal could not hold much higher ones.
+#: No honest sender has totals above this, and much higher ones would overflow the journal.
 SUM_MAX: Final = 2**60
-#: Intervals after which the sender hears what is stored, if that has not caught up with an offer before.
+#: The intervals after which the sender gets a `StoredReport`, even if storing has not caught up with an
+#: offer.
 STORED_REPORT_INTERVALS: Final = 30
-#: The parts of the quota that may wait: when senders are asked to go in order,
-#: and when early bundles are no longer taken.
+#: The fractions of the quota at which senders are told to send in order, and at which early bundles are
+#: rejected.
 IN_ORDER_SHARE: Final = 0.5
 EARLY_SHARE: Final = 0.75
 _BEHIND: Final = "the receiving mesh has not stored the earlier events yet"
 
 
 class ChannelReceiver:
-    """All incoming channels, for as long as neither end restarts.
+    """Receives all incoming channels, until either end restarts.
 
-    :param refusal: says why a route may not enter; empty if it may
-    :param quota_bytes: so much may wait in all channels together, and the journal keeps twice as much. Beyond
-        that, each channel still takes one bundle at a time, so that none holds up the others. None: only the
-        limits of each channel hold
+    :param refusal: returns why a route is rejected, or an empty string if it is accepted
+    :param quota_bytes: the bytes that may wait in all channels together; the journal retains twice as much.
+        Beyond the quota, each channel still accepts one bundle at a time, so that no channel blocks the
+        others. With None, only the per-channel limits apply
     """
 
     def __init__(
@@ -59,19 +60,19 @@ class ChannelReceiver:
         self._journal = journal
         self._rules = rules
         self._refusal = refusal
-        #: for each route that was offered: what the sender knows to be stored, and since when
+        #: by offered route: the totals that were last reported to the sender, and when
         self._told: dict[str, tuple[StoredTotals | None, int]] = {}
         self._vouchers: dict[str, dict[bytes, bytes]] = {}
         self._quota_bytes = quota_bytes
-        #: `LinkJournal.waiting_bytes` when it was last asked, and what has come since.
-        #: Asking costs a query for each channel
+        #: the last result of `LinkJournal.waiting_bytes` plus what has arrived since. It is cached because it
+        #: costs one query per channel
         self._waiting_bytes = journal.waiting_bytes()
-        #: the routes of which an early bundle was left out for the quota.
-        #: A refusal makes their sender begin again, in order
+        #: the routes for which the quota caused an early bundle to be dropped. A rejection makes their sender
+        #: start again in order
         self._overflowed: set[str] = set()
 
     def _exceeds(self, share: float) -> bool:
-        """Whether more than a part of the quota waits."""
+        """Return whether the waiting bytes exceed `share` of the quota."""
         if self._quota_bytes is None or self._waiting_bytes <= share * self._quota_bytes:
             return False
         self._waiting_bytes = self._journal.waiting_bytes()
@@ -149,11 +150,11 @@ class ChannelReceiver:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the sender knows all that is stored."""
+        """Whether the sender has been told about everything that is stored."""
         return next(self._untold(), None) is None
 
     def next_stored_report(self, mono_ms: int) -> StoredReport | None:
-        """Return what the sender should hear now about a channel, if there is anything."""
+        """Return the next `StoredReport` that is due, if any."""
         for channel in self._untold():
             told, told_ms = self._told[channel.route]
             has_caught_up = (told.bundles if told else -1) < channel.theirs.bundles <= channel.done
@@ -164,7 +165,7 @@ class ChannelReceiver:
         return None
 
     def _jump(self, channel: Channel, offer: Offer, statement: bytes) -> None:
-        """Go on at the sender's floor, and keep its signed word for what lies before."""
+        """Skip to the sender's floor, and retain its signed offer as the record of the gap."""
         head = channel.head
         self._journal.totals.resets += channel.id != offer.channel
         arrived = head.events + self._journal.restart(channel, offer.channel, offer.floor)
@@ -173,7 +174,9 @@ class ChannelReceiver:
             channel.gaps = [*channel.gaps, Gap(head, statement)][-GAPS_MAX:]
 
     def take(self, fragment: BundleFragment) -> None:
-        """Take a fragment. A bundle that does not fit now is ignored: no receipt names it, so it comes again.
+        """Accept a fragment.
+
+        A bundle that does not fit now is ignored. No receipt lists it, so the sender sends it again.
 
         :raises FrameRejected: with reason `limit` for a bundle of an impossible size
         """
@@ -213,7 +216,7 @@ class ChannelReceiver:
             journal.overtake(channel, *closing.overtakes)
         self._waiting_bytes += bundle.size_bytes
         if self._quota_bytes is not None:
-            # More than has come, so that the journal shrinks to a quota that was lowered.
+            # Free more than has arrived, so that the journal shrinks after the quota was lowered.
             journal.make_room(2 * self._quota_bytes, 2 * bundle.size_bytes)
 
     def _fits(self, channel: Channel, number: int) -> bool:
@@ -230,7 +233,7 @@ class ChannelReceiver:
         )
 
     def _complete(self, channel: Channel, bundle: Bundle) -> Bundle | None:
-        """Return a bundle with its whole voucher, if that is known."""
+        """Return the bundle with its full voucher, or None if the voucher's hash is unknown."""
         known = self._vouchers.setdefault(channel.route, {})
         short = short_voucher(bundle.voucher)
         if len(bundle.voucher) == len(short):

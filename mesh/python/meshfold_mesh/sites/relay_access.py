@@ -1,5 +1,6 @@
-"""`RelayAccess`: what an end needs to reach its relay, besides the URL.
-It is apart from the login at the site's own broker.
+"""The login, TLS files and proxy with which an end connects to its relay.
+
+They are separate from the login at the site's own broker.
 """
 
 from __future__ import annotations
@@ -25,16 +26,18 @@ SECRET_BYTES_MAX: Final = 4096
 
 
 def check_relay(text: str) -> tuple[str, ...]:
-    """Return the URLs of a comma-separated list, which begin with `nats://`, `tls://`, `ws://` or `wss://`.
+    """Parse a comma-separated list of `nats://`, `tls://`, `ws://` or `wss://` URLs.
 
-    :raises ConfigError: if one is invalid or has credentials, or only some are WebSocket URLs
+    :raises ConfigError: if a URL is invalid or contains credentials, or only some are WebSocket URLs
     """
     if "@" in text:
         fix = f"use {PREFIX}USER and {PREFIX}PASSWORD"
-        raise ConfigError("credentials inside a URL are refused: others see it", fix=fix, item="url")
+        raise ConfigError(
+            "credentials inside a URL are not allowed, because others can see the URL", fix=fix, item="url"
+        )
     urls = tuple(check_url(part.strip(), SCHEMES + WEBSOCKET_SCHEMES) for part in text.split(","))
     if len({urlsplit(url).scheme in WEBSOCKET_SCHEMES for url in urls}) > 1:
-        raise ConfigError("either all URLs of a relay are WebSocket URLs, or none", item="url")
+        raise ConfigError("the URLs of a relay cannot mix WebSocket with other schemes", item="url")
     return urls
 
 
@@ -50,9 +53,11 @@ def _login(variables: Mapping[str, str]) -> Login:
     kinds = [PREFIX + name for name in ("CREDS", "NKEY", "USER") if name in variables]
     kinds += [f"{PREFIX}TOKEN"] if token else []
     if len(kinds) > 1:
-        raise ConfigError(f"{' and '.join(kinds)} are different logins", fix="set one", item=kinds[0])
+        raise ConfigError(
+            f"{' and '.join(kinds)} are different logins", fix="set only one of them", item=kinds[0]
+        )
     if ("USER" in variables) != (password is not None):
-        raise ConfigError(f"{PREFIX}USER and {PREFIX}PASSWORD belong together", item=f"{PREFIX}USER")
+        raise ConfigError(f"{PREFIX}USER and {PREFIX}PASSWORD must be set together", item=f"{PREFIX}USER")
     if "CREDS" in variables:
         return Login.creds(variables["CREDS"])
     if "NKEY" in variables:
@@ -62,23 +67,24 @@ def _login(variables: Mapping[str, str]) -> Login:
 
 @dataclass(frozen=True, slots=True)
 class RelayAccess:
-    """The login at a relay, with its TLS files, and the HTTP proxy that leads there."""
+    """The login at a relay, with its TLS files and an optional HTTP proxy."""
 
     login: Login = field(default_factory=Login)
     #: `http://[USER:PASSWORD@]HOST:PORT`
     proxy: str | None = field(default=None, repr=False)
-    #: what to do if the relay refuses the login
-    fix: str = f"name a valid one in {PREFIX}CREDS, or in {PREFIX}USER and {PREFIX}PASSWORD"
+    #: the advice to show if the relay rejects the login
+    fix: str = f"set a valid login in {PREFIX}CREDS, or in {PREFIX}USER and {PREFIX}PASSWORD"
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str] = os.environ) -> Self:
         """Read the variables that begin with `MESHFOLD_RELAY_`.
 
         The login is one of `CREDS` and `NKEY` (files), `USER` with `PASSWORD`, and `TOKEN`. `PASSWORD_FILE`
-        and `TOKEN_FILE` name files with those. `CA`, `CERT` and `KEY` are the files for TLS, and `PROXY` is
-        the URL of an HTTP proxy.
+        and `TOKEN_FILE` name files that contain those secrets. `CA`, `CERT` and `KEY` are the files for TLS,
+        and `PROXY` is the URL of an HTTP proxy.
 
-        :raises ConfigError: if they contradict each other, or a file or the proxy's URL cannot be used
+        :raises ConfigError: if the variables contradict each other, or a file or the proxy's URL cannot be
+            used
         """
         variables = {
             name.removeprefix(PREFIX): value
@@ -91,16 +97,16 @@ class RelayAccess:
         return cls(_login(variables).over(tls), check_proxy(proxy, f"{PREFIX}PROXY") if proxy else None)
 
     def login_for(self, urls: tuple[str, ...]) -> Login:
-        """Return the login. It trusts the system's authorities if a URL asks for TLS and no file is named."""
+        """Return the login. If a URL requires TLS and no TLS file is set, it trusts the system's CAs."""
         wants_tls = any(url.startswith(("tls:", "wss:")) for url in urls)
         return self.login.over(TlsFiles()) if wants_tls and self.login.tls is None else self.login
 
     def withholding(self, how_to_trust: str) -> Self:
-        """Return the access without its password or token, which a relay could keep and use at another."""
+        """Return a copy without the password or token, which an untrusted relay could reuse elsewhere."""
         if self.login.password is None and self.login.token is None:
             return self
         fix = (
-            "your login was not sent, because only a token names this relay. If it may have it,"
+            "your login was not sent, because only a token names this relay. If you trust the relay,"
             f" {how_to_trust}"
         )
         return replace(self, login=Login(tls=self.login.tls), fix=fix)

@@ -1,5 +1,7 @@
-"""`RelayClient`: a connection to a relay, for all sites that have joined one link,
-or for one site that this one has joined.
+"""Maintains a connection to a relay, and admits the sites that join through it.
+
+One client serves either all sites that have joined one of this site's links, or one site that this site has
+joined.
 """
 
 from __future__ import annotations
@@ -22,34 +24,34 @@ from meshfold_security.tunnel import Application, Card, LinkKey, read_applicatio
 
 __all__ = ("RelayClient", "RelayPlan", "trusted_relays", "with_servers")
 
-#: Sites that wait for the voters' decision at once. Others say hello again.
+#: The maximum sites that wait for the voters' decision at a time. Others repeat their hello.
 ADMITTING_MAX: Final = 16
-#: Refusals that are logged in one run, each once.
+#: The maximum distinct rejections that are logged in one run.
 LOGGED_MAX: Final = 256
 
 _log = get_logger("meshfold.mesh")
 
 
 class RelayPlan(NamedTuple):
-    """All that a door depends on."""
+    """The configuration of a `RelayClient`. The client is replaced when it changes."""
 
     link: str
     key_id: int
     url: str
     listen: str
     ours: Card
-    #: the card of the site that this one has joined; None if others join here
+    #: the card of the site that this site has joined, or None if other sites join this one
     theirs: Card | None
-    #: whether the site's password or token for relays may be sent there
+    #: whether this site's relay password or token may be sent to `url`
     is_trusted: bool
-    #: the subjects of the server on `listen`, if this door runs it
+    #: the subjects of the server on `listen`, if this client runs that server
     served: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, link: PlannedLink, site: LinkedSite | None, trusted: Collection[str]) -> RelayPlan:
-        """Return the door of a site. None stands for one that is still to join.
+        """Return the plan for a site, or for sites that have yet to join if `site` is None.
 
-        :param trusted: from `trusted_relays`
+        :param trusted: the result of `trusted_relays`
         """
         table = link.table
         theirs = site.card if site is not None and site.application else None
@@ -58,9 +60,9 @@ class RelayPlan(NamedTuple):
 
 
 def with_servers(clients: Collection[RelayPlan]) -> dict[RelayPlan, RelayPlan]:
-    """Return the final plan of each door.
+    """Map each plan to its final form.
 
-    Of the doors of a link that listens, one runs the server for all.
+    For a link with `listen`, one client runs the server for all clients of that link.
     """
     final = {client: client for client in clients}
     for link in sorted({client.link for client in clients if client.listen}):
@@ -79,9 +81,9 @@ def _own_url(table: LinkTable) -> str:
 
 
 def trusted_relays(plan: LinkPlan) -> set[str]:
-    """Return the relays that our own rules name, or the only one that we use.
+    """Return the relays that this site's rules name, or the only relay if just one is in use.
 
-    Another site could name any in its token.
+    Other relays are not trusted, because a remote site could put any URL in its token.
     """
     own = {link.table.name: _own_url(link.table) for link in plan.links}
     named = set(own.values()) - {""}
@@ -114,7 +116,7 @@ class RelayClient:
         self._on_problem = on_problem
         self._on_admitted = on_admitted
         self._admitting: set[str] = set()
-        #: by caller: the hellos of sites that were admitted, until their ends run
+        #: by caller: the hellos of admitted sites, until their ends start
         self._hellos: dict[str, bytes] = {}
         self._logged: set[str] = set()
         self.problems = {"relay": "", "server": ""}
@@ -137,8 +139,8 @@ class RelayClient:
         if not problem:
             self.scope.clear(subject)
         elif self._plan.theirs is None:
-            # A site that has joined may be offline for as long as the rules say.
-            # One that others join has to be there.
+            # A joining site may be offline for as long as the rules allow, but a site that others join must
+            # be reachable.
             self.scope.report(subject, f"the {subject} of the link {self._plan.link}: {problem}")
 
     async def _connect(self, access: RelayAccess) -> None:
@@ -158,7 +160,7 @@ class RelayClient:
             self._set_problem("server", str(error))
 
     def take_hello(self, card: Card) -> bytes | None:
-        """Remove and return the hello with which a site was just admitted. It need not be repeated then."""
+        """Remove and return the hello of a site that was just admitted, so that it need not send it again."""
         return self._hellos.pop(caller(card), None)
 
     def _on_unknown_site(self, name: str, hello: bytes) -> None:
@@ -184,6 +186,6 @@ class RelayClient:
             self.relay.send(name, application.refuse(error.what))
             if error.what not in self._logged and len(self._logged) < LOGGED_MAX:
                 self._logged.add(error.what)
-                _log.warning("the link %s has refused a site: %s", self._plan.link, error)
+                _log.warning("the link %s rejected a site: %s", self._plan.link, error)
         finally:
             self._admitting.discard(name)

@@ -1,8 +1,8 @@
-"""`RelayConnection`: one connection to a relay, for all links of an inviting end,
-or for the link of a joining one.
+"""One connection to a relay, shared by all links of an inviting end or used by one joining end.
 
-Nothing here is reliable. The line repairs what is lost. The subjects are `mflink.INVITER.a.JOINER` to the
-inviting end, and the same with `b` to the joining one. Both names are hashes of their keys.
+Delivery is unreliable here; `PeerConnection` retransmits what is lost. Messages to the inviting end use the
+subject `mflink.INVITER.a.JOINER`, and messages to the joining end use `b` in place of `a`. Both names are
+hashes of the ends' keys.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ __all__ = ("SUBJECTS_DENIED", "RelayConnection", "caller", "subject_prefix")
 
 #: The largest message of a tunnel.
 MESSAGE_BYTES_MAX: Final = 64 * 1024
-#: Seconds for each step of connecting, and between the pings of an idle connection.
+#: The timeout of each connection step, and the ping interval of an idle connection, in seconds.
 CONNECT_S: Final = 20
 PING_S: Final = 120
-#: If nothing arrives for so many seconds after a message has left, the relay is asked.
-#: It then has so many for any sign of life.
+#: The relay is pinged if nothing arrives for `QUIET_S` after a message was sent. It must then send something
+#: within `ANSWER_S`.
 QUIET_S: Final = 10.0
 ANSWER_S: Final = 30.0
-#: The pause before the next attempt is an eighth of the outage, within these seconds.
+#: The reconnect backoff is an eighth of the outage so far, clamped to this range in seconds.
 RETRY_S_MIN: Final = 0.25
 RETRY_S_MAX: Final = 60.0
 SUBJECTS_DENIED: Final = "its login must be allowed to publish and subscribe to mflink.>"
@@ -49,12 +49,12 @@ def _name(card: Card, size_bytes: int) -> str:
 
 
 def caller(joiner: Card) -> str:
-    """Return the 8 characters by which the relay connection knows a joining end."""
+    """Return the 8-character name of a joining end in the relay's subjects."""
     return _name(joiner, 6)
 
 
 def subject_prefix(inviter: Card) -> str:
-    """Return what all subjects of an inviting end's links begin with."""
+    """Return the prefix of all subjects of an inviting end's links."""
     return f"mflink.{_name(inviter, 9)}"
 
 
@@ -66,9 +66,9 @@ class _End(NamedTuple):
 class RelayConnection:
     """Carries the messages of the ends that are attached to it.
 
-    :param joiner: the card of this end if it has joined; None at the inviting end
-    :param on_problem: gets the problem of the connection; an empty one clears it
-    :param stranger: gets the `caller` and the message of a joining end for which none is attached
+    :param joiner: this end's card if it is the joining end, or None at the inviting end
+    :param on_problem: is called with the connection's problem, or with an empty string to clear it
+    :param stranger: is called with the `caller` name and the message of a joining end that is not attached
     """
 
     def __init__(
@@ -89,9 +89,9 @@ class RelayConnection:
         self._ends: dict[str, _End] = {}
         self._connection: NatsConnection | None = None
         self._lost = asyncio.Event()
-        #: why the connection has ended
+        #: why the connection was closed
         self._problem = _LOST
-        #: set when a message has left, and cleared when one arrives
+        #: set when a message is sent, and cleared when one arrives
         self._unanswered = False
         self._arrivals = 0
 
@@ -105,20 +105,22 @@ class RelayConnection:
         """
         name = caller(joiner)
         if name in self._ends:
-            raise ConfigError("two links have the same key at their joining end", fix="join anew", item=name)
+            raise ConfigError(
+                "two links have the same key at their joining end", fix="join the link again", item=name
+            )
         self._ends[name] = _End(take, wake)
         scope.defer(lambda: self._ends.pop(name, None))
         return name
 
     @property
     def online(self) -> bool:
-        """Whether it takes messages now."""
+        """Whether messages can be sent now."""
         return self._connection is not None and self._connection.connected
 
     def send(self, name: str, message: bytes) -> None:
-        """Send a message to the other end of a link.
+        """Send a message to the peer of a link.
 
-        It is dropped unless `online`, and while the socket is congested.
+        The message is dropped if the connection is not `online` or the socket is congested.
         """
         connection = self._connection
         if connection is not None and connection.client.unsent_bytes() < UNSENT_BYTES:
@@ -144,7 +146,7 @@ class RelayConnection:
     async def _connect_once(
         self, urls: tuple[str, ...], access: RelayAccess, working: Callable[[], None]
     ) -> bool:
-        """Use one connection until it fails, and note why. Return whether it has worked."""
+        """Use one connection until it fails, and report why. Return whether it was ever usable."""
         connection = NatsConnection(
             urls,
             access.login_for(urls),
@@ -160,11 +162,10 @@ class RelayConnection:
         self._problem = _LOST
         try:
             await connection.connect()
-            # An inviting end may have nothing to send for days.
-            # This shows at once whether it would be allowed to.
+            # An inviting end may have nothing to send for days, so check its publish permission right away.
             connection.client.send(f"{self._theirs}probe", b"", "", None)
             if connection.client.max_payload < MESSAGE_BYTES_MAX:
-                self._on_problem("it refuses large messages; set its max_payload to 64KB or more")
+                self._on_problem("it rejects large messages; set its max_payload to 64KB or more")
             elif (
                 await connection.subscribe(self._ours, self._on_message, CONNECT_S) is None
                 or self._lost.is_set()
@@ -181,7 +182,7 @@ class RelayConnection:
         except (ConfigError, TransportTimeout) as error:
             is_tls = error.fields.get("item") == "tls"
             self._on_problem(
-                f"{error.what}; a private CA goes into MESHFOLD_RELAY_CA" if is_tls else str(error)
+                f"{error.what}; for a private CA, set MESHFOLD_RELAY_CA" if is_tls else str(error)
             )
         finally:
             self._use(None)
@@ -195,9 +196,9 @@ class RelayConnection:
                 end.wake()
 
     async def _watch(self, connection: NatsConnection) -> None:
-        """Return when the connection is lost.
+        """Wait until the connection is lost.
 
-        Any message proves it alive, however long a ping waits behind other bytes.
+        Any incoming message proves that it is alive, even while a ping is queued behind other data.
         """
         while connection.connected and not self._lost.is_set():
             arrivals = self._arrivals
@@ -213,7 +214,7 @@ class RelayConnection:
 
     def _on_event(self, kind: str, _: str) -> None:
         if kind == "permission":
-            # With other rights at the relay, the next connection will work.
+            # Reconnect, because new permissions at the relay apply only to a new connection.
             self._problem = SUBJECTS_DENIED
             self._lost.set()
 

@@ -1,4 +1,4 @@
-"""The state of a link, from its folder. The link may be running or not."""
+"""Reports and verifies the state of a link from its folder, whether the link is running or not."""
 
 from __future__ import annotations
 
@@ -32,27 +32,27 @@ from meshfold_security.tunnel import check_statement, link_id
 
 __all__ = ("ChannelVerdict", "LinkVerdict", "describe", "status", "verify")
 
-#: Ranges of differing events that are listed for one route.
+#: The maximum ranges of differing events that are listed per route.
 RANGES_MAX: Final = 100
 
 Result = Literal["equal", "lagging", "shortened", "gaps", "differs"]
 
 
 class Digest(Record, frozen=True):
-    """How many events an end has of a route, and their hash in hex."""
+    """The number of events that an end holds for a route, and their hash in hex."""
 
     events: int
     digest: str
 
 
 class SignedDigest(Digest, frozen=True):
-    """What the other end has signed, and when that arrived; 0 if nothing did."""
+    """The digest that the peer signed, and when it arrived. The time is 0 if none has arrived."""
 
     received_ms: int
 
 
 class ReportedGap(Record, frozen=True):
-    """Events that the sender gave up, with its signed statement in hex."""
+    """Events that the sender discarded, with its signed statement in hex."""
 
     events: int
     statement: str
@@ -75,8 +75,8 @@ class ChannelVerdict(Record, frozen=True, kw_only=True):
     metadata: bool
     direction: Literal["in", "out"]
     result: Result
-    #: the events that were published at the sending site,
-    #: and those that could be read at the receiving one until `retention` ends
+    #: the events that were published at the sending site, and those that the receiving site can read until
+    #: `retention` ends
     published: int
     readable: int
     ours: Digest
@@ -87,9 +87,9 @@ class ChannelVerdict(Record, frozen=True, kw_only=True):
 
 
 class LinkVerdict(Record, frozen=True):
-    """What `meshfold link verify` shows for one link.
+    """The result of `meshfold link verify` for one link.
 
-    It is `equal` if it has routes, all of them are, and there is no doubt.
+    `equal` is true if the link has routes, all of them are equal, and `doubts` is empty.
     """
 
     site: str
@@ -168,7 +168,7 @@ def _progress(site: str, journal: LinkJournal, channel: Channel) -> ChannelRow:
     else:
         goal = channel.theirs
         reached = channel.head
-    # These figures depend on what the other site claims.
+    # Clamp these metrics, because they depend on what the remote site claims.
     return ChannelRow(
         route=Address.parse(address_of(channel.route)).short,
         metadata=channel.route.endswith(METADATA),
@@ -186,9 +186,10 @@ def _progress(site: str, journal: LinkJournal, channel: Channel) -> ChannelRow:
 
 
 def verify(folder: LinkFolder) -> LinkVerdict:
-    """Compare what was published with what the receiving site has stored. Raises as `status`.
+    """Compare what was published with what the receiving site has stored.
 
-    The journal's frames are hashed again, and compared with the last statements that the other site signed.
+    The journal's frames are hashed again, and compared with the last statements that the remote site signed.
+    Raises the same errors as `status`.
     """
     settings = folder.read()
     with open_journal(folder.journal) as journal:
@@ -201,8 +202,8 @@ def verify(folder: LinkFolder) -> LinkVerdict:
 
 def _doubts(totals: LinkTotals, *, runs: bool) -> list[str]:
     if not runs:
-        return ["this end does not run"]
-    doubts = ["the other end does not answer"] if totals.offline else []
+        return ["this end is not running"]
+    doubts = ["the other end is not responding"] if totals.offline else []
     doubts += ["the other end has a backlog"] if totals.sender_lagging else []
     doubts += [f"{subject}: {text}" for subject, text in totals.problems.items()]
     return doubts + [

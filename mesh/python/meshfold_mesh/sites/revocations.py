@@ -1,9 +1,8 @@
-"""`CrossingRevocations`: tells the other site which producers this one has revoked, and this site's voters
-what the other one has.
+"""Propagates the revocation of producers across a link, in both directions.
 
-What a producer has stored while it was entitled must stay readable. So the statement follows those events: it
-leaves when the other end has confirmed them, and reaches the voters there when they are in the mirror.
-Whatever comes later in that producer's name is refused.
+Events that a producer stored while it was authorised must remain readable, so a revocation follows those
+events. It is sent once the peer has confirmed them, and is passed to the remote voters once they are in the
+mirror. Any later event from that producer is rejected.
 """
 
 from __future__ import annotations
@@ -32,10 +31,11 @@ from meshfold_security.revocations import Revocations
 __all__ = ("CrossingRevocations",)
 
 _REVOKED: Final = SiteCall("revoked", SignedRevocations, Empty)
-#: Seconds between two looks whether the policy has changed, and at channels that are not through yet.
+#: The polling intervals in seconds: for policy changes, and for channels that have not caught up yet.
 LOOK_S: Final = 5.0
 WAIT_S: Final = 0.5
-#: Seconds that the other site has to store the earlier events and to tell its voters. Then it is asked again.
+#: The timeout in seconds for the remote site to store the earlier events and notify its voters. The request
+#: is then retried.
 TELL_S: Final = 300.0
 
 
@@ -46,13 +46,13 @@ class CrossingRevocations:
         self._parts = parts
 
     def serve(self, link: SiteLink) -> None:
-        """Send and take the revocations of a link while it runs."""
+        """Send and receive the revocations of a link while it runs."""
         link.exchange.serve(_REVOKED, partial(self._take, link))
         if link.settings.rules.routes:
             link.scope.spawn("telling revocations", self._report_forever(link))
 
     async def _report_forever(self, link: SiteLink) -> None:
-        # After a new conversation the other site may have been restored from a backup.
+        # Send again in each new conversation, because the remote site may have been restored from a backup.
         checked = (-1, -1)
         told: object = None
         while True:
@@ -96,7 +96,7 @@ def _has_sent(channel: Channel, bundles: int) -> bool:
 
 
 def _has_collected(link: SiteLink, route: str, since_s: float) -> bool:
-    """Whether the channel of a route has all that was stored at a time."""
+    """Return whether a route's channel contains everything that was stored at `since_s`."""
     exporter = link.exporters.get(route)
     return exporter is not None and exporter.caught_up_s > since_s
 

@@ -1,6 +1,6 @@
-"""Notes: what the two ends say to each other besides events, such as queries and calls.
+"""RPC messages: everything that the two ends exchange besides events, such as queries and calls.
 
-They are not saved.
+They are not persisted.
 """
 
 from __future__ import annotations
@@ -14,36 +14,36 @@ from meshfold_mesh.sites.messages import RpcFragment
 __all__ = ("RPC_BYTES_MAX", "RpcMessage", "RpcQueue", "RpcReassembler")
 
 RPC_BYTES_MAX: Final = 4 * 1024 * 1024
-#: Notes, and their bytes, that wait in one queue.
+#: The maximum RPC messages in one queue, and their total size.
 QUEUED_MAX: Final = 1024
 QUEUED_BYTES_MAX: Final = 2 * RPC_BYTES_MAX
 
 
 class RpcMessage(NamedTuple):
-    """A message for the part of the other end that knows its kind."""
+    """A request or a response. `kind` selects its handler at the peer."""
 
     kind: str
     body: bytes
-    #: on the monotonic clock of the receiving end: not after the sender's deadline
+    #: on the receiver's monotonic clock, and never later than the sender's deadline
     deadline_ms: int | None
 
 
 class RpcQueue:
-    """The notes of one urgency that wait for the line."""
+    """The RPC messages of one urgency that wait to be sent."""
 
     def __init__(self, *, urgent: bool) -> None:
         self._urgent = urgent
-        #: each with the time of this end's clock after which it is not begun
+        #: each with the local time after which it is dropped if sending has not started
         self._rpcs: deque[tuple[RpcMessage, int | None]] = deque()
         self._size_bytes = 0
-        #: bytes of the first one that were sent
+        #: the bytes of the first message that were already sent
         self._offset = 0
 
     def __len__(self) -> int:
         return len(self._rpcs)
 
     def add(self, rpc: RpcMessage, until_ms: int | None) -> bool:
-        """Queue a note. Return False if it is too large, or the queue is full."""
+        """Queue a message. Return False if it is too large or the queue is full."""
         size_bytes = len(rpc.body)
         room_bytes = min(RPC_BYTES_MAX, QUEUED_BYTES_MAX - self._size_bytes)
         fits = size_bytes <= room_bytes and len(self._rpcs) < QUEUED_MAX
@@ -53,7 +53,7 @@ class RpcQueue:
         return fits
 
     def drop_late(self, now_ms: int) -> int:
-        """Drop the notes at the front whose deadline has passed, and return their number."""
+        """Drop the expired messages at the front of the queue, and return how many were dropped."""
         dropped = 0
         while self._rpcs and not self._offset:
             until_ms = self._rpcs[0][1]
@@ -81,13 +81,13 @@ class RpcQueue:
 
 
 class RpcReassembler:
-    """The fragments that have arrived of one note of each urgency."""
+    """Reassembles incoming RPC messages from fragments, one message per urgency at a time."""
 
     def __init__(self) -> None:
         self._bodies = {True: bytearray(), False: bytearray()}
 
     def take(self, fragment: RpcFragment, now_ms: int) -> RpcMessage | None:
-        """Return the note that a fragment completes.
+        """Return the message that `fragment` completes, if any.
 
         :raises FrameRejected: with reason `limit` if it is too large, and `time` if it is too late
         """
@@ -98,7 +98,7 @@ class RpcReassembler:
             return None
         self._bodies[fragment.urgent] = bytearray()
         if len(body) > RPC_BYTES_MAX:
-            raise FrameRejected("limit", "a note that is too large")
+            raise FrameRejected("limit", "an RPC message that is too large")
         if fragment.deadline_ms is not None and now_ms >= fragment.deadline_ms:
-            raise FrameRejected("time", "a note after its deadline")
+            raise FrameRejected("time", "an RPC message after its deadline")
         return RpcMessage(fragment.kind, bytes(body), fragment.deadline_ms)

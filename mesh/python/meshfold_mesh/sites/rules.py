@@ -1,4 +1,4 @@
-"""`LinkRules`: what one site lets leave and enter over a link, and how much."""
+"""The rules of one end of a link: which routes it sends and accepts, and within which limits."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ def covered(patterns: Iterable[str], address: str) -> bool:
 
 
 class Budget(msgspec.Struct, frozen=True):
-    """Bytes that a site sends in each period.
+    """The bytes that a site may send in each period.
 
-    Periods are counted from 1970, so a day begins at midnight UTC.
+    Periods are counted from the Unix epoch, so a day begins at midnight UTC.
     """
 
     size_bytes: Annotated[int, msgspec.Meta(ge=1)]
@@ -41,25 +41,25 @@ class LinkRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     :raises ConfigError: if a pattern or a number is invalid
     """
 
-    #: the durable routes that leave
+    #: the durable routes to send
     routes: tuple[str, ...] = ()
-    #: the routes that may enter
+    #: the routes to accept
     accept: tuple[str, ...] = (">",)
-    #: the routes that are sent first, in this order.
-    #: This and the budget also hold for the other end, unless that has its own
+    #: the routes that are sent first, in this order. The priority and the budget also apply to the peer,
+    #: unless it sets its own
     priority: tuple[str, ...] = ()
     budget: Budget | None = None
-    #: how long events wait for the other site, and how long arrived ones are kept
+    #: how long events wait for the remote site, and how long received events are retained
     retention_s: float = 30 * 86_400
-    #: the space of each route in the journal, and of each arriving route at the broker
+    #: the size limit of each route in the journal, and of each incoming route at the broker
     retention_bytes: int = SIZE_BYTES
     #: the time between two statements
     interval_s: float = 1.0
     #: the routes whose newest events are sent first, and those whose metadata is sent ahead of the payloads
     newest_first: tuple[str, ...] = ()
     metadata_first: tuple[str, ...] = ()
-    #: whether the end is granted no key of the routes that leave.
-    #: Otherwise it may read their metadata, for `why` and traces
+    #: whether the end gets no keys for the routes that it sends. Otherwise it may read their metadata, for
+    #: `why` and traces
     blind: bool = False
 
     def __post_init__(self) -> None:
@@ -71,10 +71,12 @@ class LinkRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 raise ConfigError(f"{pattern!r} is not a pattern", fix=fix, item=pattern) from None
         if not (0 < self.retention_s <= 1e10 and SIZE_BYTES_MIN <= self.retention_bytes <= 2**50):
             raise ConfigError(
-                "a link keeps events for some time, and at least 1MiB of them", item="retention"
+                "a link's retention must be a positive time and at least 1MiB", item="retention"
             )
         if not INTERVAL_S_MIN <= self.interval_s <= INTERVAL_S_MAX:
-            raise ConfigError(f"the interval is from {INTERVAL_S_MIN} to {INTERVAL_S_MAX} s", item="interval")
+            raise ConfigError(
+                f"the interval must be from {INTERVAL_S_MIN} to {INTERVAL_S_MAX} s", item="interval"
+            )
         if self.budget is not None and min(self.budget.size_bytes, self.budget.period_s) < 1:
             raise ConfigError("a budget needs a size and a period above 0", item="budget")
 
@@ -84,9 +86,9 @@ class LinkRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return int(self.interval_s * 1000)
 
     def rank(self, channel: str) -> int | None:
-        """Return the place of a channel's route in `priority`, or `ORDINARY`.
+        """Return the index of a channel's route in `priority`, or `ORDINARY` if it is not listed.
 
-        None if no route has priority.
+        Return None if no route has priority.
         """
         places = (
             place

@@ -1,4 +1,4 @@
-"""`RunningEnd`: an endpoint on a relay connection, with its timers. It knows nothing of a mesh."""
+"""Runs an `Endpoint` on a relay connection, and drives its timers. It does not depend on a mesh."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ from meshfold_security.tunnel import Tunnel
 
 __all__ = ("RunningEnd",)
 
-#: Bytes that wait for the endpoint, each message counted with 1 KiB more.
-#: What is dropped beyond that is repaired.
+#: The maximum bytes that wait for the endpoint, counting 1 KiB of overhead per message. Messages beyond that
+#: are dropped, and the peer retransmits them.
 INBOX_BYTES_MAX: Final = 4 * WINDOW_BYTES_MAX
-#: Seconds between two commits, at least.
+#: The minimum seconds between commits.
 STEP_S: Final = 0.01
 
 
 class RunningEnd:
-    """Runs one end until its scope closes. An error of the journal fails the scope.
+    """Runs one end until its scope closes. A journal error fails the scope.
 
-    :param may_leave: `refusal` and `quota_bytes`, as in `Endpoint`
-    :param on_rpc: gets each note of the other end
+    :param may_leave: see `Endpoint`, also for `refusal` and `quota_bytes`
+    :param on_rpc: is called with each RPC message from the peer
     :param on_step: is called after each commit of the journal
     """
 
@@ -75,7 +75,7 @@ class RunningEnd:
 
     @property
     def present(self) -> bool:
-        """Whether the other end answers."""
+        """Whether the peer is responding."""
         return self._endpoint.present(self._now())
 
     @property
@@ -84,21 +84,21 @@ class RunningEnd:
         return self._endpoint.conversations
 
     def wake(self) -> None:
-        """Take a step soon.
+        """Schedule a step.
 
         Call it when a channel has grown, a bundle was stored, or a problem has changed.
         """
         self._woken.set()
 
     def post(self, kind: str, body: bytes, *, within_ms: int | None = None, urgent: bool = True) -> bool:
-        """Send a note. See `Endpoint.post`."""
+        """Send an RPC message. See `Endpoint.post`."""
         posted = self._endpoint.post(kind, body, self._now(), within_ms=within_ms, urgent=urgent)
         if posted:
             self.wake()
         return posted
 
     def take(self, message: bytes) -> None:
-        """Take a message from the relay."""
+        """Accept a message from the relay."""
         self._inbox_bytes += len(message) + 1024
         if self._inbox_bytes <= INBOX_BYTES_MAX:
             self._inbox.append(message)

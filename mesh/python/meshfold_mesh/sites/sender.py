@@ -1,7 +1,7 @@
-"""`ChannelSender`: decides which fragment of an outgoing channel is sent next, and when an offer is due.
+"""Decides which fragment of an outgoing channel is sent next, and when an offer is due.
 
-The line delivers fragments and offers in order. So a bundle that the receipt of a later offer lacks was not
-taken, and is sent again.
+The connection delivers fragments and offers in order. If the receipt for a later offer does not list a
+bundle, the receiver therefore did not accept it, and it is sent again.
 """
 
 from __future__ import annotations
@@ -32,20 +32,21 @@ from meshfold_mesh.sites.rules import LinkRules, covered
 
 __all__ = ("WAITING_INTERVALS", "ChannelSender")
 
-#: Intervals between the offers of a channel that waits, is refused, or has only a trickle of events.
+#: The intervals between offers for a channel that is waiting, is rejected, or has only a trickle of events.
 WAITING_INTERVALS: Final = 10
-#: Intervals without a bundle after which a channel asks for its receipt.
+#: The intervals without a new bundle after which a channel requests a receipt.
 QUIET_INTERVALS: Final = 2
-#: Bytes of frames that are worth an offer in each interval.
+#: The frame bytes that justify one offer per interval.
 OFFER_BYTES: Final = 32 * 1024
-#: Gaps that newest first leaves behind. With so many it fills the last one before it goes on.
+#: The maximum gaps that `newest_first` leaves. At this limit, the sender fills the last gap before it
+#: continues.
 GAPS_MAX: Final = 64
-#: A channel keeps its turn while its bundle lacks no more than this.
+#: A channel keeps its turn while at most this many bytes of its bundle remain.
 REST_BYTES_MAX: Final = 4096
 
 
 class _Flight(NamedTuple):
-    #: of the last offer before its last fragment
+    #: the serial of the last offer before the bundle's last fragment
     serial: int
     size_bytes: int
 
@@ -76,7 +77,7 @@ class _Offers:
 
 
 class ChannelSender:
-    """One outgoing channel, for as long as neither end restarts."""
+    """Sends one outgoing channel, until either end restarts."""
 
     def __init__(
         self, journal: LinkJournal, channel: Channel, rules: LinkRules, new_id: Callable[[], bytes]
@@ -85,23 +86,23 @@ class ChannelSender:
         self.channel = channel
         self._new_id = new_id
         self._interval_ms = rules.interval_ms
-        #: whether the receiver has said where to go on
+        #: whether the receiver has reported where to resume
         self._open = False
         self._offers = _Offers()
-        #: the priority of this end, or else that of the other
+        #: this end's priority for the route, or else the peer's
         self.rank = self._own_rank = rules.rank(channel.route)
         # The values of `latest` depend on their order. The exporter skips replaced ones instead.
         self._newest_first = covered(rules.newest_first, address_of(channel.route)) and not channel.latest
         self._receiver_full = False
         #: the bundles of the run that is being sent
         self._run = range(0)
-        #: the numbers that the receiver has or that are on their way, from 0
+        #: the bundle numbers that the receiver has or that are in flight, starting at 0
         self._passed = SequenceRanges()
         self._vouchers: deque[bytes] = deque(maxlen=VOUCHERS_MAX)
         self._flights: dict[int, _Flight] = {}
         self._lost: list[int] = []
         self._leaving: _OutgoingBundle | None = None
-        #: what the receiver had of a bundle when it opened the channel
+        #: the partial bundle that the receiver held when it opened the channel
         self._begun = PartialBundle()
 
     @property
@@ -116,12 +117,12 @@ class ChannelSender:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the receiver has everything, and knows that."""
+        """Whether the receiver has everything, and has been offered the current state."""
         return self._open and self.channel.theirs == self.channel.head and not self._has_news
 
     @property
     def needs_receipt(self) -> bool:
-        """Whether events wait for the answer to the next offer."""
+        """Whether events are waiting for the receipt of the next offer."""
         channel = self.channel
         return (
             self._offers.bundles > 0 if self._open else channel.theirs != channel.head and not channel.refused
@@ -129,9 +130,9 @@ class ChannelSender:
 
     @property
     def keeps_turn(self) -> bool:
-        """Whether little is left of a bundle.
+        """Whether the current bundle is almost sent.
 
-        If many channels took turns with such rests, all would arrive as late as the last.
+        If many channels took turns on such remainders, every bundle would arrive as late as the last one.
         """
         leaving = self._leaving
         return leaving is not None and len(leaving.data) - leaving.offset <= REST_BYTES_MAX
@@ -139,7 +140,7 @@ class ChannelSender:
     def is_offer_due(self, mono_ms: int) -> bool:
         """Return whether to send an offer.
 
-        A statement costs as much as two small events, so a trickle gets few.
+        A statement costs as much as two small events, so a slow channel sends few offers.
         """
         offers = self._offers
         if offers.last_ms is None:
@@ -157,7 +158,7 @@ class ChannelSender:
         if not self._open:
             return intervals >= (WAITING_INTERVALS if self.channel.refused else 1)
         if self.channel.backlog:
-            # A bundle that is about to leave brings its own offer.
+            # A bundle that is about to be sent will trigger an offer anyway.
             is_waiting = self._journal.lag_ms(self.channel) >= self._interval_ms
             return self._has_news and is_waiting and intervals >= WAITING_INTERVALS
         return self._has_news and intervals >= 1
@@ -182,7 +183,7 @@ class ChannelSender:
         return offer
 
     def take(self, receipt: ChannelReceipt, statement: bytes, wall_ms: int) -> None:
-        """Take the answer to an offer."""
+        """Handle the receipt for an offer."""
         channel = self.channel
         head = receipt.head
         if not self._offers.answered < receipt.serial <= self._offers.serial:
@@ -231,9 +232,7 @@ class ChannelSender:
         self._vouchers.clear()
 
     def _reset(self) -> None:
-        """Begin another chain with the bundles that are here:
-        one of the journals was rolled back or damaged.
-        """
+        """Start a new hash chain from the local bundles, because a journal was rolled back or damaged."""
         channel = self.channel
         channel.id = self._new_id()
         channel.statement = Statement(at_ms=channel.statement.at_ms)
@@ -244,7 +243,7 @@ class ChannelSender:
         self.pause()
 
     def next(self, room_bytes: int, mono_ms: int) -> BundleFragment | None:
-        """Return the next fragment, with at most so many bytes; None if there is none now."""
+        """Return the next fragment of at most `room_bytes`, or None if there is nothing to send now."""
         if self._leaving is None and (number := self._next_number()) is not None:
             self._leaving = self._begin(number)
         leaving = self._leaving
@@ -282,7 +281,7 @@ class ChannelSender:
         return number if channel.floor.bundles < number <= channel.head.bundles else None
 
     def _resumed(self) -> int:
-        """Return the bundle that was begun if it can go first. Newest first keeps the order within a run."""
+        """Return the partly sent bundle if it can go first. `newest_first` keeps the order within a run."""
         number = self._begun.number
         if self._newest_first and self.channel.floor.bundles < number <= self.channel.head.bundles:
             run = self._journal.run_of(self.channel, number)
@@ -299,7 +298,8 @@ class ChannelSender:
         voucher = bundle.voucher
         if (short := short_voucher(voucher)) not in self._vouchers:
             self._vouchers.append(short)
-        # A lost bundle is sent complete, because the missing voucher may be why it was not taken.
+        # Resend a lost bundle with its full voucher, because an unknown voucher may be why it was not
+        # accepted.
         elif number not in self._flights:
             voucher = short
         data = bundle.frames + voucher
@@ -327,9 +327,9 @@ class ChannelSender:
             self._journal.totals.frame_bytes += frames_bytes
 
     def _newest(self) -> int | None:
-        """Return the next bundle of the newest complete run that is not sent.
+        """Return the next bundle of the newest complete run that has not been sent.
 
-        A run that was begun is finished first.
+        A run that is partly sent is finished first.
         """
         channel = self.channel
         passed = self._passed

@@ -1,7 +1,7 @@
-"""`LinkServer`: runs all links of a mesh in one node, while that node leads the election `links`.
+"""Runs all links of a mesh on the node that leads the election `links`.
 
-Another node whose name begins with `link-` is a standby. A node without one goes on while the voters are
-away, because nobody can take its place, and the other sites should hear what is wrong here.
+Any other node whose name begins with `link-` is a standby. A leader without a standby keeps running while the
+voters are unavailable, because no node can replace it, and the other sites should learn what is wrong here.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from meshfold_security import Identity
 
 __all__ = ("run_links",)
 
-#: Seconds after which a standby takes over from a node that has died.
+#: The seconds after which a standby takes over from a failed node.
 LEASE_S: Final = 10.0
-#: Seconds between two questions whether the plan has changed.
+#: The seconds between polls for a changed plan.
 PLAN_S: Final = 1.0
 NO_PLAN: Final = LinkPlan("", has_standby=True)
 
@@ -56,7 +56,7 @@ async def run_links(parts: LinkParts, node: LinkNode, access: RelayAccess | None
 
 
 class LinkServer:
-    """Runs until its scope closes."""
+    """Runs the links until its scope closes."""
 
     def __init__(self, parts: LinkParts, node: LinkNode, scope: Scope, access: RelayAccess) -> None:
         self._parts = parts
@@ -67,7 +67,7 @@ class LinkServer:
         self._ask_now = asyncio.Event()
         self._ask_now.set()
         self._changed = asyncio.Event()
-        # The lease is given back when the links have stopped.
+        # Deferred first, so that the lease is released only after the links have stopped.
         scope.defer(self._resign)
         self._fleet = LinkFleet(parts, scope.child("fleet"), access, self._on_start, self._ask_now.set)
         links = self._fleet.links
@@ -78,7 +78,13 @@ class LinkServer:
         parts.responder.serve(LINK_SHOW, self._show)
         parts.show_links(self._summaries)
         scope.spawn("following the plan", self._follow())
-        scope.every("asking for the plan", 0, self._ask_for_plan, problem="the links wait", quiet=TRANSIENT)
+        scope.every(
+            "asking for the plan",
+            0,
+            self._ask_for_plan,
+            problem="the links are waiting for their plan",
+            quiet=TRANSIENT,
+        )
         scope.every("leading", RETRY_S / 4, self._lead, problem="this node cannot run the links")
 
     def _on_start(self, link: SiteLink) -> None:

@@ -1,8 +1,8 @@
-"""The two directions of a stream: segments that arrive once and in order,
-over a path that loses and reorders packets.
+"""The two directions of a reliable stream over a path that loses and reorders packets.
 
-No timer repeats a segment. It counts as lost when the other end has seen a later packet without having it.
-So a path that is only slow, or down, causes no repairs.
+Segments are delivered exactly once and in order. There is no retransmission timer: a segment counts as lost
+only when the peer acknowledges a later packet without it. A path that is merely slow or down therefore causes
+no retransmissions.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from meshfold_mesh.sites.window import WINDOW_BYTES_MAX, LinkCongestionWindow
 
 __all__ = ("InboundStream", "OutboundStream")
 
-#: Segments are acknowledged at once from so many bytes on, and otherwise after this time.
+#: Segments are acknowledged immediately once this many bytes have arrived, and otherwise after this delay.
 ACKNOWLEDGE_BYTES: Final = 1024
 ACKNOWLEDGE_MS: Final = 2500
-#: Bytes of segments that wait for a missing one.
+#: The maximum bytes of out-of-order segments that are buffered.
 HELD_BYTES_MAX: Final = 2 * WINDOW_BYTES_MAX
-#: The windows that may be on their way when an urgent segment is sent.
+#: The multiple of the window that may be in flight when an urgent segment is sent.
 URGENT_WINDOW: Final = 1.5
 BODY_BYTES_MAX: Final = 64 * 1024
-#: Deflate without a header, which remembers 8 KiB.
-#: Each flush ends with the same four bytes, which are not sent (as in RFC 7692).
+#: Raw deflate with an 8 KiB window. Each flush ends with the same four bytes, which are not sent (as in RFC
+#: 7692).
 _DEFLATE_BITS: Final = -13
 _FLUSH_END: Final = b"\0\0\xff\xff"
 
@@ -35,7 +35,7 @@ _FLUSH_END: Final = b"\0\0\xff\xff"
 @dataclass(slots=True)
 class _Flight:
     segment: Segment
-    #: the counter of the last packet that had it, and when that was sent
+    #: the counter of the last packet that carried the segment, and when it was sent
     packet: int
     sent_ms: int
     alone: bool
@@ -63,7 +63,7 @@ class OutboundStream:
         return span < SPAN_MAX and self._flight_bytes < window_bytes
 
     def new_segment(self, body: bytes, *, deflate: bool) -> Segment:
-        """Return the next segment. With `deflate` it is shortened by what earlier such segments had."""
+        """Return the next segment. With `deflate`, it is compressed in the context of earlier segments."""
         if deflate:
             body = self._deflater.compress(body) + self._deflater.flush(zlib.Z_SYNC_FLUSH)
             body = body.removesuffix(_FLUSH_END)
@@ -71,7 +71,7 @@ class OutboundStream:
         return Segment(self._next - 1, deflate, body)
 
     def sent(self, segment: Segment, packet: int, now_ms: int) -> None:
-        """Record that a new or a lost segment has left in the packet with this counter."""
+        """Record that a new or lost segment was sent in the packet with this counter."""
         alone = not self._flights
         if segment.number not in self._flights:
             self._flight_bytes += len(segment.body)
@@ -86,7 +86,7 @@ class OutboundStream:
         return min((flight.sent_ms for flight in self._flights.values() if not flight.lost), default=None)
 
     def take(self, acknowledgement: Acknowledgement, now_ms: int) -> None:
-        """Forget the segments that have arrived, and find those that are lost."""
+        """Discard the acknowledged segments, and detect the lost ones."""
         seen, missing, bits = acknowledgement
         held = int.from_bytes(bits, "little")
         delivered_bytes = 0
@@ -121,9 +121,9 @@ class InboundStream:
         self._seen = max(self._seen, packet)
 
     def take(self, segment: Segment, now_ms: int) -> None:
-        """Take a segment.
+        """Accept a segment.
 
-        One that does not fit is dropped: no acknowledgement names it, so it comes again.
+        A segment that does not fit is dropped. It is not acknowledged, so the peer retransmits it.
         """
         ahead = segment.number - self._missing
         self._unacknowledged_bytes += len(segment.body)
@@ -144,14 +144,14 @@ class InboundStream:
             yield segment
 
     def body_of(self, segment: Segment) -> bytes:
-        """Return what was given to `new_segment`.
+        """Return the body that was passed to `new_segment`.
 
-        :raises FrameRejected: with reason `decode` or `limit` if the other end has not kept to the protocol
+        :raises FrameRejected: with reason `decode` or `limit` if the peer violates the protocol
         """
         if not segment.deflated:
             return segment.body
         if self._inflater.eof:
-            raise FrameRejected("decode", "a segment behind the end of the stream")
+            raise FrameRejected("decode", "a segment after the end of the stream")
         try:
             body = self._inflater.decompress(segment.body + _FLUSH_END, BODY_BYTES_MAX)
         except zlib.error as error:
@@ -161,7 +161,7 @@ class InboundStream:
         return body
 
     def acknowledge(self) -> Acknowledgement:
-        """Return the acknowledgement for a packet that leaves now."""
+        """Return the acknowledgement for a packet that is sent now."""
         self._unacknowledged_bytes = 0
         self.due_ms = None
         held = sum(1 << (number - self._missing - 1) for number in self._held)

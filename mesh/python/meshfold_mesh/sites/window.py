@@ -1,7 +1,7 @@
-"""`LinkCongestionWindow`: how many bytes may be on their way, from what the line has delivered lately.
+"""Congestion control: limits the bytes in flight based on the recent delivery rate.
 
-It is what was acknowledged during one round trip and a little more. So it grows while the line has room, and
-on a full line only that little more waits in the queues of the path, ahead of the next urgent message.
+The window is the number of bytes acknowledged during one round trip plus a small margin. It grows while the
+path has spare capacity. On a saturated path, only the margin is queued ahead of the next urgent message.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ __all__ = ("WINDOW_BYTES_MAX", "LinkCongestionWindow")
 
 WINDOW_BYTES_MIN: Final = 8 * 1024
 WINDOW_BYTES_MAX: Final = 2 * 1024 * 1024
-#: A segment is a quarter of the window, and at most so large.
+#: A segment is a quarter of the window, up to this size.
 SEGMENT_BYTES_MAX: Final = 32 * 1024
-#: The time that bytes may wait in the queues of the path, or a quarter of a round trip if that is more.
+#: The target queueing delay, or a quarter of the round trip if that is longer.
 QUEUE_MS: Final = 250
 #: Assumed until a round trip is measured.
 FIRST_ROUND_TRIP_MS: Final = 1000
 
 
 class LinkCongestionWindow:
-    """The rate and the round trip of one direction. Times are those of a monotonic clock."""
+    """The delivery rate and round-trip time of one direction. All times are monotonic."""
 
     def __init__(self) -> None:
         self._round_trip_ms: int | None = None
@@ -32,13 +32,13 @@ class LinkCongestionWindow:
 
     @property
     def round_trip_ms(self) -> int:
-        """The time until a segment is acknowledged, if it waits in no queue."""
+        """The round-trip time without queueing delay."""
         return FIRST_ROUND_TRIP_MS if self._round_trip_ms is None else self._round_trip_ms
 
     def measured(self, round_trip_ms: int, *, alone: bool) -> None:
-        """Take the round trip of a segment.
+        """Record the round-trip time of a segment.
 
-        Only one that was alone on the line can show that the path has become longer.
+        Only a segment that was alone in flight can show that the path has become longer.
         """
         known_ms = self._round_trip_ms
         if known_ms is not None:
@@ -46,7 +46,7 @@ class LinkCongestionWindow:
         self._round_trip_ms = round_trip_ms
 
     def delivered(self, size_bytes: int, now_ms: int) -> None:
-        """Record that so many bytes were acknowledged."""
+        """Record that `size_bytes` were acknowledged."""
         self._delivered.append((now_ms, size_bytes))
         self._delivered_bytes += size_bytes
         self._forget(now_ms)

@@ -1,4 +1,4 @@
-"""Telemetry of a node: spans of sampled events over OTLP, metrics and health over HTTP."""
+"""The telemetry of a node: spans of sampled events over OTLP, and metrics and health checks over HTTP."""
 
 from meshfold_mesh.telemetry.otlp import require_exporter
 from meshfold_mesh.telemetry.recorder import Recorder

@@ -1,10 +1,10 @@
-"""The spans around the application's own code: handlers, served functions and calls.
+"""Spans around application code: handlers, served functions and calls.
 
-If the application has set up OpenTelemetry, its tracer makes them. Otherwise the node's recorder does, if
-that is on. Either way the span is the active one in its block, so that `publish`, `call` and the
-application's own spans continue its trace.
+If the application has configured OpenTelemetry, its tracer creates the spans. Otherwise the node's recorder
+does, if tracing is enabled. In both cases the span is active within its block, so that `publish`, `call` and
+the application's own spans continue its trace.
 
-OpenTelemetry is used only if the process has imported it already.
+OpenTelemetry is used only if the process has already imported it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ __all__ = ("active_traceparent", "app_span", "handler_span")
 
 _API: Final = "opentelemetry.trace"
 _TRACEPARENT: Final = re.compile(r"00-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})")
-#: Further events of a batch that its span links to.
+#: The maximum further events of a batch that its span links to.
 LINKS_MAX: Final = 128
 _NO_SPAN: Final = contextlib.nullcontext()
 
@@ -42,7 +42,7 @@ class _SpanId(NamedTuple):
 
     @classmethod
     def parse(cls, traceparent: str | None) -> _SpanId | None:
-        """Return None for what is no W3C `traceparent`."""
+        """Parse a W3C `traceparent`. Return None if it is invalid."""
         match = _TRACEPARENT.fullmatch(traceparent or "")
         if match is None:
             return None
@@ -75,9 +75,9 @@ def active_traceparent() -> str | None:
 def handler_span(
     recorder: Recorder, name: str, events: Sequence[Event[Any]]
 ) -> contextlib.AbstractContextManager[object]:
-    """Return the block in which a handler gets events.
+    """Return a context manager for the span in which a handler processes events.
 
-    Its parent is the first sampled one, and it links to the others.
+    The span's parent is the first sampled event, and it links to the others.
     """
     sampled = [event for event in events if event.sampled]
     if not sampled and _API not in sys.modules:
@@ -97,13 +97,13 @@ def app_span(
     event: str = "",
     links: Sequence[str] = (),
 ) -> Generator[str | None]:
-    """Run a block in a new span, and yield its `traceparent`.
+    """Run a block in a new span, and yield the span's `traceparent`.
 
-    If nobody records the span, the parent stays the active one.
+    If nothing records the span, the parent remains the active span.
 
     :param kind: `call`, `serve` or `handle`
-    :param name: of the call or the handler
-    :param parent: a `traceparent`. An invalid one, which another node may send, counts as None
+    :param name: the name of the call or the handler
+    :param parent: a `traceparent`. An invalid one, which another node could send, is treated as None
     """
     above = _SpanId.parse(parent)
     if above is None and _API not in sys.modules:
@@ -151,7 +151,7 @@ def _activated(span: _SpanId) -> Generator[None]:
 
 
 def _span_of_app(record: SpanRecord) -> contextlib.AbstractContextManager[object] | None:
-    """Return None if the application has no tracer."""
+    """Return a span from the application's tracer, or None if it has no tracer."""
     if _API not in sys.modules:
         return None
     from opentelemetry import trace
@@ -169,7 +169,7 @@ def _span_of_app(record: SpanRecord) -> contextlib.AbstractContextManager[object
 
 @contextlib.contextmanager
 def _span_of_node(recorder: Recorder, record: SpanRecord) -> Generator[None]:
-    """The node continues traces, and begins none."""
+    """Record a span with the node's recorder, which continues traces but never starts one."""
     if record.parent is None or not recorder.is_on:
         yield
         return

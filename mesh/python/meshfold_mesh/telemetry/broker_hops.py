@@ -1,8 +1,8 @@
-"""Spans for the NATS servers that a frame passes.
+"""Spans for the NATS servers that a frame passes through.
 
-A frame with sampled events gets the header `Nats-Trace-Dest`. Every server on its way then sends a report to
-the sender's inbox (message tracing, ADR-41 of NATS). Reports are not signed, so they are bounded in number
-and size, and only become spans.
+A frame with sampled events gets the header `Nats-Trace-Dest`. Every server on its path then sends a report to
+the sender's inbox (NATS message tracing, ADR-41). Reports are not signed, so their number and size are
+limited, and they are used only for spans.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 __all__ = ("BrokerHops",)
 
-#: Maximum number of events in a second for which the servers are asked.
+#: The maximum events per second for which server reports are requested.
 EVENTS_PER_S: Final = 100
 #: Reports are accepted for this many of the newest frames.
 FRAMES_MAX: Final = 512
@@ -39,7 +39,7 @@ class _Server(msgspec.Struct):
 
 
 class _Header(msgspec.Struct):
-    #: the way to this server, such as `1.2`; empty at the first one
+    #: the path to this server, such as `1.2`; empty for the first server
     hop: tuple[str] = msgspec.field(default=("",), name="Nats-Trace-Hop")
 
 
@@ -66,9 +66,9 @@ class _Frame:
 
 
 class BrokerHops:
-    """Asks the servers to report frames, and passes a span for each server and event to `record`.
+    """Requests reports from the servers, and passes a span for each server and event to `record`.
 
-    Off until `start`.
+    It is inactive until `start` is called.
     """
 
     def __init__(self, tracing: Tracing, record: Callable[[SpanRecord], None]) -> None:
@@ -83,16 +83,14 @@ class BrokerHops:
     async def start(self, transport: Transport, inbox: str) -> None:
         """Receive reports below the subject `inbox`, until the transport closes.
 
-        Raises as `Transport.subscribe`.
+        Raises the same errors as `Transport.subscribe`.
         """
         inbox = f"{inbox}.{os.urandom(8).hex()}"
         await transport.subscribe(f"{inbox}.*", self._on_report)
         self._inbox = inbox
 
     def headers(self, batch: Batch) -> dict[str, str] | None:
-        """Return the headers for the frame of a batch with sampled events,
-        or None if it is not to be reported.
-        """
+        """Return the tracing headers for a batch with sampled events, or None if no reports are wanted."""
         if (second := int(time.monotonic())) != self._second:
             self._second = second
             self._events_left = EVENTS_PER_S
@@ -124,7 +122,7 @@ class BrokerHops:
 def _span(send: SpanRecord, hop: str, report: _Report) -> SpanRecord:
     """Return the span of one server.
 
-    If its clock is wrong, the span still starts between the sending and the report.
+    Even if the server's clock is wrong, the span starts between the send and the report.
     """
     first, last = (int(report.events[index].ts.timestamp() * 1e9) for index in (0, -1))
     start = max(send.start, min(first, time.time_ns()))

@@ -1,7 +1,7 @@
 """The health and metrics pages of a process.
 
-Each request gets the reports of the nodes from their event loops. A loop that does not answer within `LOOP_S`
-is stuck: `/livez` fails, and an orchestrator restarts the process.
+Each request fetches the nodes' reports from their event loops. A loop that does not respond within `LOOP_S`
+is considered stuck: `/livez` fails, so that an orchestrator restarts the process.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ __all__ = ("HealthSource", "Reports", "serve_health", "share_health")
 T = TypeVar("T")
 
 LOOP_S: Final = 3.0
-#: Seconds that a loop which runs has for its reports. A node may have many routes.
+#: The timeout in seconds for a responsive loop to build its reports. A node may have many routes.
 REPORTS_S: Final = 10.0
 
-#: Takes the wanted sections of rows, and returns the report of each node by name:
-#: None for one that is not in the mesh (yet). Runs in the event loop.
+#: Receives the row sections to include, and returns each node's report by name, or None for a node that is
+#: not in the mesh. It runs in the event loop.
 Reports = Callable[[tuple[str, ...]], Awaitable[Mapping[str, Report | None]]]
 
 
 class _LoopStuck(Exception):
-    """The event loop does not answer."""
+    """The event loop does not respond."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -93,7 +93,7 @@ class _Pages:
             prefix = f"{name} " if len(reports) > 1 else ""
             own_checks = readiness_checks(report, free_text=request.loopback)
             checks += (replace(check, name=prefix + check.name) for check in own_checks)
-        # Its parts may be ready before the node has started.
+        # The components of a node can be ready before the node has started.
         if not checks or not self._started():
             checks.append(HealthLine("node", "failed", "starting"))
         return _answer("readyz", checks, request)
@@ -144,7 +144,7 @@ def serve_health(listen: str, reports: Reports, started: Callable[[], bool]) -> 
 
     :param listen: `host:port`
     :param started: whether the nodes have started, for `/healthz/startup`
-    :raises ConfigError: if the address cannot be listened on
+    :raises ConfigError: if the server cannot listen on the address
     """
     return _serve(listen, _Pages(HealthSource(asyncio.get_running_loop(), reports, started)))
 
@@ -159,7 +159,7 @@ def share_health(listen: str, source: HealthSource) -> Callable[[], None]:
 
     :param listen: `host:port`
     :returns: a function that removes `source`; removing the last one closes the server
-    :raises ConfigError: if the address cannot be listened on
+    :raises ConfigError: if the server cannot listen on the address
     """
     with _CHANGING:
         if listen not in _SHARED:

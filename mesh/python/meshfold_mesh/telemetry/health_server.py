@@ -1,11 +1,11 @@
-"""HTTP server for probes and scrapers: `/livez`, `/readyz`, `/healthz/startup`, `/metrics`.
+"""The HTTP server for probes and scrapers: `/livez`, `/readyz`, `/healthz/startup` and `/metrics`.
 
-It runs in its own threads.
+It is the standard library's server with added limits, and runs in its own threads. It accepts only GET and
+HEAD, reads no body, and closes each connection after one response. A connection beyond `CONNECTIONS_MAX`
+closes the oldest one, so that slow clients cannot block others. Responses never echo the request.
 
-It is the server of the standard library with limits. It accepts only GET and HEAD, reads no body, and closes
-each connection after one answer. A new connection beyond `CONNECTIONS_MAX` closes the oldest, so that slow
-clients cannot block others. Answers contain nothing of the request. There is no login. On loopback the Host
-header must name loopback too, which prevents DNS rebinding from a web page.
+There is no authentication. On loopback, the Host header must also name loopback, which prevents DNS rebinding
+from a web page.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class PageRequest(NamedTuple):
 
     verbose: bool
     accept: str
-    #: whether the server listens on loopback, so that only this machine can ask
+    #: whether the server listens on loopback, so that only this machine can connect
     loopback: bool = False
 
 
@@ -148,7 +148,7 @@ class _Handler(BaseHTTPRequestHandler):
                 PageRequest("verbose" in query, self.headers.get("accept", ""), self._ours.loopback)
             )
         except Exception:
-            log.exception("the page %s cannot be made", parts.path)
+            log.exception("cannot render the page %s", parts.path)
             self.send_error(HTTPStatus.INTERNAL_SERVER_ERROR)
             return
         self.send_response(status)
@@ -179,15 +179,15 @@ class HealthServer:
     """Serves pages at an address until it is closed."""
 
     def __init__(self, listen: str, pages: dict[str, Page]) -> None:
-        """Bind the address and start to serve.
+        """Bind the address and start serving.
 
-        :param listen: `host:port`; port 0 takes a free port, see `address`
-        :raises ConfigError: if that address cannot be listened on
+        :param listen: `host:port`; port 0 selects a free port, see `address`
+        :raises ConfigError: if the server cannot listen on that address
         """
         host, _, port = listen.rpartition(":")
         try:
             if not host:
-                raise ValueError("an address is host:port")
+                raise ValueError("the address must be host:port")
             addresses = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
             self._server = _Server((str(addresses[0][4][0]), int(port)), pages)
         except (OSError, OverflowError, ValueError) as error:

@@ -29,7 +29,7 @@ __all__ = ("METRIC_SECTIONS", "content_type", "render")
 R = TypeVar("R")
 _Labels = tuple[str, ...]
 
-#: The rows that a report needs for all metrics.
+#: The row sections that a report needs for all metrics.
 METRIC_SECTIONS: Final = ("bridges", "queues", "outboxes")
 #: Maximum number of routes or members of a node with series of their own.
 SERIES_MAX: Final = 500
@@ -42,8 +42,10 @@ def content_type(accept: str) -> str:
 
 
 def render(reports: Iterable[Report], accept: str = "") -> bytes:
-    """Return the metrics page: OpenMetrics with exemplars if the Accept header asks for it, else the text
-    format of Prometheus.
+    """Render the metrics page.
+
+    The format is OpenMetrics with exemplars if the Accept header requests it, and otherwise the Prometheus
+    text format.
     """
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Collector(list(reports)))
@@ -67,10 +69,10 @@ class _Collector:
 
 @dataclass(frozen=True)
 class _Table(Generic[R]):
-    """Rows, each with the values of its labels. A metric shows one figure of all rows.
+    """Rows with their label values. Each metric exports one value per row.
 
-    Rows with equal labels are summed, such as those of `other`. A figure that is None is left out.
-    With `by`, the figure is a mapping, and its keys are the values of the further label `by`.
+    Rows with equal labels, such as those of `other`, are summed. A value of None is omitted. With `by`, the
+    value is a mapping whose keys become the values of the additional label `by`.
     """
 
     labels: _Labels
@@ -108,8 +110,9 @@ class _Table(Generic[R]):
 
 
 def _from_zero(reasons: Iterable[str], counts: Mapping[str, int]) -> dict[str, int]:
-    """Reasons have a series before they occur, because Prometheus sees no increase in the first
-    sample of a series.
+    """Add a zero for each reason that has not occurred yet.
+
+    Prometheus does not count the first sample of a series as an increase.
     """
     return {**dict.fromkeys(reasons, 0), **counts}
 
@@ -137,65 +140,75 @@ def _node_metrics(reports: list[Report]) -> Iterator[Metric]:
         ("node", "mesh", "id", "incarnation"),
         [((report.name, report.mesh, report.id, report.incarnation), report) for report in reports],
     )
-    yield info.gauge("meshfold_node_info", lambda node: 1, "What runs.")
+    yield info.gauge(
+        "meshfold_node_info",
+        lambda node: 1,
+        "Information about the node, in the labels. The value is always 1.",
+    )
     each = _Table(("node",), [((report.name,), report) for report in reports])
     yield each.gauge(
         "meshfold_start_time_seconds",
         lambda node: node.started_ms / 1000,
-        "When the node started, Unix time.",
+        "Unix time at which the node started.",
     )
     yield each.gauge(
-        "meshfold_broker_connected", lambda node: node.connected, "Whether the broker is connected."
+        "meshfold_broker_connected",
+        lambda node: node.connected,
+        "Whether the node is connected to the broker.",
     )
     yield each.gauge(
         "meshfold_progress_age_seconds",
         lambda node: node.echo_age_s,
-        "How long ago a heartbeat of the node's own came back through the broker.",
+        "Seconds since one of the node's own heartbeats came back through the broker.",
     )
-    yield each.counter("meshfold_observer_failures", lambda node: node.failures, "Observers that raised.")
+    yield each.counter(
+        "meshfold_observer_failures",
+        lambda node: node.failures,
+        "Exceptions raised by observers and operators.",
+    )
     yield each.counter(
         "meshfold_transport_events",
         lambda node: node.transport,
-        "What the connection to the broker counted.",
+        "Counters of the connection to the broker, by type.",
         by="type",
     )
     yield each.counter(
-        "meshfold_telemetry_spans", lambda node: node.spans, "Spans by what became of them.", by="result"
+        "meshfold_telemetry_spans", lambda node: node.spans, "Trace spans, by outcome.", by="result"
     )
     yield each.counter(
         "meshfold_rejected",
         lambda node: _from_zero(REJECT_REASONS, node.rejected),
-        "Frames refused, by reason; they are no events.",
+        "Rejected frames, by reason. They are not counted as events.",
         by="reason",
     )
     yield each.gauge(
         "meshfold_grant_expiry_timestamp_seconds",
         lambda node: None if node.grants_expire_ms is None else node.grants_expire_ms / 1000,
-        "When the first of the node's grants expires, Unix time.",
+        "Unix time at which the first of the node's grants expires.",
     )
     yield each.gauge(
         "meshfold_credential_expiry_timestamp_seconds",
         lambda node: {kind: at_ms / 1000 for kind, at_ms in node.expires_ms.items()},
-        "When the first credential of a kind expires, Unix time.",
+        "Unix time at which the first credential of each kind expires.",
         by="kind",
     )
     yield each.counter(
         "meshfold_grant_denials",
         lambda node: node.denials,
-        "Actions refused for lack of a grant, here or to others.",
+        "Actions denied for lack of a grant, either to this node or by it.",
     )
 
 
 def _problem_metric(reports: list[Report]) -> Metric:
     counts = Counter[_Labels]()
     for report in reports:
-        # A node without problems has a series, too.
+        # Export a series even for a node without problems.
         counts[report.name, "error", ProblemKind.NODE.value] += 0
         for problem in findings({report.name: report}):
             counts[report.name, problem.severity, str(problem.kind)] += problem.count
     problems = _Table(("node", "severity", "kind"), list(counts.items()))
     return problems.gauge(
-        "meshfold_problems", lambda count: count, "Open problems, as `meshfold status` names them."
+        "meshfold_problems", lambda count: count, "Open problems, as `meshfold status` reports them."
     )
 
 
@@ -210,19 +223,24 @@ def _route_metrics(reports: list[Report]) -> Iterator[Metric]:
         )
         queues.rows.extend(((report.name, labels[row.route], row.kind), row) for row in own_queues)
     yield _with_exemplars(
-        bridges.counter("meshfold_route_messages", lambda row: row.events, "Events moved."), reports
+        bridges.counter(
+            "meshfold_route_messages", lambda row: row.events, "Events sent or received by the bridge."
+        ),
+        reports,
     )
-    yield bridges.counter("meshfold_route_frames", lambda row: row.frames, "Frames moved.")
-    yield bridges.gauge("meshfold_route_pending", lambda row: row.pending, "Events that wait at the bridge.")
+    yield bridges.counter(
+        "meshfold_route_frames", lambda row: row.frames, "Frames sent or received by the bridge."
+    )
+    yield bridges.gauge("meshfold_route_pending", lambda row: row.pending, "Events waiting at the bridge.")
     yield bridges.gauge(
         "meshfold_route_stalled_seconds",
         lambda row: row.stalled_s,
-        "How long events have been waiting without one leaving.",
+        "Seconds for which events have been waiting without any being sent.",
     )
     yield bridges.counter(
         "meshfold_route_keys_evicted",
         lambda row: row.keys_evicted,
-        "Keys whose newest value is not kept any more, because there were too many.",
+        "Keys whose latest value was evicted, because the route has too many keys.",
     )
     yield bridges.counter(
         "meshfold_route_dropped", _drops, "Events lost at the bridge, by reason.", by="reason"
@@ -234,7 +252,7 @@ def _route_metrics(reports: list[Report]) -> Iterator[Metric]:
     yield queues.gauge(
         "meshfold_queue_depth",
         lambda row: row.depth,
-        "Events that wait for local observers, streams and pipelines.",
+        "Events waiting for local observers, streams and pipelines.",
     )
     yield queues.counter(
         "meshfold_queue_dropped", _drops, "Events lost at local queues, by reason.", by="reason"
@@ -250,18 +268,22 @@ def _outbox_metrics(reports: list[Report]) -> Iterator[Metric]:
         "meshfold_outbox_bytes", lambda row: row.outbox_bytes, "Size of the outbox of a durable route."
     )
     yield each.gauge(
-        "meshfold_outbox_limit_bytes", lambda row: row.outbox_limit_bytes, "Size at which it is full."
+        "meshfold_outbox_limit_bytes", lambda row: row.outbox_limit_bytes, "Size at which the outbox is full."
     )
     yield each.gauge(
-        "meshfold_outbox_unsent_batches", lambda row: row.unsent, "Batches that the broker does not have yet."
+        "meshfold_outbox_unsent_batches",
+        lambda row: row.unsent,
+        "Batches in the outbox that the broker has not stored yet.",
     )
     yield each.gauge(
         "meshfold_outbox_unconfirmed_batches",
         lambda row: row.unconfirmed,
-        "Batches that the voters have not recorded.",
+        "Batches in the outbox that the voters have not confirmed yet.",
     )
     yield each.counter(
-        "meshfold_outbox_refilled_events", lambda row: row.refilled, "Events that the broker had lost."
+        "meshfold_outbox_refilled_events",
+        lambda row: row.refilled,
+        "Events that were stored again because the broker had lost them.",
     )
 
 
@@ -277,14 +299,14 @@ def _consumer_metrics(reports: list[Report]) -> Iterator[Metric]:
     yield tasks.counter(
         "meshfold_consumer_events",
         lambda row: row.counters,
-        "What the tasks that run here have counted, on any node.",
+        "Counters of the tasks that run on this node, accumulated across failovers.",
         by="type",
     )
     yield tasks.gauge(
         "meshfold_consumer_size",
         lambda row: row.gauges,
         (
-            "Dead letters, waiting events, jobs and workers of the tasks that run here,"
+            "Dead letters, waiting events, jobs and workers of the tasks that run on this node,"
             " and 1 if a dead-letter store is full."
         ),
         by="type",
@@ -302,13 +324,13 @@ def _connector_metrics(reports: list[Report]) -> Iterator[Metric]:
     yield each.counter(
         "meshfold_connector_events",
         lambda row: row.counters,
-        "What a source or a sink has counted.",
+        "Counters of a source or a sink.",
         by="type",
     )
     yield each.gauge(
         "meshfold_connector_success_timestamp_seconds",
         lambda row: None if row.worked_ms is None else row.worked_ms / 1000,
-        "When its peer last gave or took something, Unix time.",
+        "Unix time at which a source or a sink last exchanged data with its external system.",
     )
 
 
@@ -316,7 +338,8 @@ def _link_metrics(reports: list[Report]) -> Iterator[Metric]:
     links = _Table(
         ("node", "site"), [((report.name, link.site), link) for report in reports for link in report.links]
     )
-    # A stopped link has no counts. Zeros would look like a reset, and its old counts then like new events.
+    # A stopped link has no counters. Exporting zeros would look like a counter reset, and the old values
+    # would then count as new events.
     running = _Table(links.labels, [(key, link) for key, link in links.rows if link.state != "stopped"])
     ways = _Table(
         ("node", "site", "dir"),
@@ -330,34 +353,50 @@ def _link_metrics(reports: list[Report]) -> Iterator[Metric]:
         "meshfold_link_state", lambda link: {link.state: 1}, "State of the link to a site.", by="state"
     )
     yield links.gauge(
-        "meshfold_link_silent_seconds", lambda link: link.silent_s, "How long nothing has come from the site."
+        "meshfold_link_silent_seconds",
+        lambda link: link.silent_s,
+        "Seconds since the last message from the site.",
     )
     yield links.gauge(
         "meshfold_link_overdue_seconds",
         lambda link: link.overdue_s,
-        "How much longer that is than the rules allow.",
+        "Seconds by which the site's silence exceeds `offline_max`.",
     )
     yield running.counter(
         "meshfold_link_bytes",
         lambda link: {"out": link.sent_bytes, "in": link.received_bytes},
-        "Bytes of all messages.",
+        "Bytes of all messages sent and received over the link.",
         by="dir",
     )
     yield links.gauge(
-        "meshfold_link_budget_bytes", lambda link: link.budget_bytes, "What may be sent in this period."
+        "meshfold_link_budget_bytes",
+        lambda link: link.budget_bytes,
+        "Bytes that the link may send in the current budget period.",
     )
-    yield running.gauge("meshfold_link_spent_bytes", lambda link: link.spent_bytes, "What was sent in it.")
+    yield running.gauge(
+        "meshfold_link_spent_bytes",
+        lambda link: link.spent_bytes,
+        "Bytes that the link has sent in the current budget period.",
+    )
     yield ways.counter(
-        "meshfold_link_delivered_events", lambda way: way.delivered, "Events that have crossed."
+        "meshfold_link_delivered_events", lambda way: way.delivered, "Events delivered over the link."
     )
-    yield ways.counter("meshfold_link_missed_events", lambda way: way.missed, "Events that were given up.")
-    yield ways.gauge("meshfold_link_backlog_events", lambda way: way.backlog, "Events that wait.")
-    yield ways.gauge("meshfold_link_lag_seconds", lambda way: way.lag_s, "How long the oldest has waited.")
+    yield ways.counter(
+        "meshfold_link_missed_events", lambda way: way.missed, "Events that the link has dropped."
+    )
+    yield ways.gauge(
+        "meshfold_link_backlog_events", lambda way: way.backlog, "Events waiting to cross the link."
+    )
+    yield ways.gauge(
+        "meshfold_link_lag_seconds",
+        lambda way: way.lag_s,
+        "Seconds for which the oldest event has been waiting to cross the link.",
+    )
 
 
 def _latencies(rows: list[tuple[_Labels, BridgeRow]]) -> Metric:
     family = HistogramMetricFamily(
-        "meshfold_bridge_latency_seconds", "From publish to delivery.", labels=("node", "route")
+        "meshfold_bridge_latency_seconds", "Latency from publish to delivery.", labels=("node", "route")
     )
     series: defaultdict[_Labels, list[Latencies]] = defaultdict(list)
     for key, row in rows:
@@ -385,13 +424,17 @@ def _mesh_metrics(reports: list[Report]) -> Iterator[Metric]:
             for row in (report.voter.groups if report.voter is not None else ())
         ],
     )
-    yield nodes.gauge("meshfold_members", _member_states, "Members heard of.", by="state")
+    yield nodes.gauge("meshfold_members", _member_states, "Members known to the node, by state.", by="state")
     yield ages_s.gauge(
-        "meshfold_heartbeat_age_seconds", lambda age_s: age_s, "How long ago a member was heard."
+        "meshfold_heartbeat_age_seconds", lambda age_s: age_s, "Seconds since the last heartbeat of a member."
     )
-    yield groups.gauge("meshfold_consensus_term", lambda group: group[0], "Term of a group.")
     yield groups.gauge(
-        "meshfold_consensus_is_leader", lambda group: group[1], "Whether the node leads the group."
+        "meshfold_consensus_term", lambda group: group[0], "Current term of the control log or an election."
+    )
+    yield groups.gauge(
+        "meshfold_consensus_is_leader",
+        lambda group: group[1],
+        "Whether the node leads the control log or an election.",
     )
 
 

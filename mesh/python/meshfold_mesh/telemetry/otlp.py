@@ -1,7 +1,7 @@
-"""Converts span records to OpenTelemetry spans and exports them over OTLP.
+"""Converts span records to OpenTelemetry spans, and exports them over OTLP.
 
-Records become `ReadableSpan` objects directly. The tracer of the SDK costs ten times as much for each span,
-and its processor drops spans without counting them. The exporter is the standard one. It reads the
+Records are converted directly to `ReadableSpan` objects, because the SDK's tracer costs ten times as much per
+span, and its processor drops spans without counting them. The exporter is the standard one, which reads the
 `OTEL_EXPORTER_OTLP_*` variables.
 """
 
@@ -86,7 +86,7 @@ def otlp_exporter(settings: TelemetrySettings) -> OtlpExporter:
         raise _missing(error) from error
     except (OSError, ValueError) as error:
         raise ConfigError(
-            f"the OTLP exporter cannot be made: {error}", fix="check the OTEL_EXPORTER_OTLP_* variables"
+            f"cannot create the OTLP exporter: {error}", fix="check the OTEL_EXPORTER_OTLP_* variables"
         ) from error
 
 
@@ -163,7 +163,7 @@ class SpanFactory:
         return [build(record) for record in records]
 
     def foreign(self, spans: Sequence[TracedSpan]) -> list[Any]:
-        """Return the spans of another site, with their own times. Those with invalid ids are left out."""
+        """Convert the spans of another site, keeping their times. Spans with invalid ids are omitted."""
         from opentelemetry.sdk.resources import Resource
         from opentelemetry.sdk.trace import ReadableSpan
         from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags

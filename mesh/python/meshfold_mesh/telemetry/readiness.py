@@ -1,8 +1,8 @@
-"""The checks of `/readyz`. They show the `findings` of a node's report.
+"""The checks of `/readyz`, which are based on the `findings` of a node's report.
 
-A node is ready if it makes progress: its own heartbeat came back through the broker in the last seconds, no
-bridge is stuck, and a voter takes part in the control log. Its other problems are listed, but do not fail the
-page: taking the node out of service would not solve them.
+A node is ready if it makes progress: its own heartbeat came back through the broker in the last few seconds,
+no bridge is stuck, and, for a voter, it participates in the control log. Other problems are listed but do not
+fail the page, because taking the node out of service would not solve them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from meshfold_mesh.protocol.report import Report
 
 __all__ = ("HealthLine", "page_of", "readiness_checks")
 
-#: The kinds of problems with which a node is not ready, and the names of their checks.
+#: The problem kinds that make a node unready, and the names of their checks.
 _UNREADY: Final[dict[str, str]] = {
     ProblemKind.GRANTS: "grants",
     ProblemKind.BROKER: "broker",
@@ -32,7 +32,7 @@ _MARKS: Final = {"passed": "+", "failed": "-", "error": "!", "warning": "!"}
 
 @dataclass(frozen=True, slots=True)
 class HealthLine:
-    """A line of a health page. Only `failed` fails the page. `error` and `warning` are other problems."""
+    """A line of a health page. Only `failed` fails the page; `error` and `warning` are informational."""
 
     name: str
     result: Literal["passed", "failed", "error", "warning"]
@@ -40,9 +40,9 @@ class HealthLine:
 
 
 def readiness_checks(report: Report, *, free_text: bool = True) -> list[HealthLine]:
-    """Return the checks of a node. If the report has the rows of bridges, there is one for each.
+    """Return a node's checks, including one per bridge if the report has the bridge rows.
 
-    :param free_text: False to only count the problems whose texts can hold values
+    :param free_text: False to only count the problems whose messages can contain application data
     """
     if not free_text:
         report = structs.replace(report, problems=without_free_text(report.name, report.problems))
@@ -66,7 +66,7 @@ def readiness_checks(report: Report, *, free_text: bool = True) -> list[HealthLi
         if ProblemKind.PROGRESS in kinds:
             checks.append(HealthLine(name, "failed", "nothing can move"))
         elif row.state == "starting":
-            # The route has no producer yet. This node is ready for one.
+            # The route has no producer yet, which does not make this node unready.
             checks.append(HealthLine(name, "passed", "waits for a producer"))
         else:
             checks.append(HealthLine(name, "passed", f"{row.events} events moved"))

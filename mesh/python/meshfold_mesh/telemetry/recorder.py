@@ -1,8 +1,8 @@
-"""Records the spans of a graph: keeps the newest for the `trace` query and exports all.
+"""Records the spans of a graph. It exports all of them, and retains the newest for the `trace` query.
 
-The engine writes span records to a ring buffer (`meshfold.core.Tracing`). A thread reads it a few times a
-second, so that Python does no work for each event. Lost spans are counted wherever they are lost: in the ring
-buffer, here, and at the receiver.
+The engine writes span records to a ring buffer (`meshfold.core.Tracing`). A thread reads the buffer a few
+times a second, so that Python does no per-event work. Lost spans are counted wherever they are lost: in the
+ring buffer, here, and at the collector.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ __all__ = ("Recorder",)
 
 log = get_logger("meshfold.telemetry")
 
-#: Maximum number of refusals recorded as spans in a second. More are only counted.
+#: The maximum denials and rejections per second that are recorded as spans. Further ones are only counted.
 DENIALS_PER_S: Final = 20
 #: How long `close` waits for the last export, and then for its cancellation.
 FLUSH_S: Final = 3.0
@@ -36,7 +36,7 @@ GIVE_UP_S: Final = 2.0
 
 
 class Recorder:
-    """Records the spans of a graph from `start` to `close`. Does nothing if tracing is off."""
+    """Records the spans of a graph from `start` to `close`. It does nothing if tracing is disabled."""
 
     def __init__(
         self,
@@ -93,7 +93,7 @@ class Recorder:
 
     @contextmanager
     def including(self, graph: Graph) -> Generator[None]:
-        """Record the spans of a further graph while a block runs. It continues traces, and begins none."""
+        """Also record the spans of another graph within the block. That graph never starts a trace."""
         if self._thread is None:
             yield
             return
@@ -132,11 +132,11 @@ class Recorder:
 
     @property
     def is_on(self) -> bool:
-        """Whether it records."""
+        """Whether spans are being recorded."""
         return self._thread is not None
 
     def add(self, record: SpanRecord) -> None:
-        """Record a span that the engine did not make."""
+        """Record a span that the engine did not create."""
         self._buffer.add(record)
 
     def denied(self, action: str, route: str, principal: str, error: str = "grant_denied") -> None:
@@ -188,9 +188,9 @@ class Recorder:
         return self._buffer.after(place, records_max)
 
     def export_foreign(self, spans: Sequence[TracedSpan]) -> bool:
-        """Export spans of another site, if this node exports any.
+        """Export spans from another site, if this node has an exporter.
 
-        Blocks. Return False if the receiver has not taken them.
+        This call blocks. Return False if the collector did not accept the spans.
         """
         if self._exporter is None or self._factory is None:
             return True
@@ -201,8 +201,10 @@ class Recorder:
         return self._buffer.recent_traces()
 
     def counters(self) -> dict[str, int]:
-        """Return the counts of spans: `recorded`, `exported`, `failed` (refused by the receiver) and
-        `dropped` (buffer full, or a bad report).
+        """Return the span counters.
+
+        They are `recorded`, `exported`, `failed` (rejected by the collector) and `dropped` (the buffer was
+        full, or a server's report was invalid).
         """
         recorded, dropped = self._buffer.counts()
         return {

@@ -1,6 +1,6 @@
-"""Settings of traces, from the standard `OTEL_*` variables.
+"""The tracing settings, from the standard `OTEL_*` variables.
 
-Tracing is on if an endpoint is set. The exporter reads further variables itself (headers, timeout,
+Tracing is enabled if an endpoint is set. The exporter reads further variables itself (headers, timeout,
 compression, certificates).
 """
 
@@ -16,7 +16,7 @@ from meshfold_core.errors import ConfigError
 
 __all__ = ("ROOTS_PER_S", "SPANS_PER_S", "TelemetrySettings")
 
-#: Maximum number of traces begun in a second if `OTEL_TRACES_SAMPLER` is not set.
+#: The maximum traces started per second if `OTEL_TRACES_SAMPLER` is not set.
 ROOTS_PER_S: Final = 100
 #: Maximum number of spans of a node in a second. Exporting a span costs as much as sending many events.
 SPANS_PER_S: Final = 2000
@@ -44,9 +44,9 @@ class TelemetrySettings:
     protocol: str = HTTP
     #: sampling ratio of the traces that begin here, 0 to 1
     ratio: float = 1.0
-    #: maximum number of traces begun here in a second; None: no limit
+    #: the maximum traces started here per second; None means no limit
     roots_per_s: int | None = ROOTS_PER_S
-    #: maximum number of spans in a second, including those of traces begun elsewhere
+    #: the maximum spans per second, including those of traces that started elsewhere
     spans_per_s: int | None = SPANS_PER_S
     #: `service.name`; None: the node's name
     service: str | None = None
@@ -124,9 +124,9 @@ def _protocol(environ: Mapping[str, str]) -> str:
 
 
 def _sampler(environ: Mapping[str, str]) -> tuple[float, int | None]:
-    """Return the sampling ratio and the maximum number of traces begun in a second.
+    """Return the sampling ratio, and the maximum number of traces started per second.
 
-    Every sampler is parent-based: all nodes follow the decision made where the trace began.
+    Every sampler is parent-based: all nodes follow the decision that was made where the trace started.
     """
     variable = "OTEL_TRACES_SAMPLER"
     name = environ.get(variable, "").strip()

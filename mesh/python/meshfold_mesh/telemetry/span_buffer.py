@@ -1,8 +1,6 @@
-"""`SpanBuffer`: the span records between the ring buffers of the engine and the export.
+"""Buffers span records between the engine's ring buffers and the exporter.
 
-Any thread may use it.
-
-Invariant: every queue is bounded, and every record that is dropped is counted.
+`SpanBuffer` is thread-safe. Every queue is bounded, and every dropped record is counted.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ KEPT_RECORDS: Final = 8192
 WAITING_MAX: Final = 8192
 TAKE_RECORDS: Final = 1024
 EXEMPLAR_RECORDS: Final = 512
-#: Maximum number of records of refusals and broker hops waiting for the thread.
+#: The maximum records of denials, rejections and broker hops that wait for the export thread.
 ADDED_MAX: Final = 1024
 
 
@@ -36,7 +34,7 @@ class SpanBuffer:
 
     def __init__(self, tracing: Tracing) -> None:
         self._tracing = tracing
-        #: of further graphs, and the (recorded, dropped) of those that have ended
+        #: the buffers of other graphs, and the (recorded, dropped) totals of graphs that have closed
         self._others: list[Tracing] = []
         self._ended = (0, 0)
         self._kept: deque[SpanRecord] = deque(maxlen=KEPT_RECORDS)
@@ -62,7 +60,7 @@ class SpanBuffer:
             return bool(self._waiting)
 
     def add(self, record: SpanRecord) -> None:
-        """Add a record that the engine did not make."""
+        """Add a record that the engine did not create."""
         with self._lock:
             if len(self._added) >= ADDED_MAX:
                 self._added.popleft()
@@ -77,9 +75,7 @@ class SpanBuffer:
             return list(self._kept)
 
     def after(self, place: int, records_max: int) -> tuple[int, list[SpanRecord]]:
-        """Return the oldest kept records behind the first `place` of all,
-        and how many of all are before them.
-        """
+        """Return the oldest retained records after the first `place`, preceded by their absolute position."""
         self.fill()
         with self._lock:
             dropped = self._kept_count - len(self._kept)
@@ -94,7 +90,7 @@ class SpanBuffer:
 
     @contextmanager
     def including(self, tracing: Tracing) -> Generator[None]:
-        """Also take the records of a further graph while a block runs."""
+        """Also collect the records of another graph within the block."""
         with self._lock:
             self._others.append(tracing)
         try:
@@ -115,7 +111,7 @@ class SpanBuffer:
             return [self._waiting.popleft() for _ in range(min(len(self._waiting), records_max))]
 
     def counts(self) -> tuple[int, int]:
-        """Return how many records were made, and how many were dropped."""
+        """Return how many records were created, and how many were dropped."""
         with self._lock:
             counts = [self._ended, *(tracing.counts() for tracing in (self._tracing, *self._others))]
         recorded, dropped = (sum(column) for column in zip(*counts, strict=True))
@@ -123,8 +119,9 @@ class SpanBuffer:
 
 
 def _with_parent_at_home(record: SpanRecord) -> SpanRecord:
-    """An event of another site was published there under another id,
-    from which the id of its span follows.
+    """Fix the parent of a remote event's span.
+
+    The event had a different id at its own site, and span ids are derived from event ids.
     """
     if "@" not in record.route or record.kind not in ("process", "handle"):
         return record

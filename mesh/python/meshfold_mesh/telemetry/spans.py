@@ -105,14 +105,14 @@ def describe(record: SpanRecord, extra: SpanAttributes) -> SpanView:
 
 
 def _call(record: SpanRecord) -> SpanView:
-    """The record has the name of the call in `operator`."""
+    """Describe a call. The record's `operator` holds the name of the call."""
     attributes: dict[str, Value] = {"rpc.system": "meshfold", "rpc.method": record.operator or ""}
     kind = "CLIENT" if record.kind == "call" else "SERVER"
     return SpanView(f"{record.kind} {record.operator}", kind, attributes, record.error)
 
 
 def _handling(record: SpanRecord) -> SpanView:
-    """The record has the name of the handler in `operator`."""
+    """Describe a handler invocation. The record's `operator` holds the name of the handler."""
     attributes: dict[str, Value] = {
         "meshfold.event.id": record.event,
         "meshfold.route": record.route,

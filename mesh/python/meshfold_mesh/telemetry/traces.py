@@ -1,4 +1,4 @@
-"""Traces from the records that a node keeps, for the `trace` query. They need no collector."""
+"""Builds traces for the `trace` query from the records that a node retains. No collector is needed."""
 
 from __future__ import annotations
 

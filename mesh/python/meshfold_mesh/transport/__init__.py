@@ -1,4 +1,4 @@
-"""Messages over a NATS broker, at most once."""
+"""At-most-once messaging over a NATS broker."""
 
 from meshfold_mesh.transport.login import Login
 from meshfold_mesh.transport.nats import NatsTransport, check_urls

@@ -1,6 +1,4 @@
-"""`ArrivalTimes`: how long single messages have lately taken to arrive,
-and so have delayed everything behind them.
-"""
+"""Measures head-of-line blocking: how long recent messages took to arrive, and so delayed later ones."""
 
 from __future__ import annotations
 
@@ -9,20 +7,20 @@ from typing import Final
 
 __all__ = ("ArrivalTimes",)
 
-#: Seconds for which a measurement counts.
+#: The seconds for which a measurement remains relevant.
 RECENT_S: Final = 60.0
-#: An answer may wait so many times as long: behind several messages,
-#: and for the parts of their times that are not measured.
+#: The safety factor for a response's delay. It can queue behind several messages, and part of their transfer
+#: time is not measured.
 DELAY_FACTOR: Final = 4
-#: A shorter time is of no concern.
+#: Shorter transfer times are ignored.
 NOTABLE_S: Final = 0.1
 
 
 class ArrivalTimes:
-    """Measures the messages that arrive in parts.
+    """Measures the transfer time of messages that arrive in several reads.
 
-    The longest pause of each does not count, so an outage or a blocked event loop is not mistaken for a
-    slow connection.
+    The longest pause within each message is excluded, so that an outage or a blocked event loop is not
+    mistaken for a slow connection.
     """
 
     def __init__(self) -> None:
@@ -34,12 +32,12 @@ class ArrivalTimes:
         self._heard_at = time.monotonic()
 
     def on_bytes(self) -> None:
-        """Record that anything has arrived."""
+        """Record that bytes have arrived."""
         self._heard_at = time.monotonic()
 
     @property
     def silent_s(self) -> float:
-        """The seconds since then."""
+        """The seconds since bytes last arrived."""
         return time.monotonic() - self._heard_at
 
     def begin(self) -> None:
@@ -58,7 +56,7 @@ class ArrivalTimes:
 
     @property
     def delay_s(self) -> float:
-        """The seconds for which an answer may be queued behind other messages; 0 on a fast connection."""
+        """The seconds for which a response may be queued behind other messages; 0 on a fast connection."""
         recent_s = self._recent_s()
         return DELAY_FACTOR * recent_s if recent_s >= NOTABLE_S else 0.0
 

@@ -1,8 +1,9 @@
-"""The client of nats-py, with workarounds for its faults. No other module uses private names of nats-py.
+"""The nats-py client, with workarounds for its bugs. No other module uses private names of nats-py.
 
-nats-py connects, logs in, publishes, subscribes, pings and reconnects. Each override gives its reason, and
-the test that shows it. Unless another file is named, the test is in `mesh/tests/transport/test_nats_py.py`,
-and asserts the fault on the unmodified client. When it fails after an upgrade, delete the override.
+nats-py still connects, logs in, publishes, subscribes, pings and reconnects. Each override states its reason
+and the test that demonstrates it. Unless another file is named, that test is in
+`mesh/tests/transport/test_nats_py.py`, and asserts the bug on the unmodified client. If the test fails after
+an upgrade, delete the override.
 """
 
 from __future__ import annotations
@@ -35,25 +36,27 @@ from meshfold_mesh.transport.tls_files import TlsFiles
 
 __all__ = ("HardenedClient", "MessageParser")
 
-#: Reading pauses while twice as many bytes wait for the parser. Also the longest greeting of a server.
+#: Reading pauses while twice this many bytes wait for the parser. It is also the maximum size of a server's
+#: greeting.
 READ_BYTES = 256 * 1024
-#: Bytes that may wait for the socket. Above the first number publishers wait, above the second messages are
-#: dropped. The chunks of the largest event, 64 MiB, fit between them.
+#: The limits of the send buffer. Above the first, publishers wait; above the second, messages are dropped.
+#: The chunks of the largest event, 64 MiB, fit between the two.
 UNSENT_BYTES = 8 * 1024 * 1024
 UNSENT_BYTES_MAX = 10 * UNSENT_BYTES
-#: So many commands or bytes are collected at most.
-#: Then the recipient can begin with them while this node prepares the next.
+#: The maximum commands and bytes that are coalesced into one write, so that the recipient can process them
+#: while this node prepares more.
 COLLECTED_MAX = 16
 COLLECTED_BYTES_MAX = 16 * 1024
 #: Seconds before the next address of a host name is tried,
 #: without waiting for the last one to fail (RFC 8305).
 NEXT_ADDRESS_S = 0.25
-#: The largest frame that is accepted. A server joins what waits for a client into one.
+#: The maximum size of a WebSocket frame. A server coalesces everything that waits for a client into one
+#: frame.
 FRAME_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The longest command, and the largest message. No server sends more.
 LINE_BYTES_MAX: Final = 1024 * 1024
 MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024
-#: Larger headers of a stored message are padding, which would take space in the store without being counted.
+#: Larger headers on a stored message are padding, which would use space in the store without being counted.
 STORED_HEADERS_BYTES_MAX = 512
 _VERSION: Final = "NATS/1.0"
 _NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
@@ -87,11 +90,11 @@ def _run_now(call: Coroutine[Any, Any, None]) -> None:
 
 
 class _Socket(TcpTransport):
-    """A TCP transport. That of nats-py has these faults:
+    """A TCP transport. The one in nats-py has these faults:
 
     - It has no proxy: `test_options_are_missing`.
     - It waits for the first address of a host name until the timeout: `test_only_the_first_address_is_tried`.
-    - Closing waits until the system has sent all bytes or given up, which takes 16 minutes if the server is
+    - Closing blocks until the system has sent all bytes or timed out, which takes 16 minutes if the server is
       silent: `test_unsent_bytes_block_the_reconnect`.
     """
 
@@ -125,7 +128,8 @@ class _Socket(TcpTransport):
         try:
             reader, writer = await asyncio.wait_for(opening, connect_timeout)
         except (PermissionError, UnicodeError) as error:
-            # A firewall, or a name that a server advertised. nats-py would never reconnect after these.
+            # The cause is a firewall, or a name that a server advertised. nats-py would never reconnect after
+            # these errors.
             raise ConnectionError(str(error)) from None
         self._bare_io_reader = self._io_reader = reader
         self._bare_io_writer = self._io_writer = writer
@@ -135,14 +139,15 @@ class _Socket(TcpTransport):
         return reader, writer
 
     def after_fork_in_child(self) -> None:
-        """Close the child's copy of the socket, so that the server notices when the parent ends."""
-        # Detached first, so that nothing in the child closes the number again after another file got it.
+        """Close the child's copy of the socket, so that the server notices when the parent exits."""
+        # Detach first, so that the child cannot close the descriptor again after it was reused for another
+        # file.
         number = self._socket._sock.detach()
         if number >= 0:
             os.close(number)
 
     def write(self, payload: bytes) -> None:
-        """Write the first command of a step of the event loop at once, and collect the others."""
+        """Write the first command of an event loop iteration immediately, and coalesce the others."""
         self._collected.append(payload)
         self._collected_bytes += len(payload)
         if not self._collecting:
@@ -187,9 +192,9 @@ class _Socket(TcpTransport):
 
 
 class _WebSocket(WebSocketTransport):
-    """A WebSocket transport. It needs aiohttp.
+    """A WebSocket transport, which requires aiohttp.
 
-    That of nats-py has no proxy and no limit for frames: `test_options_are_missing`.
+    The one in nats-py supports neither a proxy nor a frame size limit: `test_options_are_missing`.
     """
 
     async def open(self, url: str, proxy: str | None, tls: ssl.SSLContext | None, timeout_s: float) -> None:
@@ -203,7 +208,7 @@ class _WebSocket(WebSocketTransport):
         except aiohttp.ClientConnectorCertificateError as error:
             raise error.certificate_error from None
         except aiohttp.ClientResponseError as error:
-            # Its text would have the URL of the proxy, with the password.
+            # The original message would contain the proxy's URL, including the password.
             who = "proxy" if isinstance(error, aiohttp.ClientHttpProxyError) else "server"
             raise ConnectionError(
                 f"the {who} answers {error.status} to the request for a WebSocket"
@@ -212,7 +217,7 @@ class _WebSocket(WebSocketTransport):
             raise ConnectionError(str(error)) from None
 
     def close(self) -> None:
-        """Do nothing. nats-py would wait for the server's answer, and `wait_closed` follows."""
+        """Do nothing. nats-py would wait for the server's response, and it calls `wait_closed` next."""
 
     async def wait_closed(self) -> None:
         """Close at once. Bytes that were not sent are lost."""
@@ -243,7 +248,7 @@ class MessageParser(Parser):
         self.arrivals = ArrivalTimes()
         self._deliver = deliver
         self._malformed = malformed
-        #: the start of an incomplete command, and how many bytes it lacks at least
+        #: the start of an incomplete command, and the minimum number of bytes that are still missing
         self._partial = bytearray()
         self._missing = 0
 
@@ -276,7 +281,7 @@ class MessageParser(Parser):
         at = self._missing = 0
         while (line_end := data.find(b"\r\n", at)) >= 0:
             body = line_end + 2
-            # Only spaces separate: a peer may put other white space in a subject.
+            # Split only on spaces, because a peer can put other white space in a subject.
             words = data[at:line_end].split(b" ")
             if words[0] not in (b"MSG", b"HMSG"):
                 await super().parse(data[at:body])
@@ -312,7 +317,8 @@ class MessageParser(Parser):
         except (ValueError, IndexError) as error:
             self._malformed(f"malformed message dropped: {type(error).__name__}")
             if len(words) > 3 and words[3].startswith(b"$JS.ACK."):
-                # It is stored, so a reader that misses its number would ask for it without end.
+                # Deliver an empty message: it is stored, so a reader that missed its number would request it
+                # forever.
                 self._deliver(words[2], Message("", b"", words[3].decode("latin-1")))
         else:
             self._deliver(sid, message)
@@ -340,7 +346,7 @@ class HardenedClient(Client):
     """A client that survives every message and every greeting, and can be used from synchronous code.
 
     :param malformed: see `MessageParser`
-    :param failed: called when a task of the client has ended with an error
+    :param failed: called when a task of the client has failed
     """
 
     #: None for a connection without TLS
@@ -374,7 +380,7 @@ class HardenedClient(Client):
     def stop_listening(self, subscription: Subscription, *, drain: bool = False) -> None:
         """Unsubscribe. Idempotent.
 
-        With `drain`, messages that are under way are delivered until it is called again without.
+        With `drain`, messages in flight are still delivered until this is called again without `drain`.
         """
         with contextlib.suppress(errors.ConnectionClosedError, errors.BadSubscriptionError):
             _run_now(subscription.unsubscribe())
@@ -402,7 +408,7 @@ class HardenedClient(Client):
         return self.pending_data_size + (socket.unsent_bytes() if isinstance(socket, _Socket) else 0)
 
     async def drained(self) -> None:
-        """Return when the socket has accepted most of what waits, or the connection is lost."""
+        """Wait until the socket has accepted most of what waits, or the connection is lost."""
         if self.is_connected and isinstance(self._transport, _Socket):
             with contextlib.suppress(OSError):
                 await self._transport.drain()
@@ -452,8 +458,10 @@ class HardenedClient(Client):
     # Overrides
 
     async def _flush_pending(self, force_flush: bool = False) -> None:
-        """nats-py writes in a task, so a message is late if its publisher then blocks the event loop:
-        `test_publish_only_fills_a_buffer`. Its callers also wait for that task, and ours cannot.
+        """Write immediately.
+
+        nats-py writes in a task, so a message is delayed if its publisher then blocks the event loop:
+        `test_publish_only_fills_a_buffer`. Its callers also wait for that task, which ours cannot do.
         """
         if not self.is_connected:
             return
@@ -482,8 +490,8 @@ class HardenedClient(Client):
     async def _connect_to_server(self, s: Any) -> None:
         """No option selects a transport or replaces a certificate: `test_options_are_missing`."""
         if self._has_hung_up:
-            # `wait_for` loses a cancellation that comes together with its result,
-            # and nats-py would then reconnect for ever.
+            # `wait_for` loses a cancellation that coincides with its result, and nats-py would then reconnect
+            # forever.
             raise asyncio.CancelledError
         s.last_attempt = time.monotonic()
         await self._close_transport()
@@ -516,7 +524,9 @@ class HardenedClient(Client):
         self.arrivals = parser.arrivals
 
     async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
-        """nats-py has one timeout for all steps. It must be short for a silent server, and long for a login:
+        """Extend the timeout once the server has sent its greeting.
+
+        nats-py has one timeout for all steps, but it must be short for a silent server and long for a login:
         `test_a_node_logs_in_over_a_very_slow_connection` in `mesh/tests/log/test_slow_connections.py`.
         """
         if initial_connection:

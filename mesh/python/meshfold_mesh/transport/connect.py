@@ -22,11 +22,11 @@ _log = get_logger("meshfold.mesh")
 async def connect_within(
     transport: NatsTransport, name: str, wait_s: float, owner: Scope | None = None
 ) -> None:
-    """Connect. Repeat it for `wait_s` if the server cannot be reached, and log that once.
+    """Connect, retrying for up to `wait_s` while the server is unreachable. The wait is logged once.
 
-    :param owner: as for `NatsTransport.connect`
+    :param owner: see `NatsTransport.connect`
     :param name: the name of the node, for the log
-    :raises TransportClosed: if the server could not be reached in time, or refuses the login
+    :raises TransportClosed: if the server could not be reached in time, or rejects the login
     """
     loop = asyncio.get_running_loop()
     end = loop.time() + wait_s
@@ -41,5 +41,5 @@ async def connect_within(
             if not logged:
                 _log.warning("%s waits for its server: %s", name, error)
                 logged = True
-        # Random, because many nodes may wait for the same server.
+        # Add jitter, because many nodes may be waiting for the same server.
         await asyncio.sleep(min(pause_s * random.uniform(0.5, 1.0), max(0.0, end - loop.time())))

@@ -1,6 +1,6 @@
 """One connection to a NATS server or cluster.
 
-`NatsTransport` replaces it when its login expires or its rights change.
+`NatsTransport` replaces it when its login expires or its permissions change.
 """
 
 from __future__ import annotations
@@ -31,19 +31,18 @@ __all__ = ("Interest", "NatsConnection")
 CONNECT_S = 5.0
 RECONNECT_WAIT_S = 0.1
 STEP_S = 2
-#: A login gets the time that it takes at 16 kbit/s, less the overhead of TCP.
-#: So does a TLS handshake of this size.
+#: The login timeout allows for 16 kbit/s minus the overhead of TCP, and for a TLS handshake of this size.
 LOGIN_BYTES_PER_S = 1800
 HANDSHAKE_BYTES = 4096
 PING_S = 5
 PINGS_OUT_MAX = 2
 DRAIN_S = 5.0
-#: Older servers, and those from the first to below the second of `SERVER_BAD`, have known security holes.
+#: Older servers, and those in the half-open range `SERVER_BAD`, have known vulnerabilities.
 SERVER_MIN = (2, 12, 12)
 SERVER_BAD = ((2, 13, 0), (2, 14, 3))
 ERRORS_KEPT_MAX = 8
 PROBES = 4
-#: The status with which the server answers a request that has no subscriber.
+#: The status with which the server responds to a request that has no subscriber.
 NO_RESPONDERS = "503"
 _SUBSCRIPTION = re.compile(r'subscription to "([^"]+)"')
 
@@ -60,7 +59,7 @@ class Interest:
     def end(self, *, drain: bool = False) -> None:
         """Unsubscribe.
 
-        With `drain`, messages that are under way are delivered until it is called again without.
+        With `drain`, messages in flight are still delivered until this is called again without `drain`.
         """
         self.client.stop_listening(self.subscription, drain=drain)
 
@@ -76,10 +75,10 @@ class NatsConnection:
     """A NATS client with its callbacks.
 
     :param emit: called with (kind, detail) of an event
-    :param lost: called when the connection was closed for good
-    :param ending: called when the server announces that it will shut down (lame duck mode), or refuses the
+    :param lost: called when the connection was closed permanently
+    :param ending: called when the server announces that it will shut down (lame duck mode), or rejects the
         login at a reconnect
-    :param failed: called when a task of the client has ended with an error
+    :param failed: called when a task of the client has failed
     :param dialing: None suits a server in the same network
     """
 
@@ -112,9 +111,9 @@ class NatsConnection:
         self.client.tls_files = login.tls
         self.client.proxy = self._dialing.proxy
         self.expires_s: int | None = None
-        #: whether the login can only ask for a new one
+        #: whether the login only permits requesting a new one
         self.narrow = False
-        #: requests without an answer, by reply subject; the result None is a timeout
+        #: pending requests by reply subject; a result of None means a timeout
         self.requests_out: dict[str, asyncio.Future[Message | None]] = {}
         self._inbox = f"{inbox_prefix}.{os.urandom(8).hex()}"
         self._listens = False
@@ -134,7 +133,7 @@ class NatsConnection:
     async def connect(self) -> None:
         """Connect to the first server that accepts the login.
 
-        :raises TransportClosed: if no server can be reached, or all refuse the login
+        :raises TransportClosed: if no server can be reached, or all reject the login
         :raises ConfigError: if it is not a NATS server, too old, or does not offer the requested TLS
         """
         login_bytes = 0 if self._login.tls is None else HANDSHAKE_BYTES
@@ -154,7 +153,7 @@ class NatsConnection:
             if isinstance(error, (TimeoutError, OSError, ImportError, errors.Error)):
                 raise self._refused(error) from None
             raise
-        # From now on the client reconnects by itself, until its login is refused.
+        # From now on the client reconnects by itself, until its login is rejected.
         self.client.options["max_reconnect_attempts"] = -1
         self.client.options["dont_randomize"] = False
         version = self.client.server_version()
@@ -183,7 +182,7 @@ class NatsConnection:
             ping_interval=self._dialing.ping_s,
             max_outstanding_pings=PINGS_OUT_MAX,
             pending_size=UNSENT_BYTES,
-            skip_subject_validation=True,  # `check_subject` has done it
+            skip_subject_validation=True,  # `check_subject` has already validated them
             **self._login.options(),
         )
 
@@ -206,12 +205,12 @@ class NatsConnection:
                 return ConfigError(f"a WebSocket to {where} needs aiohttp", fix=fix, item=where)
             if "INFO message" in text or "json parse" in text:
                 return ConfigError(
-                    f"what answers at {where} is not a NATS server", fix="check host and port", item=where
+                    f"the service at {where} is not a NATS server", fix="check host and port", item=where
                 )
             if "authorization" in text.lower() and "proxy" not in text:
                 return TransportClosed(
                     f"the server at {where} refuses the login of {self._name}",
-                    fix="renew its credentials, or ask who runs the mesh",
+                    fix="renew its credentials, or ask the operator of the mesh",
                     login=True,
                     address=where,
                     because=text,
@@ -232,7 +231,7 @@ class NatsConnection:
             self._on_denial(text)
             self._emit("permission", text)
         elif self._up and "authorization" in text.lower():
-            # The client would present the same login for ever.
+            # The client would present the same login forever.
             self._ending(self)
         else:
             _log.debug("transport: %s", text)
@@ -256,7 +255,7 @@ class NatsConnection:
             self._lost(self)
 
     def _on_denial(self, text: str) -> None:
-        """Mark the subscription as refused."""
+        """Mark the subscription as denied."""
         match = _SUBSCRIPTION.search(text.lower())
         for asked in self._asked.get(match[1], ()) if match is not None else ():
             asked.refused = True
@@ -269,14 +268,14 @@ class NatsConnection:
         Return None if the server's permissions do not allow it. Concurrent calls share a round trip.
 
         :raises TransportClosed: if the connection is closed
-        :raises TransportTimeout: if the server does not answer
+        :raises TransportTimeout: if the server does not respond
         """
         interest = Interest(self.client, await self.client.listen(subject, deliver))
         asked = _Asked()
         waiting = self._asked.setdefault(subject.lower(), [])
         waiting.append(asked)
         try:
-            # The error for a refused SUB arrives before the PONG of the barrier.
+            # The error for a denied SUB arrives before the PONG of the barrier.
             await self.barrier(timeout_s)
         except BaseException:
             interest.end()
@@ -293,12 +292,16 @@ class NatsConnection:
     async def request(
         self, subject: str, data: bytes, headers: Mapping[str, str] | None, timeout_s: float
     ) -> Message:
-        """Send a checked request and return the first answer. Raises as `NatsTransport.request`."""
+        """Send a validated request, and return the first response.
+
+        Raises the same errors as `NatsTransport.request`.
+        """
         if not self._listens:
             await self.client.listen(f"{self._inbox}.*", self._on_answer)
             self._listens = True
-        # Random, because every member may publish to this inbox, and only the first answer counts.
-        # The reply subjects of `Client.request` can be guessed: `test_reply_subjects_are_predictable`.
+        # The subject is random, because every member may publish to this inbox and only the first response
+        # counts. The reply subjects of `Client.request` can be guessed:
+        # `test_reply_subjects_are_predictable`.
         reply = f"{self._inbox}.{os.urandom(8).hex()}"
         answer: Message | None = None
         if self.client.send(subject, data, reply, headers):
@@ -330,7 +333,7 @@ class NatsConnection:
         arrived = asyncio.Event()
         interest = Interest(other.client, await other.client.listen(subject, lambda _: arrived.set()))
         try:
-            # Repeated, because the subscription needs a moment to reach this server.
+            # Retry, because the subscription needs a moment to reach this server.
             for _ in range(PROBES):
                 self.client.send(subject, b"", "", None)
                 with contextlib.suppress(TimeoutError):
@@ -348,10 +351,10 @@ class NatsConnection:
             answered.set_result(answer)
 
     async def barrier(self, timeout_s: float = CONNECT_S) -> None:
-        """Return when the server has processed everything that was sent before.
+        """Wait until the server has processed everything that was sent before.
 
         :raises TransportClosed: if the connection is closed
-        :raises TransportTimeout: if the server does not answer
+        :raises TransportTimeout: if the server does not respond
         """
         if self.client.is_closed:
             raise TransportClosed("the connection is closed", because="closed")
@@ -381,6 +384,6 @@ class NatsConnection:
 
 
 def too_old(version: str) -> bool:
-    """Whether a server of this version is refused."""
+    """Return whether a server of this version is rejected."""
     numbers = tuple(int(part) if part.isdigit() else 0 for part in version.split("-")[0].split(".")[:3])
     return numbers < SERVER_MIN or SERVER_BAD[0] <= numbers < SERVER_BAD[1]

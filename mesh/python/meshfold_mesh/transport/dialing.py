@@ -1,7 +1,4 @@
-"""`Dialing`: how a connection reaches its server, and how patient it is.
-
-Also the way through an HTTP proxy.
-"""
+"""The timeouts and the optional HTTP proxy with which a connection reaches its server."""
 
 from __future__ import annotations
 
@@ -20,21 +17,21 @@ WEBSOCKET_SCHEMES: Final = ("ws", "wss")
 
 @dataclass(frozen=True, slots=True)
 class Dialing:
-    """The way to a server."""
+    """The options for establishing a connection."""
 
     #: seconds for each step of connecting, and between two pings
     step_s: int
     ping_s: int
-    #: whether the client connects again by itself
+    #: whether the client reconnects by itself
     reconnects: bool = True
     #: the URL of an HTTP proxy
     proxy: str | None = field(default=None, repr=False)
 
 
 def check_proxy(url: str, item: str) -> str:
-    """Return the URL of an HTTP proxy if it is valid.
+    """Validate and return the URL of an HTTP proxy.
 
-    :raises ConfigError: if it is not. The message does not repeat it, because it may have a password
+    :raises ConfigError: if it is invalid. The message does not include the URL, which may contain a password
     """
     try:
         parts = urlparse(url)
@@ -51,7 +48,7 @@ async def ask_proxy(
 ) -> None:
     """Have an HTTP proxy connect the streams to a server (RFC 9110, section 9.3.6).
 
-    :raises ConnectionError: if it refuses
+    :raises ConnectionError: if the proxy rejects the request
     """
     lines = [f"CONNECT {server.netloc} HTTP/1.1", f"Host: {server.netloc}"]
     if proxy.username is not None:

@@ -28,8 +28,8 @@ _CREDS = re.compile(
 SEED_PREFIX = 18 << 3
 USER_PREFIX = 20 << 3
 CREDS_BYTES_MAX = 64 * 1024
-#: The latest expiry of a login that a voter sends. Such logins are valid for a day;
-#: the rest allows for wrong clocks.
+#: The maximum lifetime of a login that a voter sends. Such logins are valid for a day; the rest allows for
+#: clock errors.
 LOGIN_S_MAX = 2 * 86_400
 
 
@@ -39,7 +39,7 @@ class Login:
 
     #: returns the user JWT; called at each connect
     jwt: Callable[[], str] | None = field(default=None, repr=False)
-    #: returns a JWT that can only ask for a new login, for when the server refuses the first one
+    #: returns a JWT that only permits requesting a new login, for use when the server rejects the normal one
     narrow: Callable[[], str] | None = field(default=None, repr=False)
     #: signs the server's nonce with the login key
     sign: Callable[[bytes], bytes] | None = field(default=None, repr=False)
@@ -75,7 +75,7 @@ class Login:
         return replace(self, tls=tls)
 
     def narrowed(self) -> Login:
-        """The login that can only ask for a new one."""
+        """Return the narrow login, which only permits requesting a new one."""
         return replace(self, jwt=self.narrow, narrow=None)
 
     def options(self) -> dict[str, Any]:
@@ -120,7 +120,7 @@ def read_seed(text: str, item: str) -> Ed25519PrivateKey:
     if kind != USER_PREFIX or raw[0] & 0xF8 != SEED_PREFIX:
         raise ConfigError(f"{item} holds no user seed", fix="a user seed begins with SU", item=item)
     if binascii.crc_hqx(raw[:34], 0).to_bytes(2, "little") != raw[34:]:
-        raise ConfigError(f"the seed in {item} is damaged: its checksum does not hold", item=item)
+        raise ConfigError(f"the seed in {item} is damaged: its checksum is wrong", item=item)
     return Ed25519PrivateKey.from_private_bytes(raw[2:34])
 
 
@@ -135,13 +135,13 @@ def _claims(jwt: str) -> dict[str, Any]:
 
 
 def jwt_expiry_s(jwt: str) -> int | None:
-    """Return when a JWT expires, in seconds since 1970; None if it does not, or is malformed."""
+    """Return a JWT's expiry as Unix time in seconds, or None if it has none or is malformed."""
     expiry = _claims(jwt).get("exp")
     return expiry if isinstance(expiry, int) and expiry > 0 else None
 
 
 def jwt_issued_s(jwt: str) -> int:
-    """Return when a JWT was issued, in seconds since 1970; 0 if it is malformed."""
+    """Return a JWT's issue time as Unix time in seconds, or 0 if it is malformed."""
     issued = _claims(jwt).get("iat")
     return issued if isinstance(issued, int) else 0
 
@@ -154,21 +154,21 @@ def login_faults(jwt: str) -> list[str]:
         if isinstance(nats, dict) and nats.get("bearer_token")
         else []
     )
-    return faults if jwt_expiry_s(jwt) is not None else [*faults, "has no end"]
+    return faults if jwt_expiry_s(jwt) is not None else [*faults, "never expires"]
 
 
 def check_login(jwt: str, now_s: float | None, grace_s: int = 0) -> None:
-    """Return if a login that a voter sent is safe. It may last `grace_s` seconds longer than usual.
+    """Check that a login from a voter is safe. It may last `grace_s` seconds longer than usual.
 
-    :param now_s: the time in seconds since 1970; None if it is not known
-    :raises FrameRejected: with reason `format` if it is a bearer token,
-        `time` if it never expires or too late
+    :param now_s: the Unix time in seconds, or None if it is not known
+    :raises FrameRejected: with reason `format` if it is a bearer token, or `time` if it expires too late or
+        never
     """
     faults = login_faults(jwt)
     expiry_s = jwt_expiry_s(jwt)
     if expiry_s is None:
-        raise FrameRejected("time", "a login without an end")
+        raise FrameRejected("time", "a login that never expires")
     if faults:
-        raise FrameRejected("format", "a bearer's login")
+        raise FrameRejected("format", "a login that is a bearer token")
     if now_s is not None and expiry_s > now_s + LOGIN_S_MAX + grace_s:
-        raise FrameRejected("time", "a login that ends too late")
+        raise FrameRejected("time", "a login that expires too late")

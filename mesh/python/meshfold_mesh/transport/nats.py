@@ -1,4 +1,4 @@
-"""`NatsTransport`: a connection, and a supervisor that opens the next one before the login expires."""
+"""The NATS transport: a connection, and a supervisor that replaces it before its login expires."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ from meshfold_mesh.transport.validation import check_headers, check_subject
 
 __all__ = ("NatsTransport", "check_url", "check_urls")
 
-#: A login is renewed after this part of its remaining time.
+#: A login is renewed after this fraction of its remaining lifetime.
 RENEW_AT = 2 / 3
 RENEW_S_MIN = 0.2
 RECONNECT = Backoff(0.1, 5.0)
-#: If a connection fails sooner than this, there is a pause before the next one.
+#: If a connection fails sooner than this, the next attempt waits for a backoff.
 STEADY_S = 5.0
-#: Seconds that a replaced connection waits for pending answers.
+#: The seconds that a replaced connection waits for pending responses.
 RETIRE_S = 10.0
 #: Seconds for a subscription, and for a message, to reach the other servers of a cluster.
 SUBSCRIPTION_SPREADS_S = 0.25
@@ -67,7 +67,7 @@ def check_url(url: str, schemes: tuple[str, ...] = SCHEMES) -> str:
     if "@" in url:
         # The message does not repeat the URL, because it may have a password.
         raise ConfigError(
-            "credentials inside a URL are refused: others see the command line",
+            "credentials inside a URL are not allowed, because others can see the command line",
             fix="use --creds FILE, a password_file, or NATS_USER and NATS_PASSWORD",
             item="url",
         )
@@ -87,11 +87,11 @@ def check_urls(text: str) -> tuple[str, ...]:
 class NatsTransport:
     """A transport over a NATS server or cluster.
 
-    Implements `meshfold.core.ports.Transport`, which has the guarantees.
+    Implements `meshfold.core.ports.Transport`, which documents the guarantees.
 
     :param url: `nats://host:port` or `tls://host:port`, or several joined by commas
-    :param login: the credentials; a JWT is read at each connect, and renewed after 2/3 of its time
-    :param inbox_prefix: subject prefix for answers, which nobody else may subscribe to
+    :param login: the credentials; a JWT is read at each connect, and renewed after 2/3 of its lifetime
+    :param inbox_prefix: subject prefix for responses, which nobody else may subscribe to
     """
 
     def __init__(self, url: str, *, name: str, login: Login | None = None, inbox_prefix: str) -> None:
@@ -114,17 +114,17 @@ class NatsTransport:
         #: cleared while messages must not be published
         self._gate = asyncio.Event()
         self._gate.set()
-        #: messages that were sent meanwhile, and their bytes
+        #: messages that were sent while the gate was closed, and their size
         self._gated: list[tuple[str, bytes, str, Mapping[str, str] | None]] = []
         self._gated_bytes = 0
         #: set when a new connection is needed
         self._wanted = asyncio.Event()
         self._scope: Scope | None = None
-        #: replaced connections that wait for pending answers
+        #: replaced connections that wait for pending responses
         self._retiring: list[NatsConnection] = []
         self._closed = False
         self._lost_at: float | None = None
-        #: an ordered set of the results of `ping` that are not done
+        #: an ordered set of the pending results of `ping`
         self._pongs: dict[asyncio.Future[bool], None] = {}
 
     @property
@@ -134,7 +134,7 @@ class NatsTransport:
 
     @property
     def closed(self) -> bool:
-        """Whether it has begun to close, so that it will never connect again."""
+        """Whether the transport has started closing, after which it never connects again."""
         return self._closed
 
     @property
@@ -144,12 +144,12 @@ class NatsTransport:
 
     @property
     def login_expires_s(self) -> int | None:
-        """When the login in use expires, in seconds since 1970; None if it does not."""
+        """When the current login expires, as Unix time in seconds; None if it never does."""
         return self._connection.expires_s if self._connection is not None else None
 
     @property
     def narrow(self) -> bool:
-        """Whether the current login can only ask for a new one, because the server refused the normal one."""
+        """Whether the narrow login is in use, because the server rejected the normal one."""
         return self._connection is not None and self._connection.narrow
 
     @property
@@ -159,19 +159,17 @@ class NatsTransport:
 
     @property
     def delay_s(self) -> float:
-        """The seconds for which an answer may be queued behind large messages, judged by recent ones;
-        0 on a fast connection.
-        """
+        """The estimated seconds that a response may queue behind large messages; 0 if fast."""
         return self._connection.client.arrivals.delay_s if self._connection is not None else 0.0
 
     @property
     def silent_s(self) -> float:
-        """The seconds since bytes have arrived last."""
+        """The seconds since bytes last arrived."""
         return self._connection.client.arrivals.silent_s if self._connection is not None else 0.0
 
     @property
     def server(self) -> dict[str, Any]:
-        """What the server says about itself: `version`, `server_name`, `cluster` and more."""
+        """The server's INFO fields: `version`, `server_name`, `cluster` and more."""
         if self._connection is None:
             return {}
         info = self._connection.client.server_info()
@@ -208,7 +206,7 @@ class NatsTransport:
         now = time.monotonic()
         if kind == "disconnected" and self._lost_at is None:
             self._lost_at = now
-            _log.warning("%s lost the server at %s and connects again", self._name, ", ".join(self._urls))
+            _log.warning("%s lost the server at %s and is reconnecting", self._name, ", ".join(self._urls))
         elif kind == "connected" and self._lost_at is not None:
             _log.warning("%s is connected again after %.1f s", self._name, now - self._lost_at)
             self._lost_at = None
@@ -216,9 +214,9 @@ class NatsTransport:
     async def connect(self, owner: Scope | None = None) -> None:
         """Connect.
 
-        :param owner: gets the failure if a task of the transport fails. Without one, `close` raises it
-        :raises TransportClosed: if no server can be reached, or all refuse the login
-        :raises GrantDenied: if they refuse the narrow login, too, because the node was retired
+        :param owner: receives the error if a task of the transport fails. Without one, `close` raises it
+        :raises TransportClosed: if no server can be reached, or all reject the login
+        :raises GrantDenied: if they reject the narrow login, too, because the node was retired
         :raises ConfigError: if it is not a NATS server, too old, or does not offer the requested TLS
         """
         if self._scope is None:
@@ -232,22 +230,22 @@ class NatsTransport:
             )
 
     async def _open(self) -> NatsConnection:
-        """Connect with the login, or with the narrow one if the server refuses it."""
+        """Connect with the normal login, or with the narrow one if the server rejects it."""
         connection = self._new_connection(self._login)
         try:
             await connection.connect()
         except TransportClosed as error:
             if self._login.narrow is None or not error.fields.get("login"):
                 raise
-            _log.warning("%s: asking for a new login with the narrow one: %s", self._name, error)
+            _log.warning("%s: requesting a new login with the narrow one: %s", self._name, error)
             connection = await self._narrow_connection()
             self._counts["narrow_logins"] += 1
         return connection
 
     async def _narrow_connection(self) -> NatsConnection:
-        """Connect with the login that can only ask for a new one.
+        """Connect with the narrow login, which only permits requesting a new one.
 
-        :raises GrantDenied: if the server refuses it, too, because the node was retired
+        :raises GrantDenied: if the server also rejects that login, because the node was retired
         """
         connection = self._new_connection(self._login.narrowed())
         try:
@@ -256,9 +254,9 @@ class NatsTransport:
             if not error.fields.get("login"):
                 raise
             raise GrantDenied(
-                f"the server at {', '.join(self._urls)} takes no login of {self._name} any more:"
+                f"the server at {', '.join(self._urls)} no longer accepts any login of {self._name}:"
                 " it was retired, or this is the server of another mesh",
-                fix="ask who runs the mesh. To join anew with a token, move the node's folder away",
+                fix="ask the operator of the mesh. To join again with a token, move the node's folder away",
                 principal=self._name,
                 action="connect",
                 route="",
@@ -268,7 +266,7 @@ class NatsTransport:
 
     def _new_connection(self, login: Login) -> NatsConnection:
         def emit(kind: str, detail: str) -> None:
-            # The loss of a connection that was replaced is no outage.
+            # Losing a connection that was already replaced is not an outage.
             if made is self._connection or kind not in ("disconnected", "reconnected"):
                 self._emit(kind, detail)
 
@@ -289,13 +287,13 @@ class NatsTransport:
             self._scope.fail(name, error)
 
     def _on_lost(self, connection: NatsConnection) -> None:
-        """The server closed the connection for good, as it does when a login expires."""
+        """Handle a connection that the server closed permanently, as it does when a login expires."""
         if connection is self._connection and not self._closed:
             self._emit("disconnected", "closed by the server")
             self._wanted.set()
 
     def _on_ending(self, connection: NatsConnection) -> None:
-        """The server will shut down, or has refused the login at a reconnect.
+        """Handle a server that is shutting down, or that rejected the login on a reconnect.
 
         Another server or login is needed.
         """
@@ -330,7 +328,7 @@ class NatsTransport:
 
     async def _is_joined(self, urls: tuple[str, ...], current: NatsConnection) -> bool:
         def ignore(*_: object) -> None:
-            """Listeners of the transport are not told about probes."""
+            """Do nothing: the transport's listeners are not notified about probes."""
 
         probe = NatsConnection(
             urls,
@@ -357,11 +355,11 @@ class NatsTransport:
     async def renew(self) -> None:
         """Open a second connection with a new login, move every subscription there, and drain the first.
 
-        No message is lost or repeated, and those of one publisher stay in order.
-        Call it when the rights of the login have changed. Before a login expires it is called automatically.
+        No message is lost or duplicated, and those of one publisher stay in order. Call it when the login's
+        permissions have changed. Before a login expires it is called automatically.
 
-        :raises TransportClosed: if the transport was closed, or no server accepts the login;
-            the old connection stays in use
+        :raises TransportClosed: if the transport was closed, or no server accepts the login; the old
+            connection stays in use
         :raises ConfigError: as `connect`
         """
         async with self._moving:
@@ -414,7 +412,7 @@ class NatsTransport:
                     await fresh.barrier(DRAIN_S)
             self._connection = fresh
             if fresh.connected:
-                # What the old connection has asked for meanwhile is done.
+                # Any renewal that the old connection requested in the meantime is now complete.
                 self._wanted.clear()
             for subscription, inner in zip(moving, inners, strict=True):
                 self._moved(subscription, inner)
@@ -459,7 +457,7 @@ class NatsTransport:
     async def publish(
         self, subject: str, data: bytes, *, reply: str = "", headers: Mapping[str, str] | None = None
     ) -> None:
-        """Send a message, and wait while the socket is far behind. Raises as `send`."""
+        """Send a message, waiting while the send buffer is congested. Raises the same errors as `send`."""
         if not self._gate.is_set():
             await self._gate.wait()
         self.send(subject, data, reply=reply, headers=headers)
@@ -473,7 +471,7 @@ class NatsTransport:
         return unsent + self._gated_bytes > UNSENT_BYTES
 
     async def drained(self) -> None:
-        """Return when the socket has accepted most of what was sent, or the connection is lost."""
+        """Wait until the socket has accepted most of what was sent, or the connection is lost."""
         await self._gate.wait()
         if self._connection is not None:
             await self._connection.client.drained()
@@ -511,7 +509,7 @@ class NatsTransport:
         if size > connection.client.max_payload:
             raise TooLarge(
                 f"a message of {size} bytes on {subject}",
-                fix=f"the broker takes {connection.client.max_payload}",
+                fix=f"the broker accepts at most {connection.client.max_payload}",
                 size_bytes=size,
                 limit_bytes=connection.client.max_payload,
                 item=subject,
@@ -539,7 +537,7 @@ class NatsTransport:
         :raises GrantDenied: if the server's permissions do not allow it
         :raises WiringError: if the subject is invalid
         :raises TransportClosed: if the transport was closed
-        :raises TransportTimeout: if the server does not answer
+        :raises TransportTimeout: if the server does not respond
         """
         check_subject(subject, wildcards=True)
         while self._moving.locked():
@@ -562,7 +560,7 @@ class NatsTransport:
         if made.inner is None:
             raise GrantDenied(
                 f"the broker does not let {self._name} subscribe to {subject}",
-                fix="its login allows what its grants name; see `meshfold grant explain`",
+                fix="its login allows only what its grants cover; see `meshfold grant explain`",
                 principal=self._name,
                 action="subscribe",
                 route=subject,
@@ -573,10 +571,10 @@ class NatsTransport:
     async def request(
         self, subject: str, data: bytes, *, timeout_s: float, headers: Mapping[str, str] | None = None
     ) -> Message:
-        """Send a request and return the first answer.
+        """Send a request and return the first response.
 
-        :raises TransportTimeout: if there is no answer.
-            Its field `no_responders` is true if nobody subscribes to the subject
+        :raises TransportTimeout: if there is no response. Its field `no_responders` is true if nobody
+            subscribes to the subject
         :raises TooLarge, WiringError, TransportClosed: as `send`
         """
         if not self._gate.is_set():
@@ -584,18 +582,18 @@ class NatsTransport:
         return await self._checked(subject, data, "", headers).request(subject, data, headers, timeout_s)
 
     async def barrier(self, timeout_s: float = 5.0) -> None:
-        """Return when the server has processed everything that was published before.
+        """Wait until the server has processed everything that was published before.
 
-        :raises TransportTimeout: if the server does not answer
+        :raises TransportTimeout: if the server does not respond
         :raises TransportClosed: if the transport was closed
         """
         await (await self._current("barrier")).barrier(timeout_s)
 
     def ping(self) -> asyncio.Future[bool]:
-        """Send a ping, and return a future that is done when all earlier bytes of both
-        directions have arrived.
+        """Send a ping, and return a future that completes when all earlier bytes have arrived.
 
-        Its result is False if the connection is lost or closed before that. It has no timeout.
+        This covers both directions. The result is False if the connection is lost or closed first. There is
+        no timeout.
         """
         pong: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         if self._connection is None or not self._connection.connected:
@@ -626,7 +624,7 @@ class NatsTransport:
             await self._close_connections(drain)
 
     async def abandon(self) -> None:
-        """Close without waiting for the server. It also ends the wait of a `close` that has begun."""
+        """Close without waiting for the server. This also interrupts a `close` that is in progress."""
         if self._connection is not None:
             await self._connection.abandon()
         await self.close(drain=False)

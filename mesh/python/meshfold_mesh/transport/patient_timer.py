@@ -1,4 +1,4 @@
-"""`PatientTimer`: a timeout for an answer of the server that may be queued behind bulk data."""
+"""A timeout for a server response that may be queued behind bulk data."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ __all__ = ("PatientTimer",)
 class PatientTimer:
     """Calls `expire` after a timeout, but not while earlier bytes are still in transit in either direction.
 
-    When the time is over it sends a ping, which queues behind those bytes. After the pong it waits as long as
-    the ping took, up to the timeout. So on an idle connection it expires one round trip late, and a slow one
-    is not given a duplicate to carry.
+    When the timeout elapses, the timer sends a ping, which queues behind those bytes. After the pong, it
+    waits for as long as the ping took, up to the timeout. On an idle connection it therefore expires one
+    round trip late, and a slow connection is not burdened with a duplicate request.
     """
 
     def __init__(self, transport: NatsTransport, timeout_s: float, expire: Callable[[], object]) -> None:

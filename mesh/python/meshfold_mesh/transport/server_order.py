@@ -1,7 +1,7 @@
 """The order in which a node tries its servers.
 
-The one on its own machine is first. Otherwise the loss of one machine would also disconnect the voter of
-another, and with it the majority.
+The server on the node's own machine comes first. Otherwise, losing one machine could also disconnect the
+voter on another machine, and the majority would be lost.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ __all__ = ("is_local", "is_own_address", "local_first")
 
 
 def local_first(urls: Sequence[str]) -> list[str]:
-    """Return the URLs in random order, but those with an address or the name of this machine first.
+    """Return the URLs in random order, with those that name this machine first.
 
-    Nothing is looked up or sent.
+    This performs no DNS lookup and sends nothing.
     """
     return sorted(random.sample(urls, len(urls)), key=lambda url: not is_local(url))
 
@@ -33,9 +33,9 @@ def is_local(url: str) -> bool:
 
 
 def is_own_address(host: str, *, resolve: bool = False) -> bool:
-    """Whether this machine has an address.
+    """Return whether `host` is an address of this machine.
 
-    With `resolve` it may be a name, and the call blocks while that is looked up.
+    With `resolve`, it may be a host name, and the call blocks during the lookup.
     """
     try:
         flags = 0 if resolve else socket.AI_NUMERICHOST

@@ -1,4 +1,4 @@
-"""A subscription that can move to another connection without losing or repeating a message."""
+"""A subscription that can move to another connection without losing or duplicating a message."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class NatsSubscription:
                 self.inner.end()
 
     def behind(self, call: Callable[[], None]) -> None:
-        """Call `call` after the messages that have arrived by now: at once, unless the subscription moves."""
+        """Call `call` after the messages received so far: immediately, unless the subscription is moving."""
         if self._held is not None:
             self._held.append(call)
         else:
@@ -95,7 +95,7 @@ class NatsSubscription:
             self.inner.end(drain=True)
 
     def moved(self, inner: Interest | None) -> None:
-        """Use the next connection, and deliver the held messages that the last one did not."""
+        """Switch to the new connection, and deliver the held messages that the old one did not deliver."""
         held = self._held or []
         self._held = None
         for ended in (self.inner, None if self.open else inner):

@@ -1,6 +1,6 @@
-"""`TlsFiles`: the certificates with which a client connects.
+"""The certificates with which a client connects.
 
-Files that were replaced are used from the next connect on.
+Replaced files are used from the next connect on.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ class TlsFiles:
         self._context = self._load()
 
     def context(self) -> ssl.SSLContext:
-        """Return the context for the next connection.
+        """Return the TLS context for the next connection.
 
-        If the files cannot be used, as between the replacement of a key and of its certificate,
-        it is the last one.
+        If the files are unusable, for example while a key and its certificate are being replaced, the
+        previous context is returned.
         """
         contents = self._read()
         if contents != self._contents:
@@ -49,9 +49,9 @@ class TlsFiles:
         return self._context
 
     def certificate_period_s(self) -> tuple[int, int] | None:
-        """Return when the client certificate on the disk begins and ends, in seconds since 1970.
+        """Return the validity period of the client certificate on disk, as Unix times in seconds.
 
-        None if there is none.
+        Return None if there is no certificate.
         """
         if self._cert is None:
             return None

@@ -40,7 +40,7 @@ def check_subject(subject: str, *, wildcards: bool) -> str:
     if bad:
         raise WiringError(
             f"{subject[:80]!r} is not a subject",
-            fix="tokens joined by dots, without spaces" + ("" if wildcards else " and wildcards"),
+            fix="use tokens joined by dots, without spaces" + ("" if wildcards else " and wildcards"),
             item=subject[:80],
         )
     return subject
@@ -55,7 +55,9 @@ def check_headers(headers: dict[str, str]) -> int:
     for key, value in headers.items():
         if not _HEADER_KEY.fullmatch(key) or "\r" in value or "\n" in value:
             raise WiringError(
-                f"{key[:40]!r} is not a header", fix="printable key, value on one line", item=key[:40]
+                f"{key[:40]!r} is not a header",
+                fix="use a printable key, and a value on one line",
+                item=key[:40],
             )
         size += len(key.encode()) + len(value.encode()) + 4
     if size > HEADERS_BYTES_MAX:

@@ -1,3 +1,3 @@
-"""What only voters run: the control log, policy and keys, grants, members, joins."""
+"""The components that only voters run: the control log, policy and keys, grants, members and joins."""
 
 __all__ = ()

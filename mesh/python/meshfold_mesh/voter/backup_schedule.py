@@ -1,13 +1,13 @@
-"""`BackupSchedule`: a voter writes backups into the folder `backups` by itself, and deletes the old ones.
+"""Scheduled backups: a voter writes them to the folder `backups`, and deletes the old ones.
 
-The names of the files are all its state, so restarts change nothing. A name has the voter, the time, and a
-digest of what no backup should be without: the revocations, the voters and the key epochs. A second digest is
-that of the shredded epochs.
+The file names are the schedule's only state, so a restart changes nothing. A name contains the voter, the
+time, and a digest of the state that every backup must include: the revocations, the voters and the key
+epochs. A second digest covers the shredded epochs.
 
-- A backup is due when the newest is a day old, or one of the digests has changed.
-- The newest backup of each of the last `DAYS_KEPT` days is kept, and the one before the newest.
-- A backup that still has a key that was shredded since is not kept.
-- Nothing is deleted before the new backup is on the disk.
+- A backup is due when the newest one is a day old, or when either digest has changed.
+- The newest backup of each of the last `DAYS_KEPT` days is retained, as is the second newest overall.
+- A backup that contains a key that has since been shredded is deleted.
+- Nothing is deleted before the new backup is on disk.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class BackupSchedule:
     def start(self, scope: Scope) -> None:
         """Check every `BACKUP_CHECK_S` from now on.
 
-        A failure is a problem of the node, and is tried again until it has passed.
+        A failure is reported as a problem of the node, and is retried until it succeeds.
         """
 
         async def check() -> None:
@@ -67,7 +67,10 @@ class BackupSchedule:
         scope.every("backups", BACKUP_CHECK_S, check, at_once=False)
 
     async def _write_if_due(self) -> None:
-        """Write a backup if one is due, and delete those that are not kept. Raises as `create_backup`."""
+        """Write a backup if one is due, and delete obsolete ones.
+
+        Raises the same errors as `create_backup`.
+        """
         record = self._trust.policy.record
         rotations = record.epochs.rotations
         policy = _digest(
@@ -75,7 +78,7 @@ class BackupSchedule:
         )
         shredded = _digest(rotation.encode() for rotation in rotations if rotation.shredded)
         if (writer := self._me.store.restart_state.writer) is not None:
-            # It erases the shredded keys.
+            # Wait for the writer, which erases the shredded keys.
             await writer.settled()
         await uninterrupted(self._update(policy, shredded))
 
@@ -87,7 +90,7 @@ class BackupSchedule:
         await asyncio.to_thread(self._write_and_prune, _Saved(now_ms, policy, shredded, self._folder / name))
 
     def _write_and_prune(self, wanted: _Saved) -> None:
-        # A clock that was wrong may have dated some in the future. They are the first to go.
+        # A wrong clock may have dated some backups in the future. Delete those first.
         saved = sorted(self._saved(), key=lambda old: (old.created_ms <= wanted.created_ms, old.created_ms))
         if not saved or not _is_current(saved[-1], wanted):
             self._write(wanted)
@@ -104,7 +107,7 @@ class BackupSchedule:
         try:
             write_private(wanted.path, create_backup(self._me.context.state_dir, wanted.created_ms))
         finally:
-            # What a crash or a full disk has left must not take the room of the control log.
+            # Partial files from a crash or a full disk must not use up the space for the control log.
             for path in self._folder.glob("*.new"):
                 if self._names.fullmatch(path.stem):
                     path.unlink(missing_ok=True)
@@ -113,7 +116,7 @@ class BackupSchedule:
         saved: list[_Saved] = []
         for path in sorted(self._folder.glob("*.backup")):
             match = self._names.fullmatch(path.name)
-            # A file with another name is not ours to delete.
+            # Never delete a file whose name does not match the pattern.
             with contextlib.suppress(ValueError):
                 if match is not None:
                     created_ms = int(datetime.fromisoformat(match[1]).timestamp() * 1000)

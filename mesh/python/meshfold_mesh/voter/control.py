@@ -1,4 +1,4 @@
-"""`Control`: a voter's control log, and the parts that keep policy, members and elections in it."""
+"""A voter's control log, and the components that store policy, members and elections in it."""
 
 from __future__ import annotations
 
@@ -112,11 +112,12 @@ class Control:
         responder: Responder,
         policy_sync: PolicySync,
     ) -> Control:
-        """Open the log and the keys of this voter.
+        """Open this voter's log and keys.
 
-        They are created on first use, and closed with the scope, also after an error.
+        They are created on first use, and closed with the scope, even after an error. Before the leader
+        decides anything, it verifies that it has the newest log and all keys.
 
-        The voter that leads makes sure that it has the newest log and all keys before it decides anything.
+        The leading voter makes sure that it has the newest log and all keys before it decides anything.
 
         :raises StoreDamaged: if acknowledged entries of the log are damaged
         :raises ConfigError: if another process uses the log, or this identity has voted and its log is gone
@@ -182,7 +183,7 @@ class Control:
             await policy_store.restore_lost_record()
             if trust.known_voters.owes_confirmation(me.keys.node_pub, me.clock.now_ms()):
                 trust.known_voters.confirm(me.keys, me.clock.now_ms())
-            # Nobody has to be waited for, so the policy is in force before the first query.
+            # There is no other voter to wait for, so the policy can be in force before the first query.
             await policy_store.lead()
         return control
 
@@ -192,21 +193,21 @@ class Control:
         return renewal_policy is not None and renewal_policy.lasts_beyond(self._me.clock.now_ms())
 
     def allow_replicas(self) -> None:
-        """Accept Raft messages of the voters and learners that are known now.
+        """Accept Raft messages from the currently known voters and learners.
 
-        This voter's log may not name them yet.
+        This voter's log may not list them yet.
         """
         self.log.allow([raft_id(tag) for tag in self._trust.known_voters.replicas])
 
     async def fetch_enrol_key(self) -> None:
         """Fetch the keys that this voter has missed, if the current enrol key is one of them.
 
-        Its backups need it.
+        The voter's backups need that key.
 
-        :raises NoQuorum: if the voters that answer do not have them
+        :raises NoQuorum: if the voters that respond do not have them
         """
         if not self.enrol_keys.has(self.enrol_keys.current_id):
-            # First, or it would give the keys to a voter of whose removal it has not heard.
+            # Update the voter list first, or this voter could give the keys to a voter that was removed.
             self._trust.known_voters.take(VoterState(self.log.state.values[VOTERS_KEY].value))
             await self.signing.catch_up()
 
@@ -225,23 +226,21 @@ class Control:
         )
 
     async def elections(self) -> list[GroupRow] | None:
-        """The elections that have a leader.
+        """Return the elections that have a leader.
 
-        Only the leader of the voters knows them, if a majority answers it; otherwise None.
+        Only the voters' leader knows them, and only while a majority responds to it. Otherwise, return None.
         """
         with contextlib.suppress(NotLeader, NoQuorum):
             return await self._elections.groups()
         return None
 
     async def raft_channel(self, sender: Identity, request: Empty) -> Empty:
-        """Answer `raft_channel`: this voter accepts Raft messages on the channel that the query
-        has set up.
-        """
+        """Handle `raft_channel`: accept Raft messages on the channel that the query has set up."""
         self._trust.require_voter(sender)
         return NOTHING
 
     async def group_leader(self, sender: Identity, request: GroupName) -> GroupRow:
-        """Answer `group_leader`: who leads the control log, or an election.
+        """Handle `group_leader`: who leads the control log, or an election.
 
         :raises GrantDenied: if the sender holds no grant
         """
@@ -254,9 +253,9 @@ class Control:
         return msgspec.convert(self.status(), GroupRow)
 
     async def group_step_down(self, sender: Identity, request: StepDown) -> GroupRow:
-        """Answer `group_step_down`: make the leader of the control log or of an election step down.
+        """Handle `group_step_down`: make the leader of the control log or of an election step down.
 
-        Returns who that was.
+        Return the former leader.
 
         :raises GrantDenied: if the sender holds no grant with KEY_ADMIN
         :raises WiringError: for the control log if it has one voter
@@ -276,9 +275,9 @@ class Control:
         )
 
     async def _hand_over(self) -> None:
-        """Transfer the leadership to the first voter that takes it. Voters that are alive are tried first.
+        """Transfer leadership to the first voter that accepts it, trying live voters first.
 
-        The order begins after this voter, so that repeated calls reach every voter.
+        The order starts after this voter, so that repeated calls reach every voter.
         """
         trust = self._trust
         own = next((at for at, other in enumerate(trust.voters) if self._me.is_ours(other)), 0)
@@ -295,7 +294,7 @@ class Control:
                     raise
 
     async def leave(self) -> None:
-        """Before this voter stops: let another one lead at once, instead of after an election timeout."""
+        """Transfer leadership before this voter stops, to avoid waiting for an election timeout."""
         if self.leads:
             with contextlib.suppress(NotLeader, NoQuorum, ConfigError, TimeoutError):
                 async with asyncio.timeout(LEAVE_S):
@@ -305,7 +304,7 @@ class Control:
 class LeaderHandlers:
     """Registers handlers that only the leader runs.
 
-    Other voters answer with `NotLeader`. A dormant member is refused.
+    Other voters respond with `NotLeader`. Requests from a dormant member are rejected.
     """
 
     def __init__(self, responder: Responder, control: Control) -> None:
@@ -315,7 +314,7 @@ class LeaderHandlers:
     def serve(
         self, call: Call[RequestT, ResponseT], handler: Callable[[Identity, RequestT], Awaitable[ResponseT]]
     ) -> None:
-        """Answer a call with `handler(sender, request)` from now on."""
+        """Handle a call with `handler(sender, request)` from now on."""
 
         async def lead_and_answer(sender: Identity, request: RequestT) -> ResponseT:
             await self._control.policy_store.lead()

@@ -1,4 +1,4 @@
-"""Hands out the keys of epochs that have ended, one route and epoch at a time."""
+"""Serves the keys of past epochs, one route and epoch at a time."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from meshfold_security.earlier_keys import key_period_of, may_have
 
 __all__ = ("EarlierKeyHandlers",)
 
-#: Seconds between two removals of rights that have ended.
+#: The seconds between removals of expired permissions.
 FORGET_S: Final = 600.0
 
 
 class EarlierKeyHandlers:
-    """Answers `earlier_key` at the voter that leads."""
+    """Serves `earlier_key` on the leading voter."""
 
     def __init__(
         self,
@@ -39,7 +39,9 @@ class EarlierKeyHandlers:
         self._audit = audit
         self._control = control
         handlers.serve(EARLIER_KEY, self.earlier_key)
-        scope.every("forgetting ended rights", FORGET_S, self._delete_ended, at_once=False, quiet=TRANSIENT)
+        scope.every(
+            "removing expired permissions", FORGET_S, self._delete_ended, at_once=False, quiet=TRANSIENT
+        )
 
     async def _delete_ended(self) -> None:
         if self._control.leads:
@@ -47,7 +49,7 @@ class EarlierKeyHandlers:
             await self._control.held_permissions.forget_ended()
 
     async def earlier_key(self, sender: Identity, request: FetchEarlierKey) -> EarlierKey:
-        """Answer `earlier_key`. The key of one route opens no other one.
+        """Handle `earlier_key`. The key of one route decrypts no other route.
 
         :raises GrantDenied: if the sender neither owns the route nor may read it
         """
@@ -59,8 +61,8 @@ class EarlierKeyHandlers:
             for action in wanted.values():
                 self._book.require(sender.tag, action, address)
         store = self._control.policy_store
-        # A current key is sent only in a packet. The voters rely on that when they decide what an expired
-        # grant has had.
+        # A current key is sent only in a key packet. The voters rely on this when they determine which keys
+        # the holder of an expired grant has received.
         if request.epochs >= store.record.epochs.vector(address.tokens, self._me.clock.now_ms()):
             return EarlierKey("not_ended")
         period = key_period_of(store.history, address, request.epochs)
@@ -74,7 +76,7 @@ class EarlierKeyHandlers:
         capabilities = [
             capability for grant in store.grants_with_keys(sender.tag) for capability in grant.capabilities
         ]
-        # A replica has had its rights for as long as its member.
+        # A replica's permissions count from when its member received them.
         member = self._control.members.member_for(sender)
         holders = dict.fromkeys((sender.node_pub, member.node_pub))
         held = [permission for holder in holders for permission in self._control.held_permissions.of(holder)]
@@ -82,12 +84,15 @@ class EarlierKeyHandlers:
             may_have(key_class, address, period, capabilities, held) for key_class in wanted
         )
         self._audit.record(
-            sender.name, "earlier key", address.short, allowed, "" if allowed else "before its right"
+            sender.name, "earlier key", address.short, allowed, "" if allowed else "before its permission"
         )
         return EarlierKey("given", keys) if allowed else EarlierKey("before_permission")
 
     def _has_present_values(self, address: Address) -> bool:
-        """Whether it is a `latest` route of another site. No owner encrypts those again after a rotation."""
+        """Return whether this is a `latest` route of another site.
+
+        No owner re-encrypts the values of such a route after a key rotation.
+        """
         from meshfold_mesh.voter.store.catalog import StoreCatalog
 
         if address.site is None:

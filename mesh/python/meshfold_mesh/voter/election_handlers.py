@@ -1,8 +1,8 @@
-"""Answers the queries about elections.
+"""Serves the queries about elections.
 
-A candidate needs a grant with LEAD that names the election. Any grant allows to see who leads. KEY_ADMIN on
-the election allows to make the leader step down. The elections `consumers/NAME/TASK` need the grant of that
-consumer instead of LEAD.
+A candidate needs a grant with LEAD that names the election. Any grant allows a node to see who leads.
+KEY_ADMIN on the election allows a node to make the leader step down. The elections `consumers/NAME/TASK`
+require that consumer's grant instead of LEAD.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def _leader(leadership: Leadership | None) -> Leader:
 
 
 class ElectionHandlers:
-    """Answers candidates. This voter's key signs the tokens of the winners."""
+    """Serves candidates. This voter's key signs the winners' fencing tokens."""
 
     def __init__(
         self, context: Context, keys: NodeKeys, trust: MeshTrust, responder: Responder, elections: Elections
@@ -60,7 +60,7 @@ class ElectionHandlers:
         responder.serve(ELECTION_CURRENT, self.current)
 
     def _require_lead(self, sender: Identity, name: str) -> None:
-        """Return if the sender may lead the election.
+        """Check that the sender may lead the election.
 
         :raises GrantDenied: if it may not
         :raises WiringError: if the name is invalid, or that of the voters' own group
@@ -77,7 +77,7 @@ class ElectionHandlers:
             self._book.require(sender.tag, Action.LEAD, election_address(name), name)
 
     async def campaign(self, sender: Identity, request: Campaign) -> CampaignResult:
-        """Answer `election_campaign`: a token with the times of its lease, or when to ask again."""
+        """Handle `election_campaign`: return a token with the times of its lease, or when to retry."""
         self._require_lead(sender, request.name)
         holder = LeaseHolder(
             sender.tag.hex(), sender.name, request.claim, int(check_lease(request.lease_s) * 1000)
@@ -92,23 +92,24 @@ class ElectionHandlers:
         )
 
     async def keep_alive(self, sender: Identity, request: HeldLease) -> Empty:
-        """Answer `election_keep`: extend a lease.
+        """Handle `election_keep`: extend a lease.
 
         The grant is checked again, because it may have been revoked.
         """
         self._require_lead(sender, request.name)
         if request.signer and request.signer not in self._trust.known_voters.replicas:
-            # Nobody accepts the token of a removed voter. The lease ends, and the next one has a valid token.
+            # No node accepts a token from a removed voter. End the lease, so that the next one has a valid
+            # token.
             await self._elections.resign(request.name, sender.tag.hex(), request.token)
         await self._elections.keep_alive(request.name, sender.tag.hex(), request.token)
         return NOTHING
 
     async def resign(self, sender: Identity, request: HeldLease) -> ResignResponse:
-        """Answer `election_resign`: end a lease."""
+        """Handle `election_resign`: end a lease."""
         return ResignResponse(await self._elections.resign(request.name, sender.tag.hex(), request.token))
 
     async def current(self, sender: Identity, request: GroupName) -> Leader:
-        """Answer `election_current`: who leads."""
+        """Handle `election_current`: who leads."""
         self._require_any_grant(sender)
         return _leader(await self._elections.current(request.name))
 

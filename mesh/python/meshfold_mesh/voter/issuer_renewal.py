@@ -1,7 +1,7 @@
-"""One voter's part in renewing the issuers: it confirms the voter list,
-and collects the confirmations of the others.
+"""One voter's part in renewing the issuers.
 
-This needs no keys, no grant and no decision of the log, so it also works after every issuer has ended.
+The voter confirms the voter list, and collects the other voters' confirmations. This needs no keys, no grant
+and no decision of the log, so it works even after every issuer has expired.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ __all__ = ("IssuerRenewal",)
 
 
 class IssuerRenewal:
-    """Extends the validity of the issuers at one voter."""
+    """Extends the validity of the issuers on one voter."""
 
     def __init__(
         self,
@@ -34,12 +34,12 @@ class IssuerRenewal:
         self._clock_check = clock_check
 
     async def renew_if_due(self) -> None:
-        """Confirm the voter list if that is due. Call it regularly at every voter.
+        """Confirm the voter list if that is due. Call it periodically at every voter.
 
         :raises TransportClosed: if the transport was closed
         """
         if self._owes_confirmation() and len(self._known.voters) > 1:
-            # A confirmation cannot be taken back, so a clock that is ahead must not date it.
+            # A confirmation cannot be withdrawn, so it must not be dated by a clock that is ahead.
             await self._clock_check.compare()
         if self._owes_confirmation():
             self._known.confirm(self._me.keys, self._now_ms())
@@ -49,16 +49,19 @@ class IssuerRenewal:
             self._voter_list.ask()
 
     def _owes_confirmation(self) -> bool:
-        """A voter that is out of touch with the majority confirms nothing: it may have been removed."""
+        """Return whether this voter should confirm the list.
+
+        A voter that has lost contact with the majority confirms nothing, because it may have been removed.
+        """
         return (
             self._known.owes_confirmation(self._me.keys.node_pub, self._now_ms())
             and self._log.status().leader is not None
         )
 
     def _now_ms(self) -> int:
-        """The time, by the clocks of the other voters if ours is ahead.
+        """Return the time, using the other voters' clocks if the local one is ahead.
 
-        Members are not asked, because they could end the validity.
+        Members are not consulted, because they could cut the validity period short.
         """
         ahead_ms = (self._clock_check.offset_ms or 0) if len(self._known.voters) > 1 else 0
         return self._me.clock.now_ms() - max(0, ahead_ms)

@@ -1,7 +1,6 @@
-"""Answers the queries about keys (list, rotate, shred, declare, decide), rotates keys that are due, and
-publishes the policy.
+"""Serves the key queries (list, rotate, shred, declare, decide), rotates keys and publishes the policy.
 
-Changes need KEY_ADMIN. `PolicyStore` makes them.
+Changes require KEY_ADMIN, and are made by `PolicyStore`.
 """
 
 from __future__ import annotations
@@ -57,16 +56,17 @@ from meshfold_security.policy_tracker import HEARTBEAT_MS
 
 __all__ = ("KeyHandlers",)
 
-#: How long a grantee is asked whether it has erased an epoch: seconds, and number of queries.
+#: How long a grantee is polled to confirm that it has erased an epoch: the seconds, and the number of
+#: queries.
 CONFIRM_S: Final = 2.0
 CONFIRM_TRIES: Final = 10
-#: Time before the first removal of revocations that have ended, and between two.
+#: The delay before expired revocations are first pruned, and the interval after that.
 FIRST_PRUNE_MS: Final = 600_000
 PRUNE_MS: Final = 6 * 3_600_000
 
 
 class KeyHandlers:
-    """Answers queries about keys at one voter, and does what is regularly due."""
+    """Serves the queries about keys on one voter, and runs the periodic key maintenance."""
 
     def __init__(
         self,
@@ -90,7 +90,7 @@ class KeyHandlers:
         self._clock_check = clock_check
         #: the tallies that the rotation plan has of each node
         self._counted: dict[bytes, list[Tally]] = {}
-        #: a voter that is restarted often prunes, too
+        #: shortened at first, so that a voter that restarts often still prunes
         self._pruned_ms = me.clock.mono_ms() - PRUNE_MS + FIRST_PRUNE_MS
         handlers.serve(KEY_LIST, self.listing)
         handlers.serve(KEY_ROTATE, self.rotate)
@@ -99,9 +99,7 @@ class KeyHandlers:
         handlers.serve(NODE_DECIDE, self.decide)
 
     def start(self, scope: Scope) -> None:
-        """Publish the policy, rotate keys and remove ended revocations from now on,
-        whenever this voter leads.
-        """
+        """From now on, publish the policy, rotate keys and prune revocations whenever this voter leads."""
         scope.every(
             "publishing the policy",
             HEARTBEAT_MS / 1000,
@@ -120,7 +118,7 @@ class KeyHandlers:
             "pruning revocations",
             HEARTBEAT_MS / 1000,
             self._prune_if_due,
-            problem="ended revocations not left out",
+            problem="expired revocations are not pruned",
             quiet=(NotLeader, NoQuorum),
         )
 
@@ -130,7 +128,7 @@ class KeyHandlers:
 
     async def _prune_if_due(self) -> None:
         clock = self._me.clock
-        # With a clock that is ahead, revocations that still hold would seem to have ended.
+        # If the clock is ahead, revocations that still apply would seem to have expired.
         if (
             self._control.leads
             and clock.mono_ms() - self._pruned_ms > PRUNE_MS
@@ -176,9 +174,7 @@ class KeyHandlers:
         return parse_address(text).tokens
 
     async def listing(self, sender: Identity, request: Empty) -> EpochList:
-        """Answer `key_ls`: every node of the key tree with its epochs;
-        of shreddable routes also the former ones.
-        """
+        """Handle `key_ls`: list the key tree's epochs, including former ones of shreddable routes."""
         self._require_admin(sender, "list key epochs")
         record = self._store.record
         rows = [
@@ -197,7 +193,7 @@ class KeyHandlers:
         return EpochList(rows, record.policy_epoch, record.suite, next_rotation_ms)
 
     async def rotate(self, sender: Identity, request: RotateKey) -> SignedChange[Rotation]:
-        """Answer `key_rotate`: begin a new epoch for a route, or for everything below a prefix."""
+        """Handle `key_rotate`: begin a new epoch for a route, or for everything below a prefix."""
         path = self._path(request.route)
         self._require_admin(
             sender, "rotate keys", ".".join((*path, ">") if request.route.endswith(">") else path)
@@ -211,16 +207,16 @@ class KeyHandlers:
         return SignedChange(rotation, record.encode())
 
     async def declare(self, sender: Identity, request: DeclareShreddable) -> Empty:
-        """Answer `key_declare`: the owner of a route makes it shreddable."""
+        """Handle `key_declare`: the owner of a route makes it shreddable."""
         address = parse_address(request.route)
         self._trust.book.require(sender.tag, Action.OWN, address)
         await self._store.declare_shreddable(address)
         return NOTHING
 
     async def shred(self, sender: Identity, request: ShredKey) -> SignedChange[Shredding]:
-        """Answer `key_shred`: erase an epoch of a shreddable route here and at every grantee.
+        """Handle `key_shred`: erase an epoch of a shreddable route here and at every grantee.
 
-        The answer names who confirmed.
+        The response lists the grantees that confirmed.
 
         :raises WiringError: if the route is not shreddable
         """
@@ -241,7 +237,7 @@ class KeyHandlers:
         return SignedChange(shredding, record.encode())
 
     async def _confirms(self, grantee: Identity, name: str) -> bool:
-        """Ask a grantee until it has erased an epoch. The policy may still be on its way."""
+        """Poll a grantee until it has erased an epoch, because the policy may still be in flight."""
         if not self._trust.directory.alive(grantee.tag):
             return False
         for _ in range(CONFIRM_TRIES):
@@ -259,7 +255,7 @@ class KeyHandlers:
         return any(self._trust.book.probe(tag, action, address).allowed for action in actions)
 
     async def decide(self, sender: Identity, request: ChooseCopy) -> SignedChange[RejectedCopies]:
-        """Answer `node_decide`: accept one incarnation of a node of which several copies were seen."""
+        """Handle `node_decide`: accept one incarnation of a node of which several copies were seen."""
         self._require_admin(sender, "decide between two copies of a node")
         name = request.node
         identity = self._control.members.by_name(name)
@@ -275,7 +271,7 @@ class KeyHandlers:
             raise WiringError(
                 f"{incarnation.hex()} is not one of several copies of {name}",
                 fix="`meshfold status` names them. If a copy has restarted since,"
-                " name the life that it had then",
+                " name the incarnation that it had then",
                 item="incarnation",
             )
         record = await self._store.decide_clone(identity.tag, refused)

@@ -1,9 +1,9 @@
-"""Answers the queries about the control log: the keys of applications, for nodes that were granted them.
+"""Serves the application keys in the control log to the nodes that have a grant for them.
 
-Keys of applications are `app/OWNER/...`. Writing one needs OWN, and reading one PAYLOAD_OPEN, on the address
-`state.internal.OWNER.control.log.state`. Each node has both for its own name. KEY_ADMIN on that address
-allows to delete keys. Keys of the mesh itself (members, grants, elections) can be read with KEY_ADMIN on `>`,
-and change only by their own commands.
+Application keys have the form `app/OWNER/...`. Writing one requires OWN, and reading one requires
+PAYLOAD_OPEN, on the address `state.internal.OWNER.control.log.state`. Each node has both for its own name.
+KEY_ADMIN on that address allows deleting keys. The mesh's own keys (members, grants, elections) can be read
+with KEY_ADMIN on `>`, and can be changed only by their dedicated commands.
 """
 
 from __future__ import annotations
@@ -49,15 +49,16 @@ from meshfold_security import Identity
 
 __all__ = ("LogHandlers",)
 
-#: The largest answer.
+#: The limits of one response.
 PAGE_ITEMS_MAX: Final = 256
 PAGE_BYTES_MAX: Final = 512 * 1024
-#: Watches that wait for a change, of all nodes and of one. Further ones are answered at once, and ask again.
+#: The maximum watches that wait for a change, in total and per node. Further ones get an immediate response,
+#: and poll again.
 HELD_MAX: Final = 128
 HELD_EACH_MAX: Final = 16
 HOLD_S_MAX: Final = 1.0
-#: Snapshots that are read page by page, of all nodes and of one.
-#: A new one replaces the oldest, whose reader starts again.
+#: The maximum snapshots that are being paged through, in total and per node. A new one evicts the oldest,
+#: whose reader starts over.
 SNAPSHOTS_MAX: Final = 64
 SNAPSHOTS_EACH_MAX: Final = 4
 
@@ -75,7 +76,7 @@ class _Snapshot:
 
 
 class LogHandlers:
-    """Answers queries about the log of this voter."""
+    """Serves queries about the log of this voter."""
 
     def __init__(self, trust: MeshTrust, responder: Responder, log: RaftLog) -> None:
         self._log = log
@@ -90,7 +91,7 @@ class LogHandlers:
         responder.serve(LOG_USAGE, self.usage)
 
     def _require(self, sender: Identity, key: str, action: Action) -> None:
-        """Return if the sender may take the action on a key, or on all keys that begin with it.
+        """Check that the sender may perform the action on a key, or on all keys with that prefix.
 
         :raises GrantDenied: if it may not
         """
@@ -122,7 +123,7 @@ class LogHandlers:
             )
 
     async def usage(self, sender: Identity, request: Empty) -> LogUsage:
-        """Answer `log_usage`: bytes and number of the keys of each owner.
+        """Handle `log_usage`: bytes and number of the keys of each owner.
 
         :raises GrantDenied: if the sender holds no grant with KEY_ADMIN
         """
@@ -131,13 +132,13 @@ class LogHandlers:
         return LogUsage([OwnerUsage(owner, size, keys) for owner, (size, keys) in owners.items()])
 
     async def get(self, sender: Identity, request: LogKey) -> LogValue:
-        """Answer `log_get`: the current value of a key."""
+        """Handle `log_get`: the current value of a key."""
         self._require(sender, request.key, Action.PAYLOAD_OPEN)
         saved = await self._log.get(request.key)
         return LogValue(b"", 0) if saved is None else LogValue(saved.value, saved.version)
 
     async def submit(self, sender: Identity, request: LogCommand) -> CommitResult:
-        """Answer `log_submit`: commit a change. Its id makes a repeated query harmless."""
+        """Handle `log_submit`: commit a change. Its id makes the query idempotent."""
         op = Op.__members__.get(request.op)
         if op is None:
             raise WiringError(f"no operation {request.op[:60]!r}", item="op")
@@ -151,9 +152,9 @@ class LogHandlers:
         return CommitResult(await self._log.submit(command))
 
     async def watch(self, sender: Identity, request: WatchLog) -> ChangePage:
-        """Answer `log_watch`: the changes after an index.
+        """Handle `log_watch`: return the changes after an index.
 
-        Without any, wait for one for at most `HOLD_S_MAX`.
+        If there are none, wait for at most `HOLD_S_MAX`.
         """
         self._require(sender, request.prefix, Action.PAYLOAD_OPEN)
         changes, upto = self._page(request.prefix, request.after)
@@ -161,7 +162,7 @@ class LogHandlers:
             self._held[sender.tag] += 1
             try:
                 async with asyncio.timeout(HOLD_S_MAX):
-                    # A closed log returns at once, so this would loop without end.
+                    # A closed log returns immediately, so this would loop forever.
                     while not changes and not self._log.state.ended:
                         await self._log.state.grown(upto)
                         changes, upto = self._page(request.prefix, upto)
@@ -183,7 +184,7 @@ class LogHandlers:
         return changes, upto
 
     async def snapshot(self, sender: Identity, request: ReadSnapshot) -> SnapshotPage:
-        """Answer `log_snapshot`: one page. All pages of one cursor have the state of one index."""
+        """Handle `log_snapshot`: return one page. All pages of a cursor show the state at the same index."""
         prefix = request.prefix
         self._require(sender, prefix, Action.PAYLOAD_OPEN)
         if request.cursor:

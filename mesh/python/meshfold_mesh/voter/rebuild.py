@@ -1,11 +1,11 @@
-"""Rebuilds the control log from one stopped voter, after a majority of the voters was lost for good.
+"""Rebuilds the control log from one stopped voter, after a majority of the voters was lost permanently.
 
-The lost voters may have decided things that this one never saw, and nodes may know of them. So every counter
-that nodes compare skips ahead: log indexes, which are the fencing tokens, the policy's rank, key epochs, and
-the number of the voter list.
+The lost voters may have committed decisions that this voter never saw, and nodes may know about them. Every
+counter that nodes compare therefore skips ahead: the log indexes, which are the fencing tokens, the policy's
+rank, the key epochs, and the number of the voter list.
 
-The log is replaced in one step, and then the voter list.
-After a crash between the two, the voter finds the list in its log.
+The log is replaced atomically, and then the voter list. After a crash between the two steps, the voter finds
+the list in its log.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ MAY_BE_LOST: Final = (
         "revocations, unless --policy has them: compare `meshfold grant ls` and `meshfold node ls` with what"
         " you know, and revoke again"
     ),
-    "grants and members: nodes that run show theirs again; others may have to join again",
+    "grants and members: running nodes present theirs again; others may have to join again",
     "later revisions of the rules: compare with `meshfold plan`, and apply them again",
     "values that applications wrote to the control log",
     "keys of later epochs, and with them the stored events of that time",
@@ -79,13 +79,13 @@ class RebuildResult:
 def rebuild(
     context: Context, name: str, lock: RootLock, *, newer_policy: bytes = b"", dry_run: bool = False
 ) -> RebuildResult:
-    """Make the stopped voter `name` the only voter of its mesh. It is on disk on return. Blocks.
+    """Make the stopped voter `name` the only voter of its mesh. Blocks until the result is on disk.
 
     :param newer_policy: the file `policy` of a node that has seen more than this voter. Its revocations are
         kept, and the counters skip ahead of it. It is needed if the same copy was rebuilt before.
     :param dry_run: change nothing
-    :raises ConfigError: if the node runs or is no voter, the lock is the wrong one,
-        or the policy is not one of this mesh
+    :raises ConfigError: if the node is running or is not a voter, the lock is the wrong one, or the policy is
+        not one of this mesh
     :raises StoreDamaged: if its log is damaged
     :raises OSError: if the disk cannot be written; call this again
     """
@@ -112,8 +112,8 @@ def rebuild(
         tree = KeyTree(context.cluster, KeyStore.load(folder / "keys"))
         record = _policy(seen, own, tree, {voter.node_pub for voter in lost}, now_ms)
         _rewrite(state, record, voters, tree.store.generate_enrol_key())
-        # The original of a backup may have started again.
-        # With an incarnation in between, this copy is not taken for its clone.
+        # The original of a backup may have started again. Inserting an incarnation keeps this copy from being
+        # treated as its clone.
         files.begin(own.keys, context.cluster, os.urandom(8), now_ms << 16)
         write_group(folder / "raft", raft_id(identity.tag), state, term + 1)
         known.take(VoterState(voters.encode()))
@@ -177,7 +177,7 @@ def _policy(
 def _new_keys(tree: KeyTree, epochs: Epochs, policy_epoch: int, now_ms: int) -> Epochs:
     """Replace every key.
 
-    No older one is needed afterwards, so it does not matter which of them this voter has.
+    No older key is needed afterwards, so it does not matter which of them this voter has.
     """
     store = tree.store
     root = epochs.timeline(())[-1][1][0] + EPOCHS_SKIPPED
@@ -201,9 +201,9 @@ def _new_keys(tree: KeyTree, epochs: Epochs, policy_epoch: int, now_ms: int) -> 
 
 
 def _rewrite(state: KeyValueStore, record: PolicyRecord, voters: VoterList, enrol_key_id: int) -> None:
-    """Change the state.
+    """Rewrite the state.
 
-    The voter finishes the rebuild like any change of voters, and lists its keys again.
+    The voter then finishes the rebuild like any other change of voters, and lists its keys again.
     """
     values = {key: saved.value[:8] for key, saved in state.snapshot(INVITES).items()}
     values |= {POLICY_KEY: record.encode(), VOTERS_KEY: voters.encode(), NEXT_KEY: voters.encode()}

@@ -1,8 +1,7 @@
-"""Answers the query `consumer_roster`: which nodes are candidates for a consumer,
-and what each reported last.
+"""Serves `consumer_roster`: which nodes are candidates for a consumer, and what each last reported.
 
-The roster is in the memory of the leader of the voters.
-Candidates report several times a second, so a new leader soon has it.
+The roster exists only in the memory of the leading voter. Candidates report several times a second, so a new
+leader rebuilds it quickly.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""The operator's side of changing the voters: proposes a voter list with the root key,
-and asks until it is in force.
+"""The operator's side of changing the voters.
+
+It proposes a voter list that is signed with the root key, and polls until that list is in force.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class _State(NamedTuple):
 async def _states(
     known_voters: KnownVoters, requester: Requester, nodes: Iterable[Identity]
 ) -> dict[bytes, _State]:
-    """The answers to `voter_state` by tag, of the nodes that respond."""
+    """The responses to `voter_state` by tag, of the nodes that respond."""
     states: dict[bytes, _State] = {}
 
     async def ask(node: Identity) -> None:
@@ -77,7 +78,7 @@ def _row(node: Identity, state: _State | None, *, votes: bool) -> VoterRow:
 
 
 async def list_voters(known_voters: KnownVoters, policy: PolicyTracker, requester: Requester) -> VoterListing:
-    """Ask every voter and learner for its state. This needs no majority."""
+    """Query every voter and learner for its state. This needs no majority."""
     known = known_voters
     states = await _states(known_voters, requester, known.replicas.values())
     rows = [_row(node, states.get(tag), votes=tag in known.by_tag) for tag, node in known.replicas.items()]
@@ -90,7 +91,7 @@ async def list_voters(known_voters: KnownVoters, policy: PolicyTracker, requeste
 async def recorded_member(directory: Directory, voter_client: VoterClient, name: str) -> Identity | None:
     """Return the identity of a member as it was recorded when it joined; None if no member has the name.
 
-    :raises FrameRejected: if the identity in the answer is not signed by the authority, or has another name
+    :raises FrameRejected: if the identity in the response is not signed by the authority, or has another name
     """
     recorded = await voter_client.ask(MEMBER, MemberName(name))
     if not recorded.identity:
@@ -102,14 +103,13 @@ async def recorded_member(directory: Directory, voter_client: VoterClient, name:
 
 
 class VoterAdmin:
-    """Changes the voters through an administrator's node that runs beside an authority.
+    """Changes the voters through an administrator's node that has access to an authority.
 
-    Every method continues an interrupted call, and does nothing if its work is done. They raise
-    `ConfigError` if the change is refused, and `NoQuorum` if it is not finished in time; the voters may
-    still finish it then.
+    Every method is idempotent, and resumes an interrupted call. The methods raise `ConfigError` if the change
+    is rejected, and `NoQuorum` if it does not finish in time, in which case the voters may still finish it.
 
-    :param wait_s: seconds that one change may take
-    :param progress: called with a sentence whenever the change waits for something else
+    :param wait_s: the timeout for one change, in seconds
+    :param progress: is called with a message whenever the change is waiting for something new
     """
 
     def __init__(
@@ -163,9 +163,9 @@ class VoterAdmin:
         return progress.waiting
 
     async def _drive(self, propose: Callable[[], Awaitable[VoterList | None]]) -> None:
-        """Submit proposals until there is nothing to propose.
+        """Submit proposals until there is nothing left to propose.
 
-        That is decided by the signed list, not by a voter's word.
+        The signed list decides that, not a voter's claim.
         """
         loop = asyncio.get_running_loop()
         said = ""
@@ -210,7 +210,7 @@ class VoterAdmin:
         )
 
     async def _check_known(self, name: str) -> None:
-        """Refuse a name that no member has or had, which is probably misspelled."""
+        """Reject a name that no member has ever had, because it is probably misspelled."""
         if all(voter.name != name for voter in self._known.replicas.values()):
             members = (await self._voter_client.ask(MEMBER_LIST, NOTHING)).nodes
             if all(row.name != name for row in members):

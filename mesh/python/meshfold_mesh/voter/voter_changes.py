@@ -95,10 +95,9 @@ class VoterChanges:
         responder.serve(VOTER_GRACE, self.grace)
 
     async def change(self, sender: Identity, request: ChangeVoters) -> VoterProgress:
-        """Answer `voter_change`: finish a change that was decided, then take the `proposal` as far as
-        possible, if there is one.
+        """Handle `voter_change`: finish any decided change, then advance the `proposal`, if any.
 
-        The answer has the voter list, and in `waiting` why the proposal is not in force yet.
+        The response has the voter list, and in `waiting` why the proposal is not in force yet.
 
         :raises FrameRejected: if the root key did not sign the proposal
         :raises ConfigError: if it changes more than one voter
@@ -117,7 +116,9 @@ class VoterChanges:
         proposal.verify(self._trust.directory.trust)
         now = {voter.node_pub for voter in self._known.voters}
         if set(proposal.previous) != now or len(proposal.keys ^ now) > 1:
-            raise ConfigError("the voters change by one at a time", fix="use `meshfold voter`", item="voters")
+            raise ConfigError(
+                "the voters can only change one at a time", fix="use `meshfold voter`", item="voters"
+            )
 
     async def _decide(self, proposal: VoterList) -> str:
         """Steps 1 and 2. Return what the change waits for; empty if it is decided."""
@@ -178,7 +179,7 @@ class VoterChanges:
             await log.delete(NEXT_KEY)
 
     def _check_term(self, term: int) -> None:
-        """Return if no other voter has led since this term, which might have made further changes."""
+        """Check that no other voter has led since `term`, because it might have made further changes."""
         if self._control.log.status().term != term:
             raise _not_yet("there was an election")
 
@@ -202,7 +203,7 @@ class VoterChanges:
     async def _query_each(
         self, voters: Iterable[Identity], call: Call[LeaderIndex, ResponseT]
     ) -> list[tuple[Identity, ResponseT]]:
-        """Ask voters at once. Return those that answered, with their answers."""
+        """Query voters concurrently. Return those that responded, with their responses."""
         request = LeaderIndex(self._control.log.state.applied, self._known.state().encode())
         answers: list[tuple[Identity, ResponseT]] = []
 
@@ -218,9 +219,7 @@ class VoterChanges:
         return answers
 
     async def _follow(self, sender: Identity, request: LeaderIndex) -> None:
-        """Return when this voter has applied the leader's log,
-        and will still know the learners after a restart.
-        """
+        """Wait until this voter has applied the leader's log and has saved the learners."""
         self._known.take(VoterState.decode(request.voter_state))
         self._trust.require_voter(sender)
         state = self._control.log.state
@@ -231,13 +230,13 @@ class VoterChanges:
         await self._voter_list.save()
 
     async def ready(self, sender: Identity, request: LeaderIndex) -> Empty:
-        """Answer `voter_ready` when this voter has the log up to an index, and every key that it lists."""
+        """Handle `voter_ready` when this voter has the log up to an index, and every key that it lists."""
         await self._follow(sender, request)
         await self._control.signing.catch_up()
         return NOTHING
 
     async def sign(self, sender: Identity, request: LeaderIndex) -> ListSignature:
-        """Answer `voter_sign`: our signature of the list that our own log has as the next one."""
+        """Handle `voter_sign`: our signature of the list that our own log has as the next one."""
         await self._follow(sender, request)
         saved = self._control.log.state.values.get(NEXT_KEY)
         if saved is None:
@@ -247,7 +246,7 @@ class VoterChanges:
         return ListSignature(decided.sign(self._me.keys))
 
     async def grace(self, sender: Identity, request: SetGrace) -> SignedChange[GracePeriod]:
-        """Answer `voter_grace`: set how long routes keep working without a voter.
+        """Handle `voter_grace`: set how long routes keep working without a voter.
 
         :raises ConfigError: if the period is too short or too long
         """

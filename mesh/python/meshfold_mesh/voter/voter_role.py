@@ -1,4 +1,4 @@
-"""Makes a running node a voter, and an ordinary member again, as the voter list says."""
+"""Turns a running node into a voter, or back into an ordinary member, according to the voter list."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ __all__ = ("VoterRole",)
 
 
 class VoterRole:
-    """Opens and closes the `VoterServices` of one node, and tells the other parts what they know.
+    """Opens and closes the `VoterServices` of one node, and exposes their state to other components.
 
     :param scope: closes while the node is still connected
     :param log_scope: closes the control log, after everything that uses it
@@ -62,7 +62,10 @@ class VoterRole:
         return self._me.identity.tag in self._trust.known_voters.replicas
 
     async def open(self) -> None:
-        """Open the services of a voter, and follow the voter list from now on. Raises as `Control.open`."""
+        """Open the services of a voter, and follow the voter list from now on.
+
+        Raises the same errors as `Control.open`.
+        """
         if self._me.quiet:
             return
         if self._trust.is_voter:
@@ -71,7 +74,7 @@ class VoterRole:
         self._scope.when(
             "following the voter list", self._wake, self._try_follow, problem="cannot follow the voter list"
         )
-        # A change that has begun is finished.
+        # Let a change in progress finish.
         self._scope.defer(self._changing.acquire)
 
     async def start(self) -> None:
@@ -100,7 +103,7 @@ class VoterRole:
             control.policy_store.tree.store.erase()
         if self._is_replica:
             await self._voter_list.save()
-            # The new login has the rights of a voter.
+            # The new login has the permissions of a voter.
             await self._transport.renew()
             await self._open_services()
         elif (group_folder(self._me.context.state_dir, self._me.identity) / "keys").exists():
@@ -153,7 +156,7 @@ class VoterRole:
     def _erase(self) -> None:
         """Erase the secrets of a former voter.
 
-        The folder where the mesh was made keeps its authority, which others use.
+        The folder where the mesh was created keeps its authority, which others use.
         """
         me = self._me
         if me.context.member == me.name:
@@ -161,7 +164,7 @@ class VoterRole:
         erase_keys(me.context.state_dir, me.identity)
 
     async def state(self, sender: Identity, request: Empty) -> VoterStatus:
-        """Answer `voter_state`: this node's issuer, if it has one, and how far its control log is."""
+        """Handle `voter_state`: this node's issuer, if it has one, and how far its control log is."""
         if not self._trust.book.grants_of(sender.tag):
             require_action(self._trust.book, sender, Action.META_READ, "see the voters")
         control = self.control
@@ -175,10 +178,10 @@ class VoterRole:
         )
 
     async def appoint(self, sender: Identity, request: AppointIssuer) -> Empty:
-        """Answer `voter_appoint`: store the issuer that a proposed voter list names for this node.
+        """Handle `voter_appoint`: store the issuer that a proposed voter list names for this node.
 
-        :raises FrameRejected: if the root key did not propose this node with this issuer,
-            or the node is a learner already
+        :raises FrameRejected: if the root key did not propose this node with this issuer, or the node is a
+            learner already
         """
         known = self._trust.known_voters
         require_admin(self._trust.book, sender, "change the voters")

@@ -1,4 +1,4 @@
-"""`VoterServices`: what runs only on a voter - the control log, its handlers, joins and logins."""
+"""The services that run only on a voter: the control log, its handlers, joins and logins."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ FORGET_S: Final = 600.0
 
 
 class VoterParts(NamedTuple):
-    """The parts of a node from which its voter is built. Each service gets only those that it uses."""
+    """The node's components from which its voter is built. Each service receives only those that it uses."""
 
     me: ThisNode
     trust: MeshTrust
@@ -78,7 +78,7 @@ class VoterParts(NamedTuple):
 class VoterServices:
     """The services of one voter.
 
-    They exist only while the node is a voter or a learner, and end with their scope.
+    They exist only while the node is a voter or a learner, and stop when their scope closes.
     """
 
     def __init__(self, parts: VoterParts, scope: Scope, control: Control) -> None:
@@ -100,8 +100,8 @@ class VoterServices:
         #: for the services that need keys
         self._keyed_scope = scope.child("with keys")
         self._runs_tasks = False
-        #: when the validity of the issuers ends, and when the first fleet is left without a
-        #: token; ms since 1970
+        #: when the issuers expire, and when the first fleet is left without a token, as Unix times in
+        #: milliseconds
         self.expires_ms: dict[str, int] = {}
         self.store = StoreHandlers(
             me=me,
@@ -185,7 +185,7 @@ class VoterServices:
         )
 
     async def listen(self) -> None:
-        """Answer the queries for voters, and follow the changes of voters and members."""
+        """Serve the queries for voters, and follow the changes of voters and members."""
         parts = self._parts
         scope = self._scope
         scope.defer((await parts.responder.listen_as_voter()).close)
@@ -215,9 +215,9 @@ class VoterServices:
 
     def _start_tasks(self) -> None:
         scope = self._scope
-        # The node ends when its log cannot continue. A restart of the program may repair it.
+        # The node stops if its log cannot continue. Restarting the program may repair the log.
         scope.spawn("the control log", self.control.log.ended())
-        # An earlier run may have ended before it had erased all shredded keys.
+        # An earlier run may have stopped before it had erased all shredded keys.
         self.on_policy(self._parts.trust.policy.record)
         self.store.start(self._keyed_scope)
         self.keys.start(self._keyed_scope)
@@ -279,7 +279,7 @@ class VoterServices:
         await self._changes.finish()
 
     async def _follow_folder(self) -> None:
-        """Tell the mesh of the tokens that commands have made or withdrawn in the authority's folder."""
+        """Upload the tokens that commands have created or withdrawn in the authority's folder."""
         control = self.control
         admissions = self.admissions
         self.expires_ms = {"issuer": self._parts.trust.known_voters.issuers_expire_ms}

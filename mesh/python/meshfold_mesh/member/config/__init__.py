@@ -1,4 +1,4 @@
-"""Settings of a node, and logins for servers that do not know the mesh."""
+"""The settings of a node, and logins for NATS servers that do not use the mesh's JWTs."""
 
 from meshfold_mesh.member.config.nats_login import configured_login, configured_tls, nats_context
 from meshfold_mesh.member.config.settings import NodeSettings, json_schema, load_settings

@@ -1,5 +1,6 @@
-"""Finds the mesh for a command or node: from options, settings, variables,
-and the meshes that run on this machine.
+"""Locates the mesh for a command or node.
+
+It uses the options, the settings, the environment variables, and the meshes that run on this machine.
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ __all__ = ("find_mesh", "with_settings")
 def find_mesh(
     context: str | Path | None, config: Path | None, options: Mapping[str, Any]
 ) -> tuple[Context, NodeSettings]:
-    """Return the context with the server and login of the settings, and the settings.
+    """Return the context, with the server and login from the settings applied, and the settings.
 
-    :param context: a context file or the name of a running mesh. Or the name of a context of the `nats`
-        command, which gives server and login of the mesh that is found without it.
-    :raises ConfigError: if there is no mesh, or something cannot be used
+    :param context: a context file, or the name of a running mesh. It may also name a context of the `nats`
+        command, which then supplies the server and login for the mesh that is found by default
+    :raises ConfigError: if there is no mesh, or a setting or file is unusable
     """
     environ = dict(os.environ)
     if isinstance(context, str) and _is_nats_context(context, environ):
@@ -47,12 +48,12 @@ def find_mesh(
         if not chosen.exists():
             raise ConfigError(
                 f"there is no mesh in {settings.dir}",
-                fix="make one with `meshfold init`, or join one with `meshfold join`",
+                fix="create one with `meshfold init`, or join one with `meshfold join`",
                 item="dir",
             )
     loaded = Context.load(chosen if chosen is not None else environ.get("MESHFOLD_CONTEXT"))
     if loaded.embedded:
-        # This mesh has its own server, and NATS_* variables are for another one.
+        # This mesh has its own server, so any NATS_* variables are meant for a different one.
         environ = {key: value for key, value in environ.items() if not key.startswith("NATS_")}
         settings = load_settings(config, environ=environ, options=options)
     return with_settings(loaded, settings, environ), settings

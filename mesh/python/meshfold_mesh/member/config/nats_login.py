@@ -1,5 +1,6 @@
-"""Logins for servers that do not know the mesh: from settings,
-`NATS_*` variables and contexts of the `nats` command.
+"""Logins for NATS servers that do not use the mesh's JWTs.
+
+They come from the settings, from `NATS_*` variables, or from a context of the `nats` command.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ def _path(name: str, environ: Mapping[str, str]) -> Path:
     home = user_folder("XDG_CONFIG_HOME", ".config", environ)
     if home is None:
         raise ConfigError(
-            f"this user has no home, where the NATS context {name} would be",
+            f"cannot find the NATS context {name}, because this user has no home directory",
             fix="set HOME or XDG_CONFIG_HOME",
             item="NATS_CONTEXT",
         )
@@ -93,7 +94,7 @@ def _secret(path: str | None, item: str) -> str | None:
 
 
 def configured_login(settings: NodeSettings, environ: Mapping[str, str] | None = None) -> Login | None:
-    """Return the login of settings and variables. None if there is none, and the JWT of the mesh is used.
+    """Return the login from the settings and variables, or None if the mesh's JWT should be used.
 
     :raises ConfigError: if a file cannot be used, or there are two logins
     """
@@ -108,7 +109,9 @@ def configured_login(settings: NodeSettings, environ: Mapping[str, str] | None =
         ["token"] if token else []
     )
     if len(named) > 1:
-        raise ConfigError(f"{' and '.join(named)} are two logins", fix="keep one", item=named[1])
+        raise ConfigError(
+            f"{' and '.join(named)} are two logins", fix="configure only one of them", item=named[1]
+        )
     login: Login | None = None
     if settings.creds:
         login = Login.creds(settings.creds)

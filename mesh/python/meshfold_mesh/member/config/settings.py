@@ -1,12 +1,13 @@
-"""Settings of a node.
+"""The settings of a node.
 
-Command-line options win over `MESHFOLD_*` and `NATS_*` variables, and these over `meshfold.toml`.
+Command-line options override `MESHFOLD_*` and `NATS_*` variables, which override `meshfold.toml`.
 
-The file can name code to run, secrets to read and a server to send them to. So it is read only if the user
-names it, and never because it is in the working directory. Relative paths in it begin at its own folder.
+The file can name code to run, secrets to read and a server to send them to. It is therefore read only if the
+user names it, never just because it is in the working directory. Relative paths in it are resolved against
+its own folder.
 
-An unknown key, a wrong type or a syntax error in the file is an error that names the line.
-`meshfold schema` prints the JSON Schema of the file, which is made from the same types.
+An unknown key, a wrong type or a syntax error in the file raises an error that names the line.
+`meshfold schema` prints the file's JSON Schema, which is generated from the same types.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ __all__ = (
 )
 
 FILE_NAME: Final = "meshfold.toml"
-#: An `app` with such an ending is a gateway file.
+#: An `app` with one of these suffixes is a gateway file.
 GATEWAY_SUFFIXES: Final = (".toml", ".json")
 FILE_BYTES_MAX: Final = 1024 * 1024
 #: The settings of `[node]` that are paths.
@@ -69,15 +70,15 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     dir: str | None = None
     #: whether that folder is lost when the node is replaced, as in a pod without a volume
     temporary_state: bool = False
-    #: the server's URL, or several joined by commas, instead of what the mesh says
+    #: the server's URL, or several joined by commas; overrides the URL that the mesh provides
     nats: str | None = None
-    #: a creds file, nkey file, user or token of the operator's own, for servers that know no JWTs of the mesh
+    #: your own creds file, nkey file, user or token, for servers that do not use the mesh's JWTs
     creds: str | None = None
     nkey: str | None = None
     user: str | None = None
     password_file: str | None = None
     token_file: str | None = None
-    #: TLS: authorities to trust, and this client's certificate and key
+    #: TLS: the CAs to trust, and this client's certificate and key
     ca: str | None = None
     cert: str | None = None
     key: str | None = None
@@ -85,11 +86,11 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     join_token_file: str | None = None
     #: what runs on the node: `sampler`, `reader`, a gateway file, or `package.module:function` of your own
     app: str | None = None
-    #: the version of the app in `meshfold status`; none: that of its module or package
+    #: the app version that `meshfold status` shows; by default, the version of its module or package
     app_version: str | None = None
     #: routes that `reader` bridges in
     read: list[str] = msgspec.field(default_factory=list)
-    #: address of health and metrics, such as `127.0.0.1:8080`; none: not served
+    #: the address for health checks and metrics, such as `127.0.0.1:8080`; by default, they are not served
     health_listen: str | None = None
     log_level: str = "warning"
     log_format: str = "text"
@@ -100,15 +101,14 @@ class PackSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
     #: public keys of the authors whose packs may be loaded and used
     trust: list[str] = msgspec.field(default_factory=list)
-    #: folder of the loaded packs; none: `meshfold/packs` in the user's data folder
+    #: the folder of the loaded packs; by default, `meshfold/packs` in the user's data folder
     dir: str | None = None
 
 
 class AllowSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """The table `[allow]`: what a network file may use outside the mesh."""
 
-    #: `host:port` of the peers of connectors, of the servers that templates call,
-    #: and on which something may listen
+    #: the `host:port` addresses that connectors and templates may connect to or listen on
     connect: list[str] = msgspec.field(default_factory=list)
     http: list[str] = msgspec.field(default_factory=list)
     listen: list[str] = msgspec.field(default_factory=list)
@@ -118,7 +118,8 @@ class AllowSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     files: list[str] = msgspec.field(default_factory=list)
     #: programs that templates may start
     programs: list[str] = msgspec.field(default_factory=list)
-    #: folders with the secrets that `$file` may name, and as `$NAME` the variables that `$env` may name
+    #: the folders with secrets that `$file` may read, and, written as `$NAME`, the variables that `$env` may
+    #: read
     secrets: list[str] = msgspec.field(default_factory=list)
 
 
@@ -130,7 +131,8 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True):
     allow: AllowSettings = msgspec.field(default_factory=AllowSettings)
 
 
-#: The setting of each variable. Variables with secrets are no settings; they are read where they are used.
+#: Maps each variable to its setting. Variables with secrets are not settings; they are read where they are
+#: used.
 _VARIABLES: Final = {
     "NATS_URL": "nats",
     "NATS_CREDS": "creds",
@@ -189,12 +191,12 @@ def load_settings(
     environ: Mapping[str, str] | None = None,
     options: Mapping[str, Any] | None = None,
 ) -> NodeSettings:
-    """Read the settings.
+    """Load the settings.
 
-    :param path: the file; None takes `MESHFOLD_CONFIG`.
-        Without both, a `meshfold.toml` in the working directory causes a warning, and is not read
-    :param options: what the command line gave; None values are left out
-    :raises ConfigError: naming file and line, variable or option, and what to write instead
+    :param path: the settings file; None uses `MESHFOLD_CONFIG`. If neither is set, a `meshfold.toml` in the
+        working directory is not read, and causes a warning
+    :param options: the command-line options; None values are ignored
+    :raises ConfigError: with the file and line, variable or option that is invalid, and what to write instead
     """
     environ = os.environ if environ is None else environ
     chosen = path or _default_file(environ)
@@ -226,10 +228,9 @@ def load_pack_settings(path: Path | None = None) -> PackSettings:
 
 
 def load_allow_settings(path: Path | None, options: Mapping[str, Any]) -> AllowSettings:
-    """Read what network files may use. The file is found, and errors are raised, as in `load_settings`.
+    """Load what network files may use. The file is found, and errors are raised, as in `load_settings`.
 
-    The lists of the file, of the variables `MESHFOLD_ALLOW_*` with commas between their items,
-    and of the options add up.
+    The lists from the file, the comma-separated `MESHFOLD_ALLOW_*` variables and the options are combined.
     """
     chosen = path or _default_file(os.environ)
     allowed = AllowSettings() if chosen is None else _convert(_read(chosen), chosen).allow
@@ -254,7 +255,7 @@ def _default_file(environ: Mapping[str, str]) -> Path | None:
 
 @functools.lru_cache(maxsize=1)
 def _warn_unused(path: Path) -> None:
-    """Cached, because one command reads its settings several times."""
+    """Warn about an unused settings file. It is cached, because a command loads its settings repeatedly."""
     owner = "" if is_trusted(path.lstat()) else ", and it belongs to another user"
     _log.warning(
         "%s in the working directory is not used: it was not named%s. If you trust it,"
@@ -265,15 +266,15 @@ def _warn_unused(path: Path) -> None:
 
 
 def _beside(file: Path, path: str) -> str:
-    """Return a path of a settings file, independent of the working directory.
+    """Resolve a path from a settings file, independently of the working directory.
 
-    One with `~` stays, to be refused where it is used.
+    A path with `~` is left unchanged, and is rejected where it is used.
     """
     return path if not path or path.startswith("~") else str(file.absolute().parent / path)
 
 
 def _variables(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that are set. `MESHFOLD_*` come after `NATS_*`, so that they win.
+    """Return the variables that are set. `MESHFOLD_*` come after `NATS_*`, so that they take precedence.
 
     :raises ConfigError: for an unknown `MESHFOLD_*` variable
     """
@@ -297,7 +298,7 @@ def _parse_variable(variable: str, text: str) -> str | bool | list[str]:
         return text
     if text.lower() not in _BOOLEANS:
         raise ConfigError(
-            f"{variable} cannot be {text!r}", fix=f"one of {', '.join(_BOOLEANS)}", item=variable
+            f"{variable} cannot be {text!r}", fix=f"use one of {', '.join(_BOOLEANS)}", item=variable
         )
     return _BOOLEANS[text.lower()]
 
@@ -344,7 +345,7 @@ def _convert(document: dict[str, Any], path: Path | None) -> Settings:
     try:
         return msgspec.convert(document, Settings)
     except msgspec.ValidationError as error:
-        # msgspec names the place only in its message.
+        # msgspec reports the location only in its message.
         what, _, where = str(error).partition(" - at")
         named = re.search(r"`\$\.(?:node\.|packs\.|allow\.)?(\w+)", where)
         key = named[1] if named else "node"
@@ -370,7 +371,9 @@ def _check(settings: NodeSettings) -> None:
         ("log_format", settings.log_format, FORMATS),
     ):
         if value not in allowed:
-            raise ConfigError(f"{name} {value!r} is unknown", fix=f"one of {', '.join(allowed)}", item=name)
+            raise ConfigError(
+                f"{name} {value!r} is unknown", fix=f"use one of {', '.join(allowed)}", item=name
+            )
     if settings.health_listen is not None:
         host, _, port = settings.health_listen.rpartition(":")
         if not host or not re.fullmatch(r"[0-9]{1,5}", port) or int(port) > 65_535:

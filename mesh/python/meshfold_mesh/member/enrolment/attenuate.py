@@ -1,6 +1,6 @@
-"""Passing on a grant from the folder of its holder.
+"""Delegates a grant from the folder of its holder.
 
-The holder's own key signs; no voter or issuer is needed.
+The holder's own key signs the delegation, so no voter or issuer is needed.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ def attenuate_from(
     caveats: tuple[Caveat, ...],
     seconds: float,
 ) -> Grant:
-    """Add a link to a grant in `folder`.
+    """Add a link to the delegation chain of a grant in `folder`.
 
-    :param grant_id: beginning of its id in hex
+    :param grant_id: a prefix of the grant's id in hex
     :param public_key: the receiver's signing key in hex
-    :raises ConfigError: if folder, grant or key cannot be used,
-        or the new link would allow more than the grant does
+    :raises ConfigError: if folder, grant or key cannot be used, or the new link would allow more than the
+        grant does
     """
     try:
         held = [grant for grant in read_grants(folder) if grant.hash.hex().startswith(grant_id)]
@@ -38,13 +38,13 @@ def attenuate_from(
         receiver = bytes.fromhex(public_key)
     except (OSError, FrameRejected, ValueError) as error:
         raise ConfigError(
-            f"cannot pass on a grant of {folder}: {error}",
+            f"cannot delegate a grant of {folder}: {error}",
             fix="--dir names the folder of the node that holds it, and the public key has 64 hex digits",
             item=str(folder),
         ) from None
     if len(held) != 1:
         raise ConfigError(
-            f"{grant_id!r} names {len(held)} grants in {folder}",
+            f"{grant_id!r} matches {len(held)} grants in {folder}",
             fix="`meshfold grant ls` shows ids",
             item=grant_id,
         )
@@ -58,7 +58,7 @@ def attenuate_from(
         )
     except FrameRejected as error:
         raise ConfigError(
-            f"the grant cannot be passed on so: {error.detail} ({error.reason})",
-            fix="a link may only narrow; `meshfold grant show` prints what the grant allows",
+            f"the grant cannot be delegated with these options: {error.detail} ({error.reason})",
+            fix="a delegation may only narrow a grant; `meshfold grant show` prints what the grant allows",
             item=error.reason,
         ) from None

@@ -1,11 +1,11 @@
-"""The folder of a mesh's authority: the sealed root, the online issuer, the broker's accounts, the invites.
+"""The folder of a mesh's authority: its encrypted root, online issuer, broker accounts and invites.
 
 cluster          the mesh's id
 root.sealed      identity root, grant root, broker operator and account keys,
-                 sealed under a passphrase or key file
+                 encrypted with a passphrase or key file
 broker.json      operator and account JWTs; public
 backup.pub       the key for which backups are encrypted, signed by the root
-revoked.json     logins that the broker refuses
+revoked.json     logins that the broker rejects
 issuer/          keys of the online issuer, its certificate and delegation
 access           `open` if every node may read everything and lead every election, else `closed`
 invites/         one file for each join token
@@ -50,22 +50,23 @@ from meshfold_security.policy_record import GRACE_MS
 __all__ = ("AuthorityFolder", "RootLock")
 
 SECRET_BYTES: Final = 4 * 32
-#: The longest life of a login, except for those that can only ask for a new one.
+#: The maximum lifetime of a login, except for narrow logins.
 LOGIN_S_MAX: Final = 86_400
 SYSTEM_LOGIN_S: Final = 60
-#: Keys of the issuer beside `account.key`, which signs users:
-#: one signs newer accounts, the other logs in to update them.
+#: The issuer's keys besides `account.key`, which signs users. One signs updated accounts, and the other logs
+#: in to install them.
 OPERATOR_KEY: Final = "operator.key"
 SYSTEM_KEY: Final = "system.key"
 BACKUP_KEY: Final = "backup.pub"
 #: The fields of `BrokerAccounts` that `broker.json` has in hex.
 _HEX_FIELDS: Final = ("account_pub", "system_pub")
-#: Logins of retired nodes issued until this time are refused, which is all of them. Seconds since 1970.
+#: A Unix time in seconds that is later than any login, so that all logins of a retired node are rejected.
 FOR_GOOD_S: Final = 2**40
-#: So many retired nodes stay refused after their last login with an end.
-#: Earlier ones can reach the voters, who refuse them.
+#: The number of retired nodes that the broker still rejects after their last expiring login has expired.
+#: Older ones can reach the voters, which reject them.
 RETIRED_KEPT: Final = 1024
-#: The files that a new voter gets: its own, and copies. The last one says that the folder is complete.
+#: The files that a new voter receives: its own keys, and copies of shared files. The last one marks the
+#: folder as complete.
 _OWN: Final = ("identity.key", "grant.key", "enrol.key", "certificate", "delegation")
 _COPIED: Final = (
     "cluster",
@@ -81,7 +82,7 @@ _COPIED: Final = (
 
 @dataclass(frozen=True, slots=True)
 class RootLock:
-    """The secret that seals the root key. Its repr is redacted."""
+    """The secret that encrypts the root key. Its repr is redacted."""
 
     passphrase: bytes | None = None
     key: bytes | None = None
@@ -111,15 +112,15 @@ class RootLock:
 class _Revoked(msgspec.Struct, forbid_unknown_fields=True):
     #: revocations of the policy that were applied here, in hex
     seen: list[str] = []
-    #: login key in hex -> logins issued until this time, seconds since 1970, are refused
+    #: login key in hex -> Unix time in seconds until which issued logins are rejected
     logins: dict[str, int] = {}
-    #: login key of a retired node in hex -> when its last login with an end expires.
-    #: All its logins are refused.
+    #: login key of a retired node in hex -> when its last expiring login expires. All its logins are
+    #: rejected.
     retired: dict[str, int] = {}
 
 
 class AuthorityFolder:
-    """The authority of a mesh. Whoever can read the folder can admit nodes; the root key stays sealed."""
+    """A mesh's authority. Anyone who can read the folder can admit nodes; the root key stays encrypted."""
 
     def __init__(self, path: Path, issuer: Issuer, accounts: BrokerAccounts, signing_key: bytes) -> None:
         self.path = path
@@ -127,9 +128,10 @@ class AuthorityFolder:
         self.accounts = accounts
         self._signing_key = signing_key
         self._revoked = _Revoked()
-        #: keeps a thread that reads the file from undoing a revocation that another one is about to write
+        #: prevents a thread that reads the file from undoing a revocation that another thread is about to
+        #: write
         self._revoked_lock = threading.Lock()
-        #: spared login key -> until when its logins were refused before it was spared, or 0
+        #: spared login key -> until when its logins were rejected before it was spared, or 0
         self._spared: dict[bytes, int] = {}
 
     @property
@@ -139,9 +141,9 @@ class AuthorityFolder:
 
     @cached_property
     def is_open(self) -> bool:
-        """Whether every node may read everything and lead every election, whatever the rules say.
+        """Whether every node may read everything and lead every election, regardless of the rules.
 
-        That is for development.
+        This mode is meant for development.
         """
         path = self.path / "access"
         return path.exists() and path.read_bytes() == b"open"
@@ -180,7 +182,7 @@ class AuthorityFolder:
         save_secret(path / "issuer" / "account.key", signing)
         save_secret(path / "issuer" / OPERATOR_KEY, operator_signing)
         save_secret(path / "issuer" / SYSTEM_KEY, system)
-        # Written last: its presence says that the folder is complete.
+        # Written last, because its presence marks the folder as complete.
         sealed = seal_secret(
             authority.secret() + operator + account, passphrase=lock.passphrase, key=lock.key
         )
@@ -216,7 +218,7 @@ class AuthorityFolder:
 
     @classmethod
     def install(cls, path: Path, files: Mapping[str, bytes]) -> AuthorityFolder:
-        """Write the folder of a new voter. An issuer that is there is replaced. It is on disk on return.
+        """Write a new voter's folder, replacing any existing issuer. The files are on disk on return.
 
         :raises OSError: if it cannot be written; call this again
         :raises ConfigError: if the files cannot be used
@@ -245,7 +247,7 @@ class AuthorityFolder:
         return msgspec.json.encode(self._revoked)
 
     def load_revoked(self, raw: bytes) -> None:
-        """Replace the revoked logins by those of the control log, and write accounts that refuse them."""
+        """Replace the revoked logins with those from the control log, and write accounts that reject them."""
         write_private(self.path / "revoked.json", raw)
         self._read_revoked()
         self.revoke_logins(self.revocations_seen, {}, 0)
@@ -262,7 +264,7 @@ class AuthorityFolder:
             raise ConfigError(f"{path} cannot be used: {error}", item=str(path)) from None
 
     def root(self, lock: RootLock) -> Authority:
-        """Unseal the root.
+        """Decrypt the root key.
 
         :raises ConfigError: if the lock is the wrong one
         """
@@ -270,16 +272,16 @@ class AuthorityFolder:
             sealed = (self.path / "root.sealed").read_bytes()
         secret = unseal_secret(sealed, passphrase=lock.passphrase, key=lock.key)
         if len(secret) != SECRET_BYTES:
-            raise ConfigError("the sealed root is of another format", item=str(self.path))
+            raise ConfigError("the encrypted root key has an unknown format", item=str(self.path))
         return Authority.from_secret(self.cluster, secret)
 
     def mint_login(
         self, login_pub: bytes, *, name: str, permissions: Permissions, expires_s: int | None
     ) -> str:
-        """Sign a login for the broker. The broker refuses it if the node was retired.
+        """Sign a login for the broker. The broker rejects it if the node was retired.
 
-        :param expires_s: None for a login that can only ask the voters for a new one.
-            It ends only when the node is retired
+        :param expires_s: None for a narrow login, which only permits requesting a new one from the voters,
+            and is valid until the node is retired
         """
         self._read_revoked()
         # The issue time is after that of the last revocation, so that the new login is accepted.
@@ -301,12 +303,12 @@ class AuthorityFolder:
 
     @property
     def revokes_logins(self) -> bool:
-        """Whether any login is revoked. A restarted server has to be told then."""
+        """Whether any login is revoked, in which case a restarted server must be updated."""
         return bool(self._revoked.logins or self._revoked.retired)
 
     @property
     def retired(self) -> dict[bytes, int]:
-        """Login keys of retired nodes, each with the time its last login ends, in seconds since 1970."""
+        """The login keys of retired nodes, each with the Unix time in seconds when its last login expires."""
         return {bytes.fromhex(key): ends_s for key, ends_s in self._revoked.retired.items()}
 
     def revoke_logins(
@@ -318,19 +320,19 @@ class AuthorityFolder:
         retired: Mapping[bytes, int] | None = None,
         spare: frozenset[bytes] = frozenset(),
     ) -> None:
-        """Write accounts that refuse these logins.
+        """Write accounts that reject these logins.
 
         They are on disk on return; `LoginRevoker` sends them to the servers.
 
-        Times are seconds since 1970.
+        Times are Unix times in seconds.
 
         :param revoked: everything that the policy has revoked
-        :param logins: login key -> logins issued until this time are refused
+        :param logins: login key -> logins issued until this time are rejected
         :param ended_s: revocations of logins that expired before this time are dropped
-        :param retired: login key -> when the node's identity and last login end;
-            all its logins are refused until then, and afterwards while it is among the last `RETIRED_KEPT`
-        :param spare: keys whose newest revocation waits for a call without them.
-            Logins that were refused before stay refused.
+        :param retired: login key -> when the node's identity and last login expire; all its logins are
+            rejected until then, and afterwards while it is among the last `RETIRED_KEPT`
+        :param spare: keys whose newest revocation waits for a call without them. Logins that were already
+            rejected remain rejected.
         """
         with self._revoked_lock:
             gone = self._revoked.retired | {key.hex(): ends_s for key, ends_s in (retired or {}).items()}
@@ -359,8 +361,9 @@ class AuthorityFolder:
         _write_broker(self.path, self.accounts)
 
     def system_login(self, inbox: str, subject: str = "") -> Login | None:
-        """A login of one minute that may update the account at a server, or send to `subject`;
-        None without a system account.
+        """Return a one-minute login that may update the account on a server, or send to `subject`.
+
+        Return None if the mesh has no system account.
         """
         if not self.accounts.system_jwt:
             return None

@@ -1,7 +1,7 @@
-"""The file of a backup: the keys, the issuer and the control log of one voter.
+"""The backup file format: the keys, the issuer and the control log of one voter.
 
-It begins with a line that names the format and its version. A `SealedBackup` follows, whose content is the
-files by their paths. Writing one needs no secret of the operator. Reading one needs the root key.
+A line with the format's name and version is followed by a `SealedBackup`, which contains the files by path.
+Writing a backup needs no secret from the operator. Reading one needs the root key.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ BACKUP_BYTES_MAX: Final = 1 << 30
 TRIES_MAX: Final = 50
 #: What a backup contains.
 PATTERNS: Final = ("*", "authority/**/*", "voter/**/*", "nodes/*/*")
-#: Files that begin with these names are left out.
-#: They are large, and a copy of a database in use is not consistent.
+#: Files with these prefixes are excluded. They are large, and a copy of a database that is in use would be
+#: inconsistent.
 LEFT_OUT: Final = ("audit.", "durable.db")
 
 
@@ -45,9 +45,9 @@ class Backup(msgspec.Struct, frozen=True):
 
 
 def create_backup(folder: Path, now_ms: int) -> bytes:
-    """Return a backup of the voter in a state folder.
+    """Return a backup of the voter in a state folder. This call blocks.
 
-    The voter may run: the backup is what a crash would have left. Blocks.
+    The voter may be running, because the backup is crash-consistent.
 
     :raises ConfigError: if the folder is not a voter's, its backup key is damaged, or the files keep changing
     :raises NewerFormat: if a newer version has written the folder
@@ -100,8 +100,8 @@ def open_backup(raw: bytes, lock: RootLock, source: str) -> Backup:
     """Check the signature of a backup against the root, and decrypt it.
 
     :param source: the name of its file, for errors
-    :raises ConfigError: if it is no backup, it was changed, no voter of its mesh has signed it,
-        or the lock is the wrong one
+    :raises ConfigError: if it is not a backup, it was modified, no voter of its mesh has signed it, or the
+        lock is the wrong one
     :raises NewerFormat: if a newer version has written it
     """
     first_line = _FIRST_LINE.match(raw)

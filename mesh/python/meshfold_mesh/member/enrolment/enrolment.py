@@ -1,6 +1,4 @@
-"""`Enrolment`: the keys, identity and grants with which a node starts,
-from local enrolment or a join token.
-"""
+"""The keys, identity and grants with which a node starts, from local enrolment or a join token."""
 
 from __future__ import annotations
 
@@ -21,7 +19,7 @@ class EnrolmentStore(Protocol):
 
     @property
     def restart_state(self) -> RestartState:
-        """What the node remembers over its restarts."""
+        """The state that the node persists across restarts."""
         ...
 
     def login(
@@ -36,14 +34,14 @@ class EnrolmentStore(Protocol):
     def save(self, grants: Iterable[Grant], trust: Trust) -> bool:
         """Save grants and issuers that a voter sent.
 
-        Return whether the next login has other rights than the last.
+        Return whether the next login has different permissions than the last one.
         """
         ...
 
     def save_logins(self, login_jwt: str, narrow_jwt: str, grace_s: int, *, has_login: bool) -> bool:
-        """Save the logins that a voter sent. Return whether the next login is another one than the last.
+        """Save the logins that a voter sent. Return whether the next login differs from the last one.
 
-        :param has_login: False if the server refuses the last one
+        :param has_login: False if the server rejects the last login
         """
         ...
 

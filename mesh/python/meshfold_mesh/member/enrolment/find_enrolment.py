@@ -13,7 +13,7 @@ __all__ = ("find_enrolment",)
 
 
 def find_enrolment(context: Context, name: str) -> Enrolment:
-    """Return the enrolment of a node. Where the mesh was made, a node with a new name is enrolled now.
+    """Return a node's enrolment. In the folder where the mesh was created, a new name is enrolled now.
 
     :raises ConfigError: if the context is the folder of another node
     """
@@ -22,7 +22,7 @@ def find_enrolment(context: Context, name: str) -> Enrolment:
     if name != context.member:
         raise ConfigError(
             f"{context.path} is the folder of {context.member}, and not of {name}",
-            fix=f"leave the name out, or use {context.member}",
+            fix=f"omit the name, or use {context.member}",
             item="name",
         )
     return MemberFolder.open(context.state_dir).enrolment()

@@ -54,9 +54,9 @@ def remove_grants(folder: Path, hashes: Iterable[bytes]) -> None:
 
 
 def disable_grants(folder: Path, hashes: Iterable[bytes]) -> None:
-    """Remove the files that `save_grants` wrote of revoked grants.
+    """Delete the files that `save_grants` wrote for revoked grants.
 
-    Rename others, so that they are not read any more.
+    Other files of these grants are renamed, so that they are no longer read.
     """
     revoked = frozenset(hashes)
     for path, grant in _grant_files(folder).items():

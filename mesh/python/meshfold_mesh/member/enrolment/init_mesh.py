@@ -1,5 +1,6 @@
-"""`meshfold init`: creates the authority, the voters and the context of a mesh,
-and the configuration of its nats-server.
+"""Implements `meshfold init`.
+
+It creates the authority, the voters and the context of a mesh, and the configuration of its nats-server.
 """
 
 from __future__ import annotations
@@ -78,16 +79,17 @@ def init_mesh(
     """Create a mesh in `folder`: its authority, the identities of its voters, and a context.
 
     Also writes `nats-server.conf`, with which a nats-server accepts the logins of this mesh. For each voter
-    but the first it writes the folder of a joined node to `voters/NAME`, which is to be moved to the
+    except the first, it writes the folder of a joined node to `voters/NAME`, which is to be moved to the
     voter's machine.
 
     :param voters: names of the voters; the first runs from `folder`. Each gets an issuer of its own
-    :param grace_ms: how long routes keep working without a voter; None for the default.
-        An existing mesh keeps its own
+    :param grace_ms: how long routes keep working without a voter; None for the default. An existing mesh
+        keeps its own
     :param is_open: as `AuthorityFolder.is_open`. An existing mesh stays as it is
     :param url: the server's URL for the nodes
-    :param server_config: path of that configuration instead, readable for everybody: nothing in it is secret
-    :param sync_interval: of that server; see `sync_setting`
+    :param server_config: an alternative path for that configuration, which is world-readable because it
+        contains no secrets
+    :param sync_interval: the server's sync interval; see `sync_setting`
     :param if_missing: accept an existing mesh, and complete it if its creation was interrupted
     :raises ConfigError: if the folder holds a mesh or cannot be written, a name or the sync interval is
         invalid, or the number of voters is even
@@ -98,7 +100,9 @@ def init_mesh(
     for what, name in (("mesh", mesh), *(("voter", voter) for voter in voters)):
         if not 0 < len(name) <= NAME_CHARS_MAX or escape_token(name) != name:
             raise ConfigError(
-                f"{name!r} cannot be the name of a {what}", fix="use a-z, 0-9 and -, at most 48", item=what
+                f"{name!r} cannot be the name of a {what}",
+                fix="use a-z, 0-9 and -, and at most 48 characters",
+                item=what,
             )
     folder = state_folder(folder)
     if server_config is not None and not os.access(server_config.parent, os.W_OK):
@@ -121,7 +125,7 @@ def init_mesh(
     conf = (
         "# A nats-server that takes the logins of this mesh: nats-server -c nats-server.conf\n"
         "# Nothing in here is secret.\n"
-        # On every address: `invite --nats` names the one that other machines use.
+        # Listen on every address; `invite --nats` names the one that other machines use.
         f'listen: "0.0.0.0:{_port_of(context.url)}"\n' + LIMITS_CONFIG + opened.accounts.config()
     )
     if server_config is None:
@@ -172,7 +176,7 @@ def _context(
         _write_voter_folder(folder / VOTERS / escape_token(name), authority, context, now_ms)
     if len(voters) > 1:
         _write_issuers(authority, authority.root(lock), context, now_ms)
-    # Written last: its presence says that the mesh is complete.
+    # Written last, because its presence marks the mesh as complete.
     context.save(link=False)
     return context
 
@@ -211,9 +215,7 @@ def _write_voter_folder(folder: Path, authority: AuthorityFolder, context: Conte
 
 
 def _write_conf(path: Path, conf: str) -> None:
-    """Write the configuration so that another user's server can read it,
-    such as from the volume of a container.
-    """
+    """Write the configuration so that another user's server can read it, such as in a container volume."""
     with as_config_error("write the server's configuration"):
         write_private(path, conf.encode())
         path.chmod(0o644)

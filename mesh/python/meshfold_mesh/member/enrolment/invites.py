@@ -1,11 +1,11 @@
 """The issuer's record of join tokens, and of the requests that used them.
 
-There is one file for each token, named by its id. A token is bound to the first valid request: that request
-gets the same answer until the token expires, and any other is refused. The token of a fleet is bound to a
-fixed number of requests.
+Each token has a file that is named after its id. A token is bound to the first valid request: that request
+receives the same response until the token expires, and any other request is rejected. A fleet token is bound
+to a fixed number of requests.
 
-A token can be made and withdrawn here while no voter runs.
-The voters copy that to the control log, which decides about its uses.
+Tokens can be created and withdrawn here while no voter is running. The voters copy these changes to the
+control log, which then decides about each use.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from meshfold_security.join import SECRET_BYTES, JoinToken
 __all__ = ("Invite", "Invites")
 
 INVITES_MAX: Final = 10_000
-#: An expired invite is kept for this time, because the clock by which it expired may be wrong.
+#: An expired invite is retained for this long, because the clock that expired it may be wrong.
 KEPT_MS: Final = 30 * 86_400_000
-#: Nodes that one token may admit. Each is stored with its answer.
+#: The maximum nodes that one token may admit. Each is stored with its response.
 USES_MAX: Final = 1000
 #: Appended to the name of a withdrawn token's file.
 WITHDRAWN: Final = ".withdrawn"
@@ -40,7 +40,7 @@ PROOF_DOMAIN: Final = b"MF1 invite"
 
 
 class Admission(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """A request that used a token, and its answer."""
+    """A request that used a token, and the response to it."""
 
     body: bytes
     document: bytes
@@ -62,7 +62,7 @@ class Invite(msgspec.Struct, forbid_unknown_fields=True):
 
     @property
     def spent(self) -> bool:
-        """Whether the token was used as often as it may be."""
+        """Whether the token has no uses left."""
         return len(self.admissions) >= self.uses
 
 
@@ -92,7 +92,9 @@ class Invites:
         """
         reject_reserved_name(name)
         if not 1 <= uses <= USES_MAX:
-            raise ConfigError(f"a token for {uses} nodes", fix=f"1 to {USES_MAX}", item="--uses")
+            raise ConfigError(
+                f"a token cannot admit {uses} nodes", fix=f"choose 1 to {USES_MAX}", item="--uses"
+            )
         if sum(1 for _ in self._folder.glob("*")) >= INVITES_MAX:
             self._prune(time.time_ns() // 1_000_000)
         if sum(not path.suffix for path in self._folder.glob("*")) >= INVITES_MAX:
@@ -143,7 +145,7 @@ class Invites:
         return None if path.with_suffix(WITHDRAWN).exists() else self._read(path)
 
     def find_withdrawn(self, token_id: bytes) -> Invite | None:
-        """Return the invite of a token that was withdrawn here, or None. Raises as `find`."""
+        """Return the invite of a token that was withdrawn here, or None. Raises the same errors as `find`."""
         return self._read(self._folder / f"{token_id.hex()}{WITHDRAWN}")
 
     def ids(self) -> set[bytes]:
@@ -169,7 +171,7 @@ class Invites:
             write_private(path, msgspec.msgpack.encode(invite))
 
     def withdraw(self, beginning: str) -> Invite:
-        """Delete a token, named by its id or the beginning of it. Nodes that joined with it stay members.
+        """Delete the token with this id or id prefix. Nodes that joined with it remain members.
 
         :raises ConfigError: if no token matches, or several do
         """
@@ -185,9 +187,7 @@ class Invites:
         return PutInvite(encoded, proof=self._authority.issuer.sign_with_certificate(PROOF_DOMAIN, encoded))
 
     def signer_of(self, request: PutInvite) -> bytes | None:
-        """Return the public key of the issuer from whose folder an offered invite comes;
-        None if its proof is not valid.
-        """
+        """Return the public key of the issuer that offered an invite, or None if the proof is invalid."""
         trust = self._authority.issuer.trust
         try:
             return IssuerCertificate.of_signer(
@@ -218,14 +218,14 @@ class Invites:
 
 
 def named(invites: list[Invite], beginning: str) -> Invite:
-    """Return the invite whose id begins so.
+    """Return the invite whose id has this prefix.
 
     :raises ConfigError: if no token matches, or several do
     """
     matches = [invite for invite in invites if invite.token.id.hex().startswith(beginning)]
     if len(matches) != 1 or not beginning:
         raise ConfigError(
-            f"{beginning!r} names {len(matches)} tokens",
+            f"{beginning!r} matches {len(matches)} tokens",
             fix="`meshfold invite --list` shows them",
             item="--withdraw",
         )

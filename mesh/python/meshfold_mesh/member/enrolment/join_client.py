@@ -1,5 +1,6 @@
-"""The node's side of joining: exchanges a join token for an identity, grants and a login,
-and saves them in a folder.
+"""The joining node's side of the join protocol.
+
+It exchanges a join token for an identity, grants and a login, and saves them in a folder.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ from meshfold_security.join import JoinToken, check_response_signature, new_body
 __all__ = ("JoinDocument", "join", "join_over", "save_membership")
 
 _log = get_logger("meshfold.mesh")
-#: The first requests time out sooner than `ASK_S`:
-#: only the leading voter answers, and there may be an election.
+#: The first requests use a shorter timeout than `ASK_S`, because only the leading voter responds and an
+#: election may be in progress.
 FIRST_ASK_S: Final = 0.6
 ASK_S: Final = 2.0
 TRIES_MAX: Final = 10
@@ -41,7 +42,7 @@ RETRY_S: Final = 0.5
 
 
 class JoinDocument(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The issuer's answer to a join request."""
+    """The issuer's response to a join request."""
 
     member: MemberFile
     identity: bytes
@@ -63,15 +64,15 @@ async def join(
 ) -> MemberFolder:
     """Join the mesh of a token, and save identity, grants and login in `folder`.
 
-    An interrupted join continues there.
+    An interrupted join resumes from that folder.
 
-    :param login: a login for servers that do not know the JWTs of this mesh
+    :param login: a login for servers that do not use this mesh's JWTs
     :param url: the server's URL, instead of the token's
-    :param tls: for servers whose certificate is signed by a private authority
-    :param wait_s: seconds to wait for a server that cannot be reached, and for voters that do not answer
+    :param tls: for servers whose certificate is signed by a private CA
+    :param wait_s: seconds to wait for a server that cannot be reached, and for voters that do not respond
     :raises ConfigError: if the token is malformed, expired, used or altered, or the folder cannot be used
     :raises TransportClosed: if the server cannot be reached
-    :raises TransportTimeout: if no issuer answers
+    :raises TransportTimeout: if no issuer responds
     """
     token = JoinToken.decode(text)
     folder = state_folder(folder)
@@ -85,7 +86,7 @@ async def join(
     if now_ms > token.expires_ms:
         raise ConfigError(
             f"the token has expired at {utc(token.expires_ms)}: this machine's clock says {utc(now_ms)}",
-            fix="if the clock is right, ask for a new one",
+            fix="if the clock is correct, ask for a new token",
             item="token",
             reason="expired",
         )
@@ -108,7 +109,7 @@ async def join(
             except TransportTimeout as error:
                 if time.monotonic() >= end:
                     raise
-                _log.warning("%s; asking again", error.what)
+                _log.warning("%s; retrying", error.what)
     finally:
         await transport.close()
 
@@ -120,7 +121,7 @@ async def _connect(transport: NatsTransport, token: JoinToken, url: str, wait_s:
         if not error.fields.get("login"):
             raise
         raise ConfigError(
-            f"the server at {url} does not take the token's login: it is not one of the mesh {token.mesh}",
+            f"the server at {url} rejects the token's login: it is not a server of the mesh {token.mesh}",
             fix="name its server with --nats, or ask for a new token",
             item="token",
             reason="mesh",
@@ -136,7 +137,7 @@ async def join_over(
     retry_s: float = RETRY_S,
     ask_s: float = ASK_S,
 ) -> MemberFolder:
-    """Join over a connected transport. Raises as `join`."""
+    """Join over a connected transport. Raises the same errors as `join`."""
     keys, body, begun = await asyncio.to_thread(_prepare, folder, token)
     asked_ms = 0 if begun else int(time.time() * 1000)
     subject = Subjects(token.cluster).enrol(token.id)
@@ -148,30 +149,30 @@ async def join_over(
             answer = await transport.request(subject, seal_request(body, token), timeout_s=timeout_s)
             return await asyncio.to_thread(_accept, answer.data, token, keys, body, folder, url, asked_ms)
         except ConfigError:
-            # The issuer refused, as the MAC proves: asking again would not help.
+            # The MAC proves that the issuer rejected the request, so a retry would not help.
             _remove_pending(folder)
             raise
         except (TransportTimeout, FrameRejected) as error:
-            # An answer that is not authentic means nothing; the issuer may still answer.
+            # Ignore a response that is not authentic, because the real issuer may still respond.
             last = error
             await asyncio.sleep(max(0.0, next_at - time.monotonic()))
     if isinstance(last, FrameRejected) and last.reason == "member":
         raise ConfigError(
-            "the answer says that this token is unknown; such an answer is not authenticated",
-            fix="it was withdrawn, altered, or is of another mesh: ask for a new one",
+            "the response says that this token is unknown; such a response is not authenticated",
+            fix="the token was withdrawn or altered, or belongs to another mesh: ask for a new one",
             item="token",
             reason="unknown",
         )
     if isinstance(last, FrameRejected):
         raise ConfigError(
-            f"what answers is not the issuer of the token: {last}",
-            fix="is the server the one of the mesh? Ask who invited you",
+            f"the response is not from the issuer of the token: {last}",
+            fix="check that this is the mesh's server, or ask whoever invited you",
             item="token",
             reason="impostor",
         )
     raise TransportTimeout(
         f"no issuer of the mesh {token.mesh} answers",
-        fix="is this the mesh's server, and does its hub run? Ask who invited you",
+        fix="check that this is the mesh's server and that its hub is running, or ask whoever invited you",
         subject=subject,
         timeout_s=ask_s * TRIES_MAX,
     )
@@ -211,25 +212,25 @@ def _remove_pending(folder: Path) -> None:
 
 
 def _check_clock(issued_ms: int, asked_ms: int, now_ms: int) -> None:
-    """Refuse to join with a clock that is too far from the mesh's: its frames would be refused.
+    """Fail the join if this clock is so far from the mesh's that its frames would be rejected.
 
-    Warn of a smaller offset.
+    A smaller offset causes a warning.
 
-    :param issued_ms: when the answer was made, by the authority's clock
-    :param asked_ms: when it was first asked for, by our clock; 0 if an earlier run asked
+    :param issued_ms: when the response was created, on the authority's clock
+    :param asked_ms: when it was first requested, on this clock; 0 if an earlier run requested it
     """
     offset_ms = ahead_ms(asked_ms, issued_ms, now_ms)
     text = f"this machine's clock is {offset_text(offset_ms)} the mesh's"
     if abs(offset_ms) > CLOCK_MS_MAX:
         raise ClockSkew(
             text,
-            fix="set it, best by NTP, and join again",
+            fix="set the clock, preferably with NTP, and join again",
             skew_ms=offset_ms,
             limit_ms=CLOCK_MS_MAX,
             peer="the mesh's authority",
         )
     if abs(offset_ms) >= WARN_MS:
-        _log.warning("%s: set it, best by NTP", text)
+        _log.warning("%s: set the clock, preferably with NTP", text)
 
 
 def _accept(
@@ -243,12 +244,12 @@ def _accept(
     member = document.member
     trust = member.trust()
     now_ms = int(time.time() * 1000)
-    # Checked before anything that depends on our clock. The answer is authentic:
-    # it was made with the token's secret.
+    # Check the clock before anything that depends on it. The response is authentic, because it was created
+    # with the token's secret.
     identity = Identity.parse(document.identity)
     _check_clock(identity.not_before_ms, asked_ms, now_ms)
     if trust.authority_hash != token.authority or member.cluster != token.cluster:
-        raise FrameRejected("root", "the answer is of another authority")
+        raise FrameRejected("root", "the response is from another authority")
     certificate = IssuerCertificate.parse(member.certificates[0])
     certificate.verify(cluster=token.cluster, root_pub=trust.identity_root)
     check_response_signature(raw, signature, token, body, certificate.identity_pub)
@@ -276,7 +277,7 @@ def save_membership(folder: Path, keys: NodeKeys, document: JoinDocument, url: s
         write_private(folder / VOTER_LIST_FILE, document.voter_state)
     if url:
         member = msgspec.structs.replace(member, url=url)
-    # Written last: its presence says that the node has joined.
+    # Written last, because its presence marks the join as complete.
     write_private(folder / "member.json", msgspec.json.encode(member))
     joined = MemberFolder(folder, keys, member, RestartState(folder))
     joined.context().save(link=False)

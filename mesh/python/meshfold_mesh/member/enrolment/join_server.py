@@ -1,8 +1,8 @@
-"""The issuer's side of joining: answers join requests on the enrolment subject.
+"""The issuer's side of the join protocol, which serves requests on the enrolment subject.
 
-A request is hostile until it proves that it knows the token's secret. Work is bounded: at most `REQUESTS_MAX`
-requests at once, fewer of one token, and one file read for each. An answer is recorded before it is sent. It
-is only sent to the inbox of its token.
+A request is untrusted until it proves that it knows the token's secret. The work is bounded: at most
+`REQUESTS_MAX` concurrent requests, fewer per token, and one file read for each. A response is recorded before
+it is sent, and is sent only to the inbox of its token.
 """
 
 from __future__ import annotations
@@ -44,19 +44,19 @@ from meshfold_security.join import (
 
 __all__ = ("JoinServer", "Registry")
 
-#: Requests that are worked on at once: of all tokens, and of one.
+#: The maximum concurrent requests, in total and per token.
 REQUESTS_MAX: Final = 16
 REQUESTS_EACH_MAX: Final = 2
 REQUEST_BYTES_MAX: Final = 4096
 
 
 class Registry(Protocol):
-    """What a join server needs to know of the mesh, and where it records whom it admits."""
+    """The mesh state that a join server needs, and where it records the nodes that it admits."""
 
     async def find(self, token_id: bytes) -> Invite | None:
         """Return the invite of a token with all its uses, or None.
 
-        Raises `NotLeader` if another server answers.
+        Raises `NotLeader` if another server is responsible for the request.
         """
         ...
 
@@ -67,7 +67,7 @@ class Registry(Protocol):
     async def register(self, identity: Identity, grants: list[Grant]) -> list[Grant]:
         """Record an admitted node, and return its further grants.
 
-        It is called again if the node repeats its request.
+        It is called again if the node retries its request.
         """
         ...
 
@@ -102,11 +102,11 @@ class JoinServer:
         self._url = url
         self._reject = reject
         self._answering = asyncio.Lock()
-        #: requests that are worked on, by the id of their token
+        #: the number of requests in progress, by token id
         self._open: Counter[bytes] = Counter()
 
     async def start(self, scope: Scope) -> None:
-        """Answer until the scope closes. The broker has confirmed the subscription on return."""
+        """Serve requests until the scope closes. The broker has confirmed the subscription on return."""
         on_message = partial(self._on_message, scope.child("requests"))
         subscription = await self._transport.subscribe(self._subjects.every("e"), on_message)
         scope.defer(subscription.close)
@@ -121,7 +121,7 @@ class JoinServer:
         requests.isolate("answering a join request", self._handle(message))
 
     def _check(self, message: Message) -> None:
-        """Return if a request may be worked on. The server lets each token's login use only its own subject.
+        """Check that a request may be handled. The server restricts each token's login to its own subject.
 
         :raises FrameRejected: if it may not
         """
@@ -158,17 +158,17 @@ class JoinServer:
             self._reject(error.reason, message.subject)
             return
         except MeshfoldError:
-            # It may not be recorded, so no answer is sent. The node asks again.
+            # The admission may not be recorded, so send no response. The node will retry.
             self._reject("limit", message.subject)
             return
         if message.reply:
             await self._transport.publish(message.reply, answer)
 
     async def answer(self, data: bytes) -> bytes:
-        """Answer one request.
+        """Return the response to one request.
 
-        :raises FrameRejected: if the request gets no answer
-        :raises MeshfoldError: as the registry
+        :raises FrameRejected: if the request gets no response
+        :raises MeshfoldError: any error of the registry
         """
         invite = await self._registry.find(data[:16])
         if invite is None:
@@ -181,7 +181,7 @@ class JoinServer:
             if "body" not in error.fields:
                 raise
             self._reject("tag", f"token of {token.name}")
-            text = "the token is not the one that was made: ask for a new one"
+            text = "the token differs from the one that was issued: ask for a new one"
             return seal_rejection("altered", text, token, error.fields["body"])  # type: ignore[arg-type]
         if self._clock.now_ms() > token.expires_ms:
             self._reject("time", f"token of {token.name}")
@@ -193,7 +193,7 @@ class JoinServer:
             text = "the token was used by another request; if that was not yours, warn whoever invited you"
             if token.fleet:
                 code = "spent"
-                text = f"the token has let in its {invite.uses} nodes; ask for a new one"
+                text = f"the token has already admitted its {invite.uses} nodes; ask for a new one"
             return seal_rejection(code, text, token, request.body)
         if admission is None:
             try:
@@ -213,9 +213,9 @@ class JoinServer:
         return seal_response(self._with_our_certificate(document), token, request, self._authority.issuer)
 
     def _with_our_certificate(self, document: JoinDocument) -> bytes:
-        """Encode a document that another voter may have made.
+        """Encode a document that another voter may have created.
 
-        The first certificate is that of the issuer which signs the answer.
+        The first certificate must be that of the issuer that signs the response.
         """
         certificates = dict.fromkeys((self._authority.issuer.certificate.raw, *document.member.certificates))
         member = msgspec.structs.replace(document.member, certificates=tuple(certificates))
@@ -225,7 +225,7 @@ class JoinServer:
     def _capabilities(self, invite: Invite, name: str) -> list[Capability]:
         """The capabilities of the new node.
 
-        In a fleet they depend on its name, which was not known when the token was made.
+        In a fleet they depend on its name, which was not known when the token was created.
         """
         if invite.token.fleet and invite.capabilities:
             return list(capabilities_for(name, is_open=self._authority.is_open))

@@ -16,16 +16,16 @@ __all__ = ("carried", "carries", "selects")
 
 
 def selects(patterns: Iterable[str], address: str) -> bool:
-    """Return whether a pattern matches. What came from another site needs a pattern that says so."""
+    """Return whether any pattern matches. A mirror matches only a pattern that explicitly names mirrors."""
     return any(
         pattern_covers(pattern, address) and is_mirror(pattern) == is_mirror(address) for pattern in patterns
     )
 
 
 def carried(grants: Iterable[Grant]) -> list[str]:
-    """Return the patterns of the routes that these grants let leave the site.
+    """Return the patterns of the routes that these grants allow to leave the site.
 
-    A grant that was passed on lets none.
+    A delegated grant never allows that.
     """
     marked = (grant for grant in grants if len(grant.links) == 2 and CARRYING in grant.capabilities)
     return [

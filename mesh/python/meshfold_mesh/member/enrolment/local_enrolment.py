@@ -1,10 +1,10 @@
-"""Local enrolment: a process that can read a mesh's authority becomes a member under a name of its choice.
+"""Local enrolment: a process that can read a mesh's authority becomes a member under any name it chooses.
 
-The name decides the first grant. `outsider` gets none. Any other name owns the routes whose owner token is
-that name. In an open mesh it may also read everything, make and serve every call, lead every election, run
+The name determines the first grant. `outsider` gets none. Any other name owns the routes whose owner token is
+that name. In an open mesh, it may also read everything, make and serve every call, lead every election, run
 every consumer, and publish on `shared/>`. `operator` may administer everything. A name that begins with
-`link-` may run the links, and store what other sites send. Reserved names are refused. The rules add
-further grants.
+`link-` may run the links, and store what other sites send. Reserved names are rejected. The rules add further
+grants.
 """
 
 from __future__ import annotations
@@ -65,14 +65,14 @@ class LocalEnrolmentStore:
     def __init__(self, authority: AuthorityFolder, folder: Path, keys: NodeKeys) -> None:
         self._authority = authority
         self._folder = folder
-        #: What the node remembers over its restarts.
+        #: The state that the node persists across restarts.
         self.restart_state = RestartState(folder)
         self._keys = keys
 
     def login(
         self, subjects: Subjects, now_ms: Callable[[], int], voters: Callable[[], Sequence[bytes]]
     ) -> Login:
-        """A login that is signed anew at each connect."""
+        """Return a login that is signed again on each connect."""
         identity = read_identity(self._folder)
         assert identity is not None
         return Login(
@@ -107,14 +107,14 @@ class LocalEnrolmentStore:
 
 
 def extension_ms(grace_ms: int) -> int:
-    """How much longer than usual logins and grants have to be valid, so that they outlast a grace period."""
+    """Return how much longer than usual logins and grants must be valid to outlast a grace period."""
     return max(0, grace_ms - LOGIN_S * 1000 // 2)
 
 
 def operator_of(issuer_pub: bytes) -> str:
     """The name under which commands run at a voter that joined.
 
-    `operator` belongs to the folder where the mesh was made.
+    `operator` belongs to the folder where the mesh was created.
     """
     return f"{OPERATOR}-{issuer_pub.hex()[:12]}"
 
@@ -143,8 +143,11 @@ def sign_login(
 def narrow_login(
     authority: AuthorityFolder, identity: Identity, subjects: Subjects, voters: Sequence[bytes]
 ) -> str:
-    """Sign a login that can only ask the voters for a new one. It has no end, and is the same each time."""
-    # The narrow login of a voter does not have the rights of a voter.
+    """Sign a narrow login, which only permits requesting a new login from the voters.
+
+    It never expires, and is identical each time.
+    """
+    # A voter's narrow login does not have a voter's permissions.
     others = [voter for voter in voters if identity.node_pub not in voter]
     return authority.mint_login(
         identity.login_pub,
@@ -159,7 +162,7 @@ def local_identity(
 ) -> tuple[NodeKeys, Identity]:
     """Return keys and identity of `name` in `nodes_dir`.
 
-    They are created on first use, and renewed before they end.
+    They are created on first use, and renewed before they expire.
 
     :raises ConfigError: if they cannot be read
     """
@@ -170,7 +173,7 @@ def local_identity(
     if known is None:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         if not (folder / "start").exists():
-            # A full disk or a crash may have left some keys. No node has run with them.
+            # A full disk or a crash may have left some keys behind. No node has ever used them.
             for path in folder.glob("*.key"):
                 path.unlink()
         keys = NodeKeys.generate()
@@ -194,8 +197,7 @@ def local_identity(
 def local_voters(
     authority: AuthorityFolder, state_dir: Path, names: Sequence[str], now_ms: int
 ) -> tuple[bytes, ...]:
-    """Return the identity records of the voters of a mesh whose state is in `state_dir`,
-    in the order of `names`.
+    """Return the identity records of the voters in `state_dir`, in the order of `names`.
 
     :raises ConfigError: if a mesh cannot have these voters
     """
@@ -207,16 +209,17 @@ def local_voters(
 
 
 def check_voters(names: Sequence[str]) -> None:
-    """Return if a mesh can have these voters.
+    """Check that a mesh can have these voters.
 
-    :raises ConfigError: if there are too many, an even number of them, one twice, or one with a reserved name
+    :raises ConfigError: if there are too many, their number is even, or a name is duplicated or reserved
     """
     for name in names:
         reject_reserved_name(name)
     if len(names) % 2 == 0 or len(names) > VOTERS_MAX or len(set(names)) != len(names):
         raise ConfigError(
             f"{len(names)} voters: {', '.join(names)}",
-            fix="name 1, 3, 5 or 7 different nodes: an even number tolerates no more failures than one less",
+            fix="name 1, 3, 5 or 7 different nodes: an even number tolerates no more failures than the odd"
+            " number below it",
             item="voters",
         )
 
@@ -278,7 +281,7 @@ def _enrol(context: Context, name: str, now_ms: int) -> Enrolment:
         operator=name in (OPERATOR, operator_of(authority.issuer.certificate.identity_pub)),
     )
     folder = context.state_dir / "nodes" / escape_token(name)
-    # The same grant is used at each start, so that revoking it has an effect.
+    # Reuse the same grant on every start, so that revoking it has an effect.
     own = folder / "local.grant"
     revoked = own.with_name(own.name + REVOKED_SUFFIX).exists()
     known = Grant.parse(own.read_bytes()) if own.exists() else None
@@ -310,6 +313,6 @@ def identity_of(context: Context, name: str) -> Identity:
     identity = read_identity(context.state_dir / "nodes" / escape_token(name))
     if identity is None:
         raise ConfigError(
-            f"no node named {name!r} was ever here", fix="`meshfold status` lists them", item=name
+            f"no node named {name!r} was ever enrolled here", fix="`meshfold status` lists them", item=name
         )
     return identity

@@ -1,11 +1,11 @@
 """The folder of a joined node: its keys, identity, grants and login, and the roots it trusts.
 
 sign.key wrap.key login.key   the node's keys, generated here and never sent
-join.body                     the join request; sending it again gives the same answer
+join.body                     the join request; sending it again gives the same response
 identity, *.grant             issued by the mesh
-login.jwt                     login for the broker, replaced before it ends
-narrow.jwt                    login without an end that can only ask the voters for a new one,
-                              for when the other is refused
+login.jwt                     login for the broker, replaced before it expires
+narrow.jwt                    non-expiring login that can only request a new one,
+                              for when the other is rejected
 member.json                   mesh, cluster, servers, site, roots, issuers, voters
 authority/                    only at a voter: its issuer
 """
@@ -44,7 +44,7 @@ __all__ = ("MemberFile", "MemberFolder")
 
 
 class MemberFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """What a joined node knows of its mesh. A join answer contains it, too."""
+    """What a joined node knows about its mesh. A join response also contains it."""
 
     mesh: str
     cluster: bytes
@@ -72,7 +72,7 @@ class MemberFolder:
     path: Path
     keys: NodeKeys
     file: MemberFile
-    #: What the node remembers over its restarts.
+    #: The state that the node persists across restarts.
     restart_state: RestartState
 
     @classmethod
@@ -136,7 +136,7 @@ class MemberFolder:
         if identity.node_pub != self.keys.node_pub:
             raise ConfigError(
                 f"{self.path} holds the identity of {identity.name} and the keys of another node",
-                fix="run each node in its own folder, and copy none into another's",
+                fix="run each node in its own folder, and never copy one node's files into another's",
                 item="identity",
             )
         return Enrolment(self.keys, identity, grants, self.file.trust(), self.file.voters, self)
@@ -172,14 +172,14 @@ class MemberFolder:
         return changed
 
     def save_logins(self, login_jwt: str, narrow_jwt: str, grace_s: int, *, has_login: bool) -> bool:
-        """Save the logins that a voter sent, unless they are here already.
+        """Save the logins that a voter sent, unless they are already saved.
 
-        Return whether the normal one is new.
+        Return whether the normal login is new.
 
-        :param has_login: False if the server refuses the last one.
-            The new one is then taken whatever our clock shows
-        :raises FrameRejected: if the login is a bearer token, has no end, or ends too late;
-            it was not saved then
+        :param has_login: False if the server rejects the last login. The new one is then accepted regardless
+            of the local clock
+        :raises FrameRejected: if the login is a bearer token, or expires too late or never; it is not saved
+            then
         """
         narrow = self.path / "narrow.jwt"
         if not narrow.exists() or narrow.read_text() != narrow_jwt:
@@ -187,7 +187,7 @@ class MemberFolder:
         last_jwt = (self.path / "login.jwt").read_text()
         if login_jwt == last_jwt:
             return False
-        # A clock that is behind does not count: it is at least as late as when the last login was signed.
+        # Guard against a slow clock: the time is at least the issue time of the last login.
         check_login(login_jwt, max(time.time(), jwt_issued_s(last_jwt)) if has_login else None, grace_s)
         write_private(self.path / "login.jwt", login_jwt.encode())
         return True

@@ -1,7 +1,7 @@
-"""Maps grants to NATS permissions: allow lists only, never a deny.
+"""Maps grants to NATS permissions, using only allow lists.
 
-The table has the subjects that each action may publish and subscribe. The broker is only the outer fence:
-every node checks signatures and grants of what the broker delivers.
+The table lists the subjects that each action may publish and subscribe to. The broker is only the first line
+of defence: every node still checks the signatures and grants of what the broker delivers.
 """
 
 from __future__ import annotations
@@ -70,11 +70,12 @@ def permissions(
     else:
         # Without a grant a node may query the voters only.
         publish |= {subjects.node("q", tag) for tag in tags}
-    # A voter answers the other voters before it has a grant: without its signature nobody gets one.
+    # A voter must respond to the other voters before it has a grant, because no grant can be issued without
+    # its signature.
     answers = bool(capabilities) or identity.tag in tags
     if answers:
-        # Not the server's `allow_responses`: a node could send itself a request with any reply subject, and
-        # then publish there. It could delete the stream that way.
+        # Do not use the server's `allow_responses`: a node could send itself a request with any reply subject
+        # and then publish there, which would let it delete the stream.
         publish |= {subjects.inboxes, "$JS.FC.>"}
     if identity.tag in tags:
         publish |= {"$JS.API.>", "$JS.ACK.>", subjects.every("sc")}

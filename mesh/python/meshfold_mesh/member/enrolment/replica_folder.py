@@ -2,8 +2,8 @@
 
 1/ 2/ ...      the folder of a joined node for each replica.
                A process takes the first that no other has claimed
-N/claimed      locked from `Node.open` until the node has ended
-N/unfinished   there if the replica has run, and nobody has looked at its outbox since
+N/claimed      locked from `Node.open` until the node has stopped
+N/unfinished   present if the replica has run, and its outbox has not been checked since
 admitting      locked while a process uses the member's keys to have a replica admitted
 handling       locked by the process that runs the handlers; `handlers` lists them
 sweeping       locked by the process that sends the outboxes of replicas that are gone
@@ -49,7 +49,7 @@ def try_lock(lock: FolderLock) -> bool:
 
 
 def context_in(folder: Path, name: str, member: Context) -> Context:
-    """Return the context of a replica. It reaches the server as its member does."""
+    """Return the context of a replica, which connects to the server in the same way as its member."""
     return replace(member, state_dir=folder, authority_dir=None, member=name)
 
 
@@ -67,7 +67,7 @@ class ReplicaFolder:
 
         :raises ConfigError: if there is none, or it cannot be used
         """
-        with as_config_error("make the folder of the replicas"):
+        with as_config_error("create the folder of the replicas"):
             replicas.mkdir(mode=0o700, exist_ok=True)
         for number in range(1, REPLICAS_MAX + 1):
             path = replicas / str(number)
@@ -78,13 +78,15 @@ class ReplicaFolder:
                 except BaseException:
                     claim.release()
                     raise
-        raise ConfigError(f"{REPLICAS_MAX} replicas use {replicas} already", fix="run fewer", item="replicas")
+        raise ConfigError(
+            f"{REPLICAS_MAX} replicas use {replicas} already", fix="run fewer replicas", item="replicas"
+        )
 
 
 def _keys_in(folder: Path) -> NodeKeys:
     if MemberFolder.exists(folder):
         return NodeKeys.load(folder)
-    # They may have been admitted, with an answer that was lost.
+    # These keys may already have been admitted, with a response that was lost.
     with contextlib.suppress(ConfigError):
         return NodeKeys.load(folder)
     with as_config_error("save the keys of a replica"):

@@ -1,6 +1,6 @@
-"""What a node must remember over a restart to stay safe, as files in its folder.
+"""The state that a node must persist across restarts to stay secure, as files in its folder.
 
-Each is replaced atomically and fsynced.
+Each file is replaced atomically and fsynced.
 
 running     locked while a process runs as this node
 start       start record of the last incarnation (SR1)
@@ -10,7 +10,7 @@ voter-list  the newest voter list, and the certificates of the issuers
 keys        the last key packet, and when a voter was last heard
 wrap        record of the newest wrapping key (WR1)
 schemas     the schemas with which it has shared live routes
-outboxes    empty; says that the next run has to look for unsent events in `durable.db`
+outboxes    empty; tells the next run to look for unsent events in `durable.db`
 shredded    epochs of shreddable routes that this node has confirmed to have erased
 """
 
@@ -29,7 +29,7 @@ from meshfold_security import Identity, NodeKeys, PolicyRecord, StartRecord, Wra
 __all__ = ("RestartState",)
 
 SHREDDED_MAX: Final = 65_536
-#: A clock that is far ahead leaves room in the 32 bits of the counter of wrapping keys.
+#: This cap leaves room in the 32-bit counter of wrapping keys even if the clock is far ahead.
 WRAP_SECONDS_MAX: Final = 2**32 - 2**24
 
 
@@ -39,14 +39,14 @@ class RestartState:
     def __init__(self, folder: Path) -> None:
         #: The folder of the files.
         self.folder = folder
-        #: changes files in the background; None for a node that changes nothing on disk
+        #: writes files in the background; None for a node that changes nothing on disk
         self.writer: FileWriter | None = None
         #: held by the process that runs as this node
         self.lock = FolderLock(
             folder,
             "process that is this node",
             name="running",
-            fix="stop that one, or take another name: two processes with one identity are a clone",
+            fix="stop that process, or use another name: two processes with one identity count as a clone",
         )
 
     def acquire(self) -> None:
@@ -72,7 +72,8 @@ class RestartState:
         windows = None
         if raw is not None:
             last = self._last_start(raw, keys, cluster)
-            # Every later run of a refused copy follows the refused one, which is all that the policy names.
+            # Every later run of a rejected copy must follow the rejected incarnation, because the policy
+            # names only that one.
             predecessor = (
                 last.predecessor if self._is_refused(last.tag, last.predecessor) else last.incarnation
             )
@@ -97,13 +98,13 @@ class RestartState:
         except FrameRejected as error:
             raise ConfigError(
                 f"{path} is damaged: {error}",
-                fix="restore it; without it the node is taken for a clone",
+                fix="restore it; without it the node is treated as a clone",
                 item="start",
             ) from None
         if last.node_pub != keys.node_pub:
             raise ConfigError(
                 f"{self.folder} holds the state of another node: {last.tag.hex()}, and not {keys.tag.hex()}",
-                fix="run each node in its own folder, and copy none into another's",
+                fix="run each node in its own folder, and never copy one node's files into another's",
                 item="start",
             )
         return last
@@ -119,15 +120,15 @@ class RestartState:
     def save_in_background(self, on_done: Callable[[Path, OSError | None], None]) -> None:
         """Create the `writer`. Without this call `save_policy` does nothing.
 
-        :param on_done: as for `FileWriter`
+        :param on_done: see `FileWriter`
         """
         self.writer = FileWriter(on_done)
 
     def save_policy(self, raw: bytes) -> None:
-        """Write a newer policy record soon.
+        """Write a newer policy record in the background.
 
-        A power failure may bring back the record before it.
-        A starting node asks a voter for the newest one, and uses its own only in the grace period.
+        A power failure may restore the previous record. That is safe, because a starting node requests the
+        newest record from a voter, and uses its own only during the grace period.
         """
         if self.writer is not None:
             self.writer.put(self.folder / "policy", raw)
@@ -138,9 +139,10 @@ class RestartState:
         return WrapRecord.parse(raw, cluster=cluster, node_pub=keys.node_pub) if raw else None
 
     def announced_wrap(self, keys: NodeKeys, identity: Identity) -> WrapRecord | None:
-        """As `wrap`.
+        """Like `wrap`, but also repairs a missing record.
 
-        If an earlier run ended after it replaced the key and before it wrote the record, write it now.
+        If an earlier run stopped after replacing the key and before writing the record, the record is written
+        now.
         """
         last = self.wrap(keys, identity.cluster)
         known = last.wrap_pub if last is not None else Identity.parse(identity.raw).wrap_pub
@@ -153,7 +155,8 @@ class RestartState:
         return self._write_wrap(keys, identity.cluster, last)
 
     def _write_wrap(self, keys: NodeKeys, cluster: bytes, last: WrapRecord | None) -> WrapRecord:
-        # By the clock, so that a node that is restored from an image overtakes the records of its lost lives.
+        # Base the counter on the clock, so that a node restored from an image supersedes the records of its
+        # lost runs.
         counter = max(last.counter + 1 if last else 1, min(int(time.time()), WRAP_SECONDS_MAX))
         record = WrapRecord.issue(keys, cluster, counter)
         self._write("wrap", record.raw)
@@ -161,12 +164,12 @@ class RestartState:
 
     @property
     def database_path(self) -> Path:
-        """The file with the outboxes, the positions of readers, and the state of operators."""
+        """The file with the outboxes, the offsets of consumers, and the state of operators."""
         return self.folder / "durable.db"
 
     @property
     def outboxes_path(self) -> Path:
-        """The file that exists if the node has noted durable routes whose outboxes each run has to send."""
+        """The marker file that exists if the node has durable routes whose outboxes every run must send."""
         return self.folder / "outboxes"
 
     @property

@@ -1,7 +1,4 @@
-"""`VoterState`: what nodes tell each other about the voters, and keep in the file `voter-list`.
-
-All of it is signed.
-"""
+"""The signed information about the voters that nodes exchange and save in the file `voter-list`."""
 
 from __future__ import annotations
 
@@ -17,20 +14,18 @@ from meshfold_security.voter_list import VOTERS_MAX
 __all__ = ("PROPOSALS_MAX", "VOTER_LIST_FILE", "VoterState", "ever_changed", "saved_files")
 
 VOTER_LIST_FILE: Final = "voter-list"
-#: Proposals that are remembered. Beyond that the oldest is dropped.
+#: The maximum proposals that are remembered. Beyond that, the oldest is dropped.
 PROPOSALS_MAX: Final = 8
 
 
 class VoterState(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The voter list in force, proposals for the next one, the certificates of the issuers,
-    and the voters' confirmations.
-    """
+    """The current voter list, proposals for the next, issuer certificates and voter confirmations."""
 
     #: empty while the voters are the founders, and share one issuer
     current: bytes = b""
     proposals: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=PROPOSALS_MAX)] = ()
     certificates: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=CERTIFICATES_MAX)] = ()
-    #: of the list in force: the newest of each voter
+    #: each voter's newest confirmation of the current list
     confirmations: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=VOTERS_MAX)] = ()
 
     def encode(self) -> bytes:
@@ -57,6 +52,6 @@ def saved_files(state_dir: Path) -> list[Path]:
 def ever_changed(state_dir: Path) -> bool:
     """Whether the mesh of a state folder has a voter list.
 
-    Without one, all its voters run from the folder where it was made.
+    Without one, all its voters run from the folder where it was created.
     """
     return any(VoterState.decode(path.read_bytes()).current for path in saved_files(state_dir))

@@ -1,9 +1,10 @@
-"""NATS JWTs and key texts, made from raw Ed25519 keys without another library.
+"""Creates NATS JWTs and encoded public keys from raw Ed25519 keys, without another library.
 
-The package `nkeys` makes no JWTs, and encodes a public key only from its seed, which voters do not have.
+The `nkeys` package cannot create JWTs, and can encode a public key only from its seed, which voters do not
+have.
 
-A key's text is base32 of a prefix byte, the 32 bytes and a CRC-16 (XMODEM polynomial, little-endian).
-A JWT is signed with algorithm `ed25519-nkey`; its id is base32 of SHA-256 of the claims with an empty id.
+A key's text is base32 of a prefix byte, the 32 bytes and a CRC-16 (XMODEM polynomial, little-endian). A JWT
+is signed with algorithm `ed25519-nkey`; its id is base32 of SHA-256 of the claims with an empty id.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ __all__ = (
     "mint_user",
 )
 
-#: Seconds after a request in which the server lets its reply through. A later reply is lost.
+#: The seconds after a request during which the server permits its reply. A later reply is lost.
 RESPONSE_S: Final = 70
 SYSTEM: Final = "system"
 _PREFIXES: Final = {"operator": 14 << 3, "account": 0, "user": 20 << 3}
@@ -79,7 +80,7 @@ class BrokerAccounts:
     operator_jwt: str
     account_jwt: str
     account_pub: bytes
-    #: the system account, which may update the other one at a running server; empty in a mesh without it
+    #: the system account, which may update the mesh's account on a running server; empty if the mesh has none
     system_jwt: str = ""
     system_pub: bytes = b""
 
@@ -95,8 +96,8 @@ class BrokerAccounts:
     ) -> BrokerAccounts:
         """Sign the JWTs.
 
-        :param operator_signing: a key that may sign newer accounts,
-            so that the operator's own key can stay sealed
+        :param operator_signing: a key that may sign newer accounts, so that the operator's own key can stay
+            encrypted
         :param system_key: key of the system account
         """
         signers = (_public(operator_signing),) if operator_signing else ()
@@ -153,13 +154,13 @@ def mint_account(
     It has no limits, and accepts no bearer tokens. Holders of `signing` keys may sign its users.
 
     :param operator_key: the operator's own key, or one of its signing keys
-    :param revoked: login key -> seconds since 1970.
-        Logins issued until then are refused, and their connections closed.
+    :param revoked: login key -> Unix time in seconds. Logins issued until then are rejected, and their
+        connections closed.
     """
     unlimited = dict.fromkeys(("subs", "data", "payload", "imports", "exports", "conn", "leaf"), -1)
     limits = unlimited | {"wildcards": True, "disallow_bearer": True}
     if name != SYSTEM:
-        # These limits enable JetStream, which the server refuses for its system account.
+        # These limits enable JetStream, which the server does not allow for its system account.
         limits |= {"mem_storage": -1, "disk_storage": -1, "streams": -1, "consumer": -1}
     nats: dict[str, Any] = {
         "type": "account",
@@ -184,11 +185,13 @@ def mint_user(
     account_pub: bytes | None = None,
     issued_s: int | None = None,
 ) -> str:
-    """Sign a login for the holder of `login_pub`, valid until `expires_s` (seconds since 1970),
-    or without an end.
+    """Sign a login for the holder of `login_pub`.
+
+    It is valid until `expires_s` (Unix time in seconds), or indefinitely if that is None.
 
     :param signing_key: the account's own key, or one of its signing keys together with `account_pub`
-    :param issued_s: seconds since 1970, default now. A revocation covers logins issued until its time.
+    :param issued_s: Unix time in seconds, by default now. A revocation covers the logins issued until its
+        time.
     """
     nats_permissions: dict[str, Any] = {
         "pub": {"allow": list(permissions.pub)},

@@ -1,4 +1,4 @@
-"""An embedded nats-server: a child process that dies with this one.
+"""An embedded nats-server: a child process that is terminated when this process exits.
 
 It listens on loopback, on a port that the system picks, and accepts the logins of one mesh only.
 """
@@ -38,7 +38,8 @@ LIMITS_CONFIG = (
     f"max_payload: {PAYLOAD_BYTES}\n"
     f"authorization {{ timeout: {LOGIN_S} }}\n"
 )
-#: The default of a single server. Nothing else has a copy of what it acknowledges, once the producer is gone.
+#: The default for a single server. Once the producer is gone, the server has the only copy of what it
+#: acknowledged.
 SYNC_ALWAYS = "always"
 SYNC_MS_MAX = 3_600_000
 
@@ -75,7 +76,7 @@ def guarded(*command: str) -> list[str]:
 
 
 def _quoted(path: Path) -> str:
-    """Quote a path for the server's configuration, which knows the escapes of JSON.
+    """Quote a path for the server's configuration, which supports JSON escapes.
 
     :raises ConfigError: for control characters, which cannot be quoted
     """
@@ -89,9 +90,10 @@ def _quoted(path: Path) -> str:
 
 
 def sync_setting(sync_interval: str) -> str:
-    """Return the setting of JetStream that says when a server syncs stored messages to its disk.
+    """Return the JetStream setting that controls when a server syncs stored messages to disk.
 
-    :param sync_interval: `always`, which syncs each before it is acknowledged, or a duration such as `1s`
+    :param sync_interval: `always`, which syncs each message before it is acknowledged, or a duration such as
+        `1s`
     :raises ConfigError: if it is neither
     """
     if sync_interval == SYNC_ALWAYS:
@@ -113,7 +115,7 @@ def sync_setting(sync_interval: str) -> str:
 def jetstream_config(folder: Path, sync_interval: str) -> str:
     """The line of a server's configuration that stores durable routes in `folder`/jetstream.
 
-    Raises as `sync_setting`.
+    Raises the same errors as `sync_setting`.
     """
     return f"jetstream {{ store_dir: {_quoted(folder.absolute())}, {sync_setting(sync_interval)} }}\n"
 
@@ -130,7 +132,7 @@ def _config(folder: Path, accounts: BrokerAccounts, port: int, sync_interval: st
 
 
 class EmbeddedServer:
-    """A running nats-server. It ends with the thread that started it."""
+    """A running nats-server. It is terminated when the thread that started it exits."""
 
     def __init__(self, folder: Path, process: subprocess.Popen[bytes], url: str) -> None:
         self._folder = folder
@@ -220,6 +222,6 @@ def _failed(folder: Path, port: int | None) -> ConfigError:
     if "address already in use" in last:
         return ConfigError(f"port {port} is in use", fix="choose another, or leave the port out", item="port")
     return ConfigError(
-        f"nats-server did not start: {last.partition('] ')[2] or last or 'it said nothing'}",
+        f"nats-server did not start: {last.partition('] ')[2] or last or 'it printed nothing'}",
         item="nats-server",
     )

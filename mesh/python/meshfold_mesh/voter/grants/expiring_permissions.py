@@ -1,4 +1,4 @@
-"""Warns of rights that end soon, and that nobody renews: temporary grants, and rules with `until`."""
+"""Warns about permissions that expire soon and are not renewed: temporary grants, and rules with `until`."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from meshfold_security.identity import utc
 
 __all__ = ("expiring_permissions",)
 
-#: So long before a right ends, `meshfold status` warns of it.
+#: `meshfold status` warns this long before a permission expires.
 WARN_MS: Final = 14 * 86_400_000
 
 
 def expiring_permissions(control: Control, now_ms: int) -> Iterator[Problem]:
-    """Yield a warning for each right that a member loses soon, as far as this voter has applied the log.
+    """Yield a warning for each permission that a member will lose soon, based on this voter's log.
 
-    A grant does not count if others of its holder allow the same for longer.
+    A grant is ignored if other grants of its holder allow the same for longer.
     """
     revoked = control.policy_store.record.revoked
     held: dict[bytes, list[Grant]] = {}
@@ -38,14 +38,14 @@ def expiring_permissions(control: Control, now_ms: int) -> Iterator[Problem]:
 
 def _of_member(control: Control, holder: Identity, grants: list[Grant], now_ms: int) -> Iterator[Problem]:
     ends_ms = {grant.hash: _end_of_permission_ms(control, holder, grant) for grant in grants}
-    # Of the generations of one right, only the newest is named.
+    # Report only the newest generation of each permission.
     ordered = sorted(grants, key=lambda grant: (ends_ms[grant.hash], grant.not_after_ms))
     for place, grant in enumerate(ordered):
         end_ms = ends_ms[grant.hash]
         if end_ms - now_ms < WARN_MS and loses_permissions(grant, ordered[place + 1 :]):
             short_id = grant.hash.hex()[:12]
-            text = f"the grant {short_id} of {holder.name} ends at {utc(end_ms)}, and nobody renews it"
-            fix = "if it is still needed, add the right to the rules, or issue it again"
+            text = f"the grant {short_id} of {holder.name} expires at {utc(end_ms)}, and nobody renews it"
+            fix = "if it is still needed, add the permission to the rules, or issue it again"
             yield Problem(ProblemKind.EXPIRING, holder.name, short_id, text, fix, "warning")
 
 

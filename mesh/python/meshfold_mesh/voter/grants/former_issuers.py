@@ -1,8 +1,8 @@
-"""Ends the issuer of a removed voter, without locking out the nodes that it admitted.
+"""Revokes the issuer of a removed voter, without locking out the nodes that it admitted.
 
-The leader signs a copy of each grant of that issuer which the control log has. Running nodes fetch the
-copies, and a new identity. After `HANDOVER_S` the issuer's keys are revoked. A node that was away gets its
-copies when it returns: the voters recognise its old identity by the log.
+The leader signs a copy of each of that issuer's grants in the control log. Running nodes fetch the copies and
+a new identity. After `HANDOVER_S`, the issuer's keys are revoked. A node that was offline receives its copies
+when it returns, because the voters recognise its old identity from the log.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from meshfold_security import Grant, IssuerCertificate
 
 __all__ = ("COPIES", "FormerIssuers", "copies_of")
 
-#: Prefix of the log keys that have the copy of a grant, before the hash of the original.
+#: The prefix of the log keys that hold the copy of a grant. It is followed by the hash of the original.
 COPIES: Final = "grant-copy/"
-#: The log key with the seconds that have counted for each former issuer.
-#: So neither a restart nor a new voter begins anew.
+#: The log key with the elapsed handover time of each former issuer, so that neither a restart nor a new voter
+#: resets it.
 SERVED_KEY: Final = "voters/handover"
 #: Seconds in which running nodes fetch new credentials.
 HANDOVER_S: Final = 60.0
@@ -45,7 +45,7 @@ def copies_of(log: RaftLog, hashes: set[bytes]) -> set[bytes]:
 
 
 class FormerIssuers:
-    """Ends issuers at the voter that leads. Its methods raise as the log.
+    """Revokes former issuers on the leading voter. Its methods raise the control log's errors.
 
     :param revoking: held while a grant is revoked
     """
@@ -102,9 +102,9 @@ class FormerIssuers:
             await log.put(GRANTS + copy.hash.hex(), copy.raw)
 
     def _count_time(self, former: list[IssuerCertificate], logged: dict[str, float]) -> None:
-        """Nodes get their copies only from a leader, and only after the removal is finished.
+        """Count the handover time only while nodes can fetch their copies.
 
-        Later changes do not delay that.
+        That requires a leader and a finished removal. Later voter changes do not delay it.
         """
         log = self._control.log
         now_s = self._loop.time()
@@ -118,7 +118,7 @@ class FormerIssuers:
         }
 
     async def revoke_due(self) -> None:
-        """Revoke the issuers whose time is over, if this voter leads. Call it regularly at every voter."""
+        """Revoke the issuers whose time is over, if this voter leads. Call it periodically at every voter."""
         known = self._known_voters
         store = self._control.policy_store
         log = self._control.log
@@ -140,7 +140,7 @@ class FormerIssuers:
         due = [certificate for certificate in due if not known.has_issuer(certificate.identity_pub)]
         for issuer in due:
             await self.copy_grants(issuer)
-        # Until now the issuer could grant itself any key.
+        # Rotate all keys, because until now the issuer could grant itself any key.
         await store.rotate_all(
             frozenset(key for certificate in due for key in (certificate.identity_pub, certificate.grant_pub))
         )

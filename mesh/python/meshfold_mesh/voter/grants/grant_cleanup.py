@@ -1,7 +1,8 @@
-"""Deletes the grants that have ended from the control log, so that it does not grow with each renewal.
+"""Deletes expired grants from the control log, so that the log does not grow with each renewal.
 
-Two kinds stay. The newest generation of a right that is renewed stays, because its holder may come back.
-A grant stays while the policy revokes it, because its end tells when that revocation can go.
+Two kinds of grants are retained. The newest generation of a renewable permission stays, because its holder
+may return. A grant also stays while the policy revokes it, because its expiry determines when the revocation
+can be removed.
 """
 
 from __future__ import annotations
@@ -19,17 +20,17 @@ from meshfold_security import Grant
 
 __all__ = ("delete_ended_grants",)
 
-#: A grant is kept so long after it was ended. Until the voters have read what its holder stored,
-#: they need it as proof.
+#: A grant is retained for this long after its expiry was processed. The voters need it as proof until they
+#: have read what its holder stored.
 KEPT_MS: Final = 86_400_000
 #: Grants that are deleted in one round.
 ROUND_MAX: Final = 256
 
 
 async def delete_ended_grants(clock: HybridClock, control: Control, clock_check: ClockCheck) -> None:
-    """Delete the grants that nobody needs any more, if this voter leads.
+    """Delete the grants that are no longer needed, if this voter leads.
 
-    Call it regularly. Raises as the log.
+    Call it periodically. Raises the control log's errors.
     """
     log = control.log
     if not control.leads or clock_check.problem():
@@ -40,18 +41,18 @@ async def delete_ended_grants(clock: HybridClock, control: Control, clock_check:
     if not names:
         return
     await control.policy_store.lead()
-    # A holder shows a valid grant again if it was deleted by a wrong clock.
-    # The renewal policy of a right would be lost.
+    # If a wrong clock deleted a valid grant, its holder would present it again, but its renewal policy would
+    # be lost.
     needed = _needed(control, now_ms if clock_check.confirmed else 0)
     for name in sorted(names - needed)[:ROUND_MAX]:
-        # The mark goes last, so that the next leader finishes this.
+        # Delete the marker last, so that the next leader can finish the deletion.
         for key in (RENEWABLE + name, COPIES + name, GRANTS + name, ENDED + name):
             if key in log.state.values:
                 await log.delete(key)
 
 
 def _needed(control: Control, now_ms: int) -> set[str]:
-    """The hashes, in hex, of the grants that have to stay after their end."""
+    """Return the hashes, in hex, of the grants that must be retained after they expire."""
     revoked = control.policy_store.record.revoked
     grants = [logged_grant(saved.value) for saved in control.log.state.snapshot(GRANTS).values()]
     needed: list[Grant] = []

@@ -1,8 +1,9 @@
-"""Ends what the holder of an expired grant still has: keys, logins and consumers.
+"""Withdraws the keys, logins and consumers that the holder of an expired grant still has.
 
-The voter that leads does this for the rights that no other grant of the holder covers, and then marks the
-grant in the control log. So it happens once, also if no voter ran at that time. If the leader fails before
-the mark, the next one repeats the steps, but rotates no key that is already newer than the grant.
+The leading voter does this for the permissions that no other grant of the holder covers, and then marks the
+grant as ended in the control log. It therefore happens once, even if no voter was running when the grant
+expired. If the leader fails before writing the marker, the next leader repeats the steps, but does not rotate
+a key that is already newer than the grant.
 """
 
 from __future__ import annotations
@@ -37,21 +38,22 @@ from meshfold_security.identity import SKEW_MS
 
 __all__ = ("ENDED", "GrantExpiry")
 
-#: Prefix of the log keys that mark the grants which were ended, before the hash of the grant.
-#: The value is the time.
+#: The prefix of the log keys that mark ended grants. It is followed by the grant's hash, and the value is the
+#: time.
 ENDED: Final = "grant-ended/"
-#: A grant is ended so long after its time. It is accepted for `SKEW_MS` more, and its last key packet may
-#: have an epoch that was announced and begins within two seconds.
+#: A grant is ended this long after it expires. It is still accepted for `SKEW_MS`, and its last key packet
+#: may contain an announced epoch that begins within two seconds.
 DELAY_MS: Final = SKEW_MS + 2_000
-#: Its logins are ended so long after its time. By then they open nothing, and a busy holder has had time to
-#: fetch a login for its other grants, with which it connects again at once.
+#: Its logins are revoked this long after it expires. By then they give access to nothing, and a busy holder
+#: has had time to fetch a login for its other grants, so it can reconnect immediately.
 LOGIN_DELAY_MS: Final = 15_000
-#: Grants that are ended in one round. The keys that it rotates are newer than the other expired grants, too.
+#: The maximum grants that are ended in one round. The keys that a round rotates are also newer than the
+#: remaining expired grants.
 ROUND_MAX: Final = 256
 
 
 class _Loss(NamedTuple):
-    """An expired grant with a right that its holder no longer has."""
+    """An expired grant with a permission that its holder no longer has."""
 
     grant: Grant
     #: None if its holder is not a member
@@ -60,10 +62,10 @@ class _Loss(NamedTuple):
 
 
 class GrantExpiry:
-    """Ends expired grants at one voter.
+    """Ends expired grants on one voter.
 
-    :param notify: has the node with a tag fetch its grants and a new login
-    :param check_consumers: has the consumers deleted that no grant allows
+    :param notify: tells the node with a tag to fetch its grants and a new login
+    :param check_consumers: triggers the deletion of the consumers that no grant allows
     """
 
     def __init__(
@@ -89,13 +91,13 @@ class GrantExpiry:
         self._ending = asyncio.Lock()
         #: when each grant of the log expires, by its hash in hex, so that it is parsed only once
         self._expires_ms: dict[str, int] = {}
-        #: the grants whose keys were ended, and whose logins are not yet
+        #: the grants whose keys were rotated, but whose logins are not revoked yet
         self._keyless: set[str] = set()
 
     async def end_expired(self) -> None:
         """End the grants that have expired, if this voter leads.
 
-        Call it regularly. Raises as `PolicyStore.change`.
+        Call it periodically. Raises the same errors as `PolicyStore.change`.
         """
         async with self._ending:
             if not self._control.leads:
@@ -125,9 +127,7 @@ class GrantExpiry:
                     self._keyless.discard(name)
 
     async def _end_keys(self, losses: Sequence[_Loss]) -> None:
-        """Rotate keys, delete consumers, and have the holders fetch a login for the grants that
-        they still have.
-        """
+        """Rotate keys, delete consumers, and have the holders fetch a login for their other grants."""
         if losses:
             async with self._store.choosing_rotations:
                 await self._rotate_keys(losses)
@@ -160,9 +160,9 @@ class GrantExpiry:
         ]
 
     def _ended_early(self, now_ms: int) -> list[str]:
-        """The grants that were ended by a clock that was ahead.
+        """Return the grants that were ended too early by a clock that was ahead.
 
-        They get keys again, so they have to be ended again.
+        They receive keys again, so they must be ended again later.
         """
         logged = self._log.state.values
         return [
@@ -172,9 +172,9 @@ class GrantExpiry:
         ]
 
     async def _agreed_now_ms(self) -> int:
-        """The time, by the clocks of the other voters if ours is ahead.
+        """Return the time, using the other voters' clocks if the local one is ahead.
 
-        Members are not asked, because they could delay an end.
+        Members are not consulted, because they could delay an expiry.
         """
         ahead_ms = 0
         if len(self._known_voters.voters) > 1:
@@ -188,7 +188,7 @@ class GrantExpiry:
         for grant in expired:
             if is_revoked(grant, revoked):
                 continue
-            # One that expires in a moment counts, too: it is ended in its turn.
+            # A grant that is about to expire still counts, because it will be ended in its own turn.
             remaining = [
                 other
                 for other in logged_grants(self._log, grant.subject_pub)
@@ -220,19 +220,19 @@ class GrantExpiry:
             await self._store.rotate(*topmost(known - outside), *sorted(outside), members=members)
 
     def _has_lapsed(self, loss: _Loss) -> bool:
-        """Whether the grant would have been renewed if its holder had asked for keys in its last days."""
+        """Return whether a key request in its last days would have renewed the grant."""
         grant = loss.grant
         return loss.holder is not None and self._control.renewal.is_renewable(grant, loss.holder)
 
     def _began_after(self, since_ms: int, last_keys_ms: int) -> bool:
-        """Whether a key is newer than the last keys of a holder.
+        """Return whether a key is newer than a holder's last keys.
 
-        One with a date in the future is not known to be.
+        A key that is dated in the future is not known to be newer.
         """
         return last_keys_ms <= since_ms <= self._clock.now_ms() + ANNOUNCED_MS_MAX
 
     async def _end_logins(self, losses: Sequence[_Loss]) -> None:
-        """Have the broker refuse the logins that were signed while the grants were valid."""
+        """Have the broker reject the logins that were signed while the grants were valid."""
         until_s: dict[Identity, int] = {}
         for loss in losses:
             # Voters sign their own logins.

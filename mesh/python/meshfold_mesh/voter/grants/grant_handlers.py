@@ -1,7 +1,7 @@
-"""Answers the queries about grants and keys of members: hand out keys, list, show, issue and revoke grants.
+"""Serves the queries about members' grants and keys: fetch keys, and list, show, issue and revoke grants.
 
-Each grant is an entry `grant/HASH` of the control log before it is announced.
-The handlers run after this voter has proved that it leads, so what it has applied is current.
+Each grant is written to the control log as `grant/HASH` before it is announced. The handlers run after this
+voter has proved that it leads, so its applied state is current.
 """
 
 from __future__ import annotations
@@ -81,12 +81,12 @@ from meshfold_security.key_tree import KEYED, path_of
 
 __all__ = ("GrantHandlers",)
 
-#: Grants that the log may hold. One more is refused as `limit`.
+#: The maximum grants in the log. Further ones are rejected as `limit`.
 GRANTS_MAX: Final = 65_536
 
 
 class GrantHandlers:
-    """Answers queries about grants at one voter."""
+    """Serves queries about grants on one voter."""
 
     def __init__(
         self,
@@ -115,11 +115,11 @@ class GrantHandlers:
         self._replica_grants = ReplicaGrants(me.clock, control)
         #: held while a grant is revoked, so that it is not issued again meanwhile
         self.revoking = asyncio.Lock()
-        #: tags of the members whose grants have changed,
-        #: and that have neither heard of it nor fetched them since
+        #: the tags of members whose grants have changed, and that have neither been notified nor fetched them
+        #: since
         self._unnotified: dict[bytes, None] = {}
         self._challenges = Challenges(me.context.cluster, me.keys.node_pub)
-        # Every voter answers `challenge`, because a proof of possession is made for one voter.
+        # Every voter serves `challenge`, because a proof of possession is specific to one voter.
         responder.serve(CHALLENGE, self.challenge)
         handlers.serve(KEYS, self.keys)
         handlers.serve(KEYS_OF, self.keys_of)
@@ -132,11 +132,11 @@ class GrantHandlers:
     # -- members and their keys --
 
     async def challenge(self, sender: Identity, request: Empty) -> Challenge:
-        """Answer `challenge`: the challenge that a proof of possession for this voter has to sign."""
+        """Handle `challenge`: the challenge that a proof of possession for this voter has to sign."""
         return Challenge(self._challenges.issue(sender.node_pub, self._me.clock.mono_ms()))
 
     def _check_possession(self, sender: Identity, request: FetchKeys) -> None:
-        """Return if the sender proves that it holds the key of its grants."""
+        """Check that the sender proves that it holds the key of its grants."""
         if self._me.is_ours(sender):
             return
         possession = request.possession or ProofOfPossession(b"", b"", b"")
@@ -151,8 +151,7 @@ class GrantHandlers:
         )
 
     async def keys(self, sender: Identity, request: FetchKeys) -> MemberKeys:
-        """Answer `keys`: register the member, check its grants,
-        and send the keys and credentials that it is entitled to.
+        """Handle `keys`: register the member, check its grants, and send its keys and credentials.
 
         :raises ConfigError: if another member has its name
         :raises GrantDenied: if it holds no valid grant, and none is renewed; it gets no key then
@@ -168,7 +167,7 @@ class GrantHandlers:
                 self._book.show(sender.tag, grant, me.clock.now_ms())
             except FrameRejected as error:
                 refused = str(error)
-        # A member without a grant is registered, too: its name is taken from now on.
+        # A member without a grant is registered too, which reserves its name.
         self._check_possession(sender, request)
         # Before anything is awaited, so that a grant which is issued meanwhile is announced.
         self._unnotified.pop(sender.tag, None)
@@ -185,7 +184,7 @@ class GrantHandlers:
             sender = trust.directory.admit(renewed.identity)
         await self.record_renewable(renewed.grants)
         await self._members.record(sender)
-        # A grant may have ended while the log was written.
+        # A grant may have expired while the log was being written.
         valid = self._store.grants_with_keys(sender.tag)
         if not valid:
             raise GrantExpired(
@@ -202,14 +201,14 @@ class GrantHandlers:
             nonce=request.nonce,
             grants=[grant.raw for grant in newest_generations(valid)],
             login=renewed.login,
-            # Also without a renewal: the answer with the last one may have been lost.
+            # Send it even without a renewal, because the response with the last renewal may have been lost.
             identity=sender.raw,
             narrow=renewed.narrow,
             voters=[(trust.directory.lookup(voter.tag) or voter).raw for voter in trust.voters],
         )
 
     def _is_entitled(self, member: Identity) -> bool:
-        """Whether a member without a valid grant has a right that has not ended."""
+        """Return whether a member without a valid grant has a permission that has not expired."""
         now_ms = self._me.clock.now_ms()
         lapsed = (
             logged_renewal_policy(self._log, grant) for grant in self._renewal.renewable(member.node_pub)
@@ -219,8 +218,9 @@ class GrantHandlers:
         ) or bool(self._rules.current.grants_of(member.name, now_ms) and not self._trust.is_retired(member))
 
     async def keys_of(self, sender: Identity, request: KeysOf) -> KeyDelivery:
-        """Answer `keys_of`: the policy and the key packet of another member,
-        which the sender passes on and cannot open.
+        """Handle `keys_of`: return the policy and another member's key packet.
+
+        The sender relays the packet, and cannot decrypt it.
 
         :raises GrantDenied: if one of the two holds no valid grant
         """
@@ -252,9 +252,10 @@ class GrantHandlers:
         )
 
     async def _valid_grants(self, sender: Identity) -> list[Grant]:
-        """The sender's grants, with those in the log that it does not know yet.
+        """Return the sender's grants, including those in the log that it does not know yet.
 
-        Those that it has only shown are written to the log, so that their end is noticed. Raises as the log.
+        Grants that it has only presented are written to the log, so that their expiry is processed. Raises
+        the control log's errors.
         """
         for grant in logged_grants(self._log, sender.node_pub):
             if grant.leaf.issuer_pub not in self._book.policy.revoked:
@@ -263,14 +264,14 @@ class GrantHandlers:
         for grant in self._book.grants_of(sender.tag):
             is_new = GRANTS + grant.hash.hex() not in self._log.state.values
             if is_new and (renewal_policy := self._renewal.renewal_policy_of(grant, sender)) is not None:
-                # Such as the first grant of a voter.
-                # Without its renewal policy it would not be given again once it has ended.
+                # For example, a voter's first grant. Without its renewal policy, it would not be reissued
+                # after it expires.
                 await self._log.put(RENEWABLE + grant.hash.hex(), renewal_policy.encode())
             await self._record_grant(grant)
         return self._store.grants_with_keys(sender.tag)
 
     async def member(self, sender: Identity, request: MemberName) -> MemberIdentity:
-        """Answer `member`: the identity of the member with a name; empty if there is none."""
+        """Handle `member`: the identity of the member with a name; empty if there is none."""
         require_action(self._book, sender, Action.KEY_ADMIN, "change grants")
         identity = self._members.by_name(request.name)
         return MemberIdentity(b"" if identity is None else identity.raw)
@@ -278,17 +279,17 @@ class GrantHandlers:
     # -- writing grants --
 
     async def record_renewable(self, grants: Mapping[Grant, RenewalPolicy]) -> None:
-        """Write grants that are renewed before they expire. Raises as the log."""
-        # The book has all of them before anything is awaited,
-        # so that another query does not renew them again.
+        """Write grants that are renewed before they expire. Raises the control log's errors."""
+        # Add all of them to the grant store before the first `await`, so that a concurrent query does not
+        # renew them again.
         for grant in grants:
             self._book.add(grant, self._me.clock.now_ms())
         revision = self._rules.revision
         self._renewal.being_written.update(grants)
         try:
             for grant, renewal_policy in grants.items():
-                # The renewal policy comes first. Without it,
-                # the next leader would take the grant for one that nobody renews.
+                # Write the renewal policy first. Without it, the next leader would treat the grant as
+                # non-renewable.
                 await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", renewal_policy.encode())
                 await self._record_grant(grant)
         finally:
@@ -300,7 +301,7 @@ class GrantHandlers:
     async def copy_to_replica(self, node: Identity) -> None:
         """Give a replica the grants of its member that the rules do not give.
 
-        Do nothing for another node. Raises as the log.
+        Do nothing for another node. Raises the control log's errors.
         """
         if not self._replica_grants.uncopied(node):
             return
@@ -321,7 +322,7 @@ class GrantHandlers:
             await self._log.put(key, grant.raw)
 
     async def issue(self, sender: Identity, request: IssueGrant) -> SignedChange[GrantIssued]:
-        """Answer `grant_issue`: write a grant that the issuer signed, and tell its holder."""
+        """Handle `grant_issue`: write a grant that the issuer signed, and notify its holder."""
         grant = Grant.parse(request.grant)
         require_admin(self._book, sender, "change grants", patterns_of(grant))
         self._book.add(grant, self._me.clock.now_ms())
@@ -344,17 +345,17 @@ class GrantHandlers:
         )
 
     async def notify(self, tag: bytes) -> None:
-        """Have a node whose grants have changed fetch them and a new login.
+        """Tell a node whose grants have changed to fetch them and a new login.
 
-        If it does not answer, `notify_again` repeats that.
+        If it does not respond, `notify_again` retries.
         """
         directory = self._trust.directory
         holder = directory.lookup(tag)
         if holder is not None and self._me.is_ours(holder):
             await self._responder.answer_self(GRANTED, NOTHING)
         else:
-            # Also if it is not known here yet: it may have fetched its grants a moment ago,
-            # from another voter.
+            # Even if the node is not known here yet, because it may have just fetched its grants from another
+            # voter.
             self._unnotified[tag] = None
             if holder is not None and directory.alive(tag):
                 with contextlib.suppress(MeshfoldError):
@@ -362,18 +363,19 @@ class GrantHandlers:
                     self._unnotified.pop(tag, None)
 
     async def notify_again(self) -> None:
-        """Notify the members that were not reached, and are alive now. Call it regularly."""
+        """Notify the members that were not reached, and are alive now. Call it periodically."""
         await all_of(self.notify(tag) for tag in list(self._unnotified) if self._trust.directory.alive(tag))
 
     def _opens(self, pattern: str) -> KeyAccess:
-        """Which past events a grant of this pattern opens:
-        those since the current epoch of its key tree node began.
+        """Return which past events a grant for this pattern decrypts.
+
+        They are the events since the current epoch of its key tree node began.
         """
         since_ms, epochs = self._store.record.epochs.timeline(path_of(pattern))[-1]
         return KeyAccess(pattern, since_ms, list(epochs))
 
     async def revoke(self, sender: Identity, request: RevokeGrant) -> SignedChange[GrantRevocation]:
-        """Answer `grant_revoke`: revoke a grant and its renewals. The policy epoch rises."""
+        """Handle `grant_revoke`: revoke a grant and its renewals. The policy epoch rises."""
         saved = await self._log.get(f"{GRANTS}{request.id}")
         if saved is None:
             require_action(self._book, sender, Action.KEY_ADMIN, "change grants")
@@ -399,8 +401,8 @@ class GrantHandlers:
             now_ms = self._me.clock.now_ms()
             valid = {other.hash for other in generations if now_ms <= other.not_after_ms + SKEW_MS}
             record = await self._store.revoke(copies_of(self._log, {grant.hash, *valid}), grant)
-        # The policy drops a revocation when the grant has expired.
-        # Without a renewal policy it is not renewed after that.
+        # The policy drops a revocation once the grant has expired. Deleting the renewal policy keeps it from
+        # being renewed after that.
         for revoked in generations:
             await self._log.delete(f"{RENEWABLE}{revoked.hash.hex()}")
         return SignedChange(GrantRevocation(request.id, record.policy_epoch), record.encode())
@@ -411,9 +413,7 @@ class GrantHandlers:
         return grant.tag == sender.tag or administers(self._book, sender, patterns_of(grant))
 
     async def _visible(self, sender: Identity, prefix: str) -> dict[str, Grant]:
-        """The grants that the sender may see and whose hash begins so, by hash:
-        its own, and those that it administers.
-        """
+        """Return the sender's own and administered grants whose hash begins with `prefix`, by hash."""
         is_admin = holds_action(self._book, sender, Action.KEY_ADMIN)
         return {
             key.removeprefix(GRANTS): grant
@@ -423,7 +423,7 @@ class GrantHandlers:
         }
 
     async def listing(self, sender: Identity, request: Empty) -> GrantList:
-        """Answer `grants`: the grants that the sender may see."""
+        """Handle `grants`: the grants that the sender may see."""
         visible = await self._visible(sender, "")
         return GrantList([self._row(grant_id, grant) for grant_id, grant in visible.items()])
 
@@ -449,14 +449,14 @@ class GrantHandlers:
         )
 
     async def show(self, sender: Identity, request: ShowGrant) -> GrantDetails:
-        """Answer `grant_show`: one grant with its links.
+        """Handle `grant_show`: one grant with its links.
 
         :raises WiringError: if no grant matches, or several do
         """
         matches = await self._visible(sender, request.id)
         if len(matches) != 1:
             raise WiringError(
-                f"{request.id!r} names {len(matches)} grants",
+                f"{request.id!r} matches {len(matches)} grants",
                 fix="`meshfold grant ls` lists them",
                 item=request.id,
             )

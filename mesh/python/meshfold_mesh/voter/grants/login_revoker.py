@@ -1,10 +1,10 @@
-"""Revokes logins at the broker, so that a node whose grant was revoked or has expired is disconnected before
-its login expires.
+"""Revokes logins at the broker, to disconnect a node whose grant was revoked or has expired.
 
-The voter that leads does this, and keeps the revoked logins in the control log for the next one.
-It sends the servers a new account JWT that names login keys, each with a time: logins
-issued until then are refused. A node with grants left has `LEAD_S` to fetch a login for them first.
-All logins of a retired node are refused. A restarted server has lost the revocations, and gets them again.
+Otherwise the node would stay connected until its login expires. The leading voter does this, and records the
+revoked logins in the control log for the next leader. It sends the servers a new account JWT that lists login
+keys, each with a time; logins issued until that time are rejected. A node with remaining grants first has
+`LEAD_S` to fetch a login for them. All logins of a retired node are rejected. A restarted server has lost the
+revocations, so it receives them again.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from meshfold_security.policy_record import GRACE_MS_MAX
 
 __all__ = ("LoginRevoker",)
 
-#: Seconds before anybody is disconnected, in which the policy with the revocation is published.
+#: The seconds to wait before disconnecting a node, so that the policy with the revocation is published first.
 POLICY_S: Final = 0.2
 #: Seconds in which a node with grants left can fetch a new login.
 LEAD_S: Final = 2.0
@@ -81,12 +81,12 @@ class LoginRevoker:
     def start(self, scope: Scope) -> None:
         """Revoke logins from now on, whenever this voter leads."""
         self._wake.set()
-        # `check_lead` asks for the next attempt.
+        # No backoff is needed, because `check_lead` triggers the next attempt.
         scope.when("revoking logins", self._wake, self._revoke_if_leading, backoff=None, problem=PROBLEM)
         scope.defer(self._finish)
 
     def check_lead(self) -> None:
-        """Take over if this voter has become the leader, or the last attempt failed. Call it regularly."""
+        """Take over if this voter has become the leader, or the last attempt failed. Call it periodically."""
         if self._control.leads and self._log.status().term != self._term:
             self._wake.set()
 
@@ -111,7 +111,7 @@ class LoginRevoker:
             raise
 
     async def _take_over(self) -> None:
-        """Continue where the last leader stopped. It may have ended while a login was spared."""
+        """Resume where the last leader stopped. It may have stopped while a login was spared."""
         term = self._log.status().term
         saved = self._log.state.values.get(LOGINS_KEY)
         if term != self._term and (saved is not None or self._authority.revokes_logins):
@@ -121,11 +121,10 @@ class LoginRevoker:
         self._term = term
 
     async def end_logins(self, until_s: Mapping[Identity, int]) -> None:
-        """Refuse the logins that members got until a time, in seconds since 1970.
+        """Revoke the logins that members received until a Unix time in seconds.
 
-        Call it after `PolicyStore.lead`.
-
-        It is in the log on return, and the servers are told soon. Raises as the log, and `OSError`.
+        Call it after `PolicyStore.lead`. The revocation is in the log on return, and the servers are updated
+        soon afterwards. Raises the control log's errors, and `OSError`.
         """
         async with self._changing:
             try:
@@ -171,7 +170,7 @@ class LoginRevoker:
         now_s = int(time.time())
         with_grants = frozenset(holder.login_pub for holder in until_s if self._book.grants_of(holder.tag))
         self._spared = with_grants | (self._spared or frozenset())
-        # With a clock that is ahead, logins that still hold would seem to have expired.
+        # If the clock is ahead, logins that are still valid would seem to have expired.
         ended_s = now_s - GRACE_MS_MAX // 1000 if self._clock_check.confirmed else 0
         await asyncio.to_thread(
             self._authority.revoke_logins,
@@ -185,14 +184,14 @@ class LoginRevoker:
         await self._log.put(LOGINS_KEY, zlib.compress(self._authority.dump_revoked()))
 
     async def _end_sparing(self) -> None:
-        """Write an account that refuses the spared logins, too."""
+        """Write an account that also rejects the spared logins."""
         if self._spared:
             await asyncio.to_thread(self._authority.revoke_logins, self._authority.revocations_seen, {}, 0)
             self._pushed = False
         self._spared = None
 
     def _holders(self, fresh: frozenset[bytes]) -> list[Identity]:
-        """The members that revocations concern: by their key, one of their grants, or a link above it."""
+        """Return the members that the revocations affect: by their key, a grant, or a link in its chain."""
         noted = [Identity.parse(entry.value) for entry in self._log.state.snapshot("member/").values()]
         members = [self._directory.lookup(member.tag) or member for member in noted]
         concerned = {member.tag for member in members if member.node_pub in fresh}
@@ -242,10 +241,10 @@ class LoginRevoker:
                     break
         finally:
             await transport.close()
-        raise TransportTimeout("no server takes the account", subject=subject, timeout_s=ASK_S)
+        raise TransportTimeout("no server accepts the account", subject=subject, timeout_s=ASK_S)
 
     async def _finish(self) -> None:
-        """Finish the current step without its pauses, or make a last one.
+        """Finish the current step without its delays, or run a final one.
 
         Cancelling a connect would leave its connection open.
         """
@@ -259,7 +258,5 @@ class LoginRevoker:
 
 
 def _ends_s(retired: Identity, now_s: int) -> int:
-    """When the identity of a retired node and its last login with an end have expired,
-    in seconds since 1970.
-    """
+    """Return the Unix time in seconds when a retired node's identity and last expiring login have expired."""
     return max(retired.not_after_ms // 1000, now_s + LOGIN_S_MAX) + 1

@@ -1,8 +1,8 @@
-"""`ReplicaGrants`: gives replicas those grants of their member that do not come from the rules,
-such as that of its invitation.
+"""Copies to a replica those grants of its member that do not come from the rules.
 
-The rules need none of this: they know a replica by the name of its member. A grant that another node has
-passed on is not copied, because the copy would outlive the grant that it came from.
+An example is the grant from the member's invitation. Grants from the rules need no copy, because the rules
+match a replica by its member's name. A grant that another node has delegated is not copied, because the copy
+would outlive the grant that it was derived from.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class ReplicaGrants:
         return [grant for grant in grants if not is_revoked(grant, revoked)]
 
     def _is_copy(self, copy: Grant, grant: Grant, renewal_policy: RenewalPolicy | None) -> bool:
-        """A copy with a renewal policy is renewed by itself. One without ends with its original."""
+        """A copy with a renewal policy is renewed independently. One without expires with its original."""
         return (
             copy.capabilities == grant.capabilities
             and logged_renewal_policy(self._control.log, copy) == renewal_policy
@@ -68,7 +68,7 @@ class ReplicaGrants:
         )
 
     def in_family(self, grant: Grant) -> list[Grant]:
-        """Return the same grant as the other nodes in the family of its holder have it.
+        """Return the copies of a grant that the other nodes in its holder's family have.
 
         They are revoked together.
         """

@@ -1,9 +1,9 @@
-"""`RuleGrants`: keeps the grants of all members equal to the rules.
+"""Reconciles the grants of all members with the rules.
 
-It compares the control log with the rules, and remembers nothing. So a new leader finishes what the last
-one began. A member gets its new grants first, and a running one has a moment to show them to others. Then
-the old ones are revoked, and the keys that only those gave are rotated. So the rights that it keeps are
-not interrupted.
+`RuleGrants` compares the control log with the rules and has no state of its own, so a new leader finishes
+what the last one started. A member receives its new grants first, and a running member gets a moment to
+present them to other nodes. Then the old grants are revoked, and the keys that only they gave access to are
+rotated. The permissions that a member retains are therefore never interrupted.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from meshfold_security.identity import SKEW_MS
 
 __all__ = ("GrantDifference", "RuleGrants", "rotated_paths")
 
-#: Seconds that running members have to show their new grants, and between two looks.
+#: The seconds that running members have to present their new grants, and the polling interval.
 HANDOVER_S: Final = 3.0
 LOOK_S: Final = 0.05
 
@@ -38,7 +38,7 @@ class GrantDifference(NamedTuple):
 
     member: Identity
     missing: list[GrantedPermissions]
-    #: grants from earlier rules, also those that have expired
+    #: grants from earlier rules, including expired ones
     unwanted: list[Grant]
     #: the valid ones of those
     revoked: list[Grant]
@@ -57,9 +57,9 @@ def rotated_paths(differences: Iterable[GrantDifference]) -> list[Path]:
 
 
 class RuleGrants:
-    """Issues and revokes the grants that follow from the rules, at the voter that leads.
+    """Issues and revokes the grants that follow from the rules, on the leading voter.
 
-    Its methods raise as the log.
+    Its methods raise the control log's errors.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class RuleGrants:
         self._grants = grants
         self.withdrawn = WithdrawnRoutes(control.log, control.rules)
         self._following = asyncio.Lock()
-        #: for which term, revision and late grants nothing differed
+        #: the term, revision and late grants for which nothing differed
         self._followed = (0, 0, 0)
 
     async def differences(self, rules: MeshRules) -> list[GrantDifference]:
@@ -112,7 +112,10 @@ class RuleGrants:
         return difference
 
     async def follow(self) -> None:
-        """Make the grants equal to the rules, if this voter leads and they may differ. Call it regularly."""
+        """Reconcile the grants with the rules, if this voter leads and they may differ.
+
+        Call it periodically.
+        """
         control = self._control
         async with self._following:
             if not control.leads or self._state() == self._followed or not control.rules.revision.revision:

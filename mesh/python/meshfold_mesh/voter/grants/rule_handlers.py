@@ -1,7 +1,7 @@
-"""Answers the queries about the rules: export, plan and apply. All need KEY_ADMIN on `>`.
+"""Serves the queries about the rules: export, plan and apply. All of them require KEY_ADMIN on `>`.
 
-The control log has the last plans, each as a digest of its text and one of its result.
-Applying a text that was planned fails if the result would now be another one.
+The control log holds the most recent plans, each as a digest of its text and a digest of its result. Applying
+a planned text fails if its result would now be different.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ from meshfold_security.epochs import DEPTH
 __all__ = ("RuleHandlers",)
 
 PLANS_KEY: Final = "rules-planned"
-#: Plans that are remembered, and temporary grants that one lists.
+#: The maximum plans that are remembered, and temporary grants that a plan lists.
 PLANS_MAX: Final = 64
 TEMPORARY_MAX: Final = 1024
 
 
 class RuleHandlers:
-    """Answers queries about the rules at one voter."""
+    """Serves queries about the rules on one voter."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class RuleHandlers:
         handlers.serve(RULES_APPLY, self.apply)
 
     async def export(self, sender: Identity, request: RulesQuery) -> Revision:
-        """Answer `rules_export`: the rules in force, or an earlier revision.
+        """Handle `rules_export`: the rules in force, or an earlier revision.
 
         :raises ConfigError: if that is not kept
         """
@@ -92,7 +92,7 @@ class RuleHandlers:
         return revision
 
     async def plan(self, sender: Identity, request: RulesText) -> RulesPlan:
-        """Answer `rules_plan`: what applying a text would change. Raises as `parse_rules`."""
+        """Handle `rules_plan`: what applying a text would change. Raises the same errors as `parse_rules`."""
         require_admin(self._book, sender, "plan rules")
         async with self._deciding:
             plan = await self._plan(sender, parse_rules(request.text))
@@ -101,9 +101,9 @@ class RuleHandlers:
             return plan
 
     async def apply(self, sender: Identity, request: RulesText) -> RulesPlan:
-        """Answer `rules_apply`: write the next revision, unless the text is in force.
+        """Handle `rules_apply`: write the next revision, unless the text is already in force.
 
-        All grants follow it on return.
+        All grants match the new rules on return.
 
         :raises ConfigError: as `parse_rules`
         :raises VersionConflict: if the text was planned, and the mesh has changed since
@@ -130,7 +130,7 @@ class RuleHandlers:
         return {} if saved is None else msgspec.json.decode(saved.value, type=dict[str, str])
 
     async def _remember(self, text: str, outcome: str | None) -> None:
-        """Record the outcome that was planned for a text. None forgets it."""
+        """Record the planned outcome for a text. None deletes the record."""
         known = self._planned()
         name = _digest(text.encode())
         if known.get(name) != outcome:
@@ -184,7 +184,7 @@ class RuleHandlers:
 
 
 def _changes(old: MeshRules, new: MeshRules, members: Sequence[str], now_ms: int) -> list[PermissionsChange]:
-    """Who gains and loses what. Nodes for which that is the same are named together."""
+    """Return who gains and loses what. Nodes with the same changes are grouped together."""
     known = set(members)
     future = dict.fromkeys(
         name for role in (*old.roles, *new.roles) for name in role.nodes if name not in known
@@ -204,7 +204,7 @@ def _changes(old: MeshRules, new: MeshRules, members: Sequence[str], now_ms: int
 
 
 def _invited_administrators(grants: Iterable[GrantRow]) -> list[str]:
-    """The nodes that were invited with `--operator`. The commands at a voter are left out."""
+    """Return the nodes that were invited with `--operator`, excluding a voter's own commands."""
     names = {
         grant.subject
         for grant in grants

@@ -1,6 +1,7 @@
-"""`WithdrawnRoutes`: the routes that a change of the rules takes from other sites.
+"""Finds the routes that a change of the rules withdraws from other sites.
 
-The grants of the link's node do not show them all, because it may carry the same routes to further sites.
+The grants of the link node do not reveal all of them, because it may still carry the same routes to other
+sites.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ from meshfold_security.key_tree import path_of
 
 __all__ = ("WithdrawnRoutes",)
 
-#: The log key with the last revision whose withdrawn routes have new keys.
-#: So a new leader finishes what the last one began.
+#: The log key with the last revision whose withdrawn routes have new keys, so that a new leader can finish
+#: what the last one started.
 ROTATED_KEY: Final = "rules-rotated"
 
 
@@ -35,9 +36,7 @@ class WithdrawnRoutes:
         return [site for site in LinkRegistry(self._log).sites() if not site.removed_at]
 
     def paths(self, earlier: Iterable[MeshRules], later: MeshRules) -> list[Path]:
-        """The nodes of the key tree with routes that a site got by some earlier rules,
-        and does not get by the later ones.
-        """
+        """Return the key tree nodes with routes that a site got under `earlier` but not `later`."""
         return topmost(
             path_of(pattern)
             for rules in earlier
@@ -57,6 +56,9 @@ class WithdrawnRoutes:
         return self.paths(earlier, self._rules.current)
 
     async def mark_rotated(self, revision: int) -> None:
-        """Record that all routes which were withdrawn up to a revision have new keys. Raises as the log."""
+        """Record that all routes withdrawn up to a revision have new keys.
+
+        Raises the control log's errors.
+        """
         if self._linked():
             await self._log.put(ROTATED_KEY, b"%d" % revision)

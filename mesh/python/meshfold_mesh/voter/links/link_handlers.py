@@ -1,7 +1,4 @@
-"""Admits and removes other sites, and tells the node that runs the links what to run.
-
-The voter that leads does it.
-"""
+"""Admits and removes other sites, and tells the link node what to run. The leading voter does this."""
 
 from __future__ import annotations
 
@@ -48,13 +45,13 @@ from meshfold_security.tunnel import Card, LinkKey, read_application, write_appl
 
 __all__ = ("LinkHandlers", "require_link_node")
 
-#: Valid tokens, and the earlier meshes of one name that are remembered.
+#: The maximum valid tokens, and the maximum earlier meshes that are remembered for one name.
 TOKENS_MAX: Final = 1024
 EARLIER_MAX: Final = 8
 
 
 def require_link_node(book: GrantStore, sender: Identity) -> None:
-    """Return if a node may run the links.
+    """Check that a node may run the links.
 
     :raises GrantDenied: if it may not
     """
@@ -80,16 +77,18 @@ def _card(issuer: Issuer, link: str) -> Card:
 
 
 def _voters_pub(name: str, card: Card, endorsement: bytes) -> bytes:
-    """Return the key of a site's voters, if the fingerprint of its card is its own."""
+    """Return the key of a site's voters, after checking that the card's fingerprint belongs to that site."""
     try:
         return check_endorsement(endorsement, card)
     except FrameRejected:
         what = f"the mesh with the fingerprint {card.fingerprint} has not signed the keys of {name}"
-        raise ConfigError(what, fix="do not trust it: somebody poses as that mesh", item=name) from None
+        raise ConfigError(
+            what, fix="do not trust it: somebody is impersonating that mesh", item=name
+        ) from None
 
 
 class LinkHandlers:
-    """Answers the calls about links and their sites. All raise as the control log."""
+    """Serves the calls about links and their sites. All handlers raise the control log's errors."""
 
     def __init__(self, clock: HybridClock, book: GrantStore, audit: AuditLog, control: Control) -> None:
         self._clock = clock
@@ -117,10 +116,10 @@ class LinkHandlers:
         return self._control.rules.current.link_to(site.name, site.link) is not None
 
     async def invite(self, sender: Identity, request: InviteSites) -> LinkToken:
-        """Answer `link_invite`.
+        """Handle `link_invite`.
 
-        :raises ConfigError: if the rules have no such link or name no relay for it,
-            or there are too many tokens
+        :raises ConfigError: if the rules have no such link or name no relay for it, or there are too many
+            tokens
         """
         require_admin(self._book, sender, "invite a site")
         table = self._table(request.link)
@@ -151,7 +150,7 @@ class LinkHandlers:
         )
 
     async def withdraw(self, sender: Identity, request: WithdrawTokens) -> WithdrawnTokens:
-        """Answer `link_withdraw`."""
+        """Handle `link_withdraw`."""
         require_admin(self._book, sender, "withdraw the tokens of a link")
         async with self._changing:
             tokens = {
@@ -162,19 +161,19 @@ class LinkHandlers:
         return WithdrawnTokens(sum(token.until_ms >= self._clock.now_ms() for token in tokens.values()))
 
     async def join(self, sender: Identity, request: JoinSite) -> SiteRow:
-        """Answer `link_join`.
+        """Handle `link_join`.
 
-        The other site decides whether the token has ended: this one's clock may be wrong.
+        The other site decides whether the token has expired, because this site's clock may be wrong.
 
-        :raises ConfigError: if the token is invalid or of this mesh, the rules have no link for its site,
-            or that name is taken
+        :raises ConfigError: if the token is invalid or was issued by this mesh, the rules have no link for
+            its site, or that name is taken
         """
         require_admin(self._book, sender, "join another site")
         token = SiteToken.parse(request.token.strip())
         key_id = self._enrol_keys.current_id
         issuer = self._enrol_keys.issuer(key_id)
         if token.card.cluster == issuer.trust.cluster:
-            raise ConfigError("this mesh made the token", fix="join at the other site", item="token")
+            raise ConfigError("this mesh issued the token", fix="join at the other site", item="token")
         tables = (table for table in self._control.rules.current.links if table.has(token.site))
         table = next(tables, None) or self._table(token.site)
         card = _card(issuer, table.name)
@@ -193,9 +192,9 @@ class LinkHandlers:
             return await self._record(sender, table, site)
 
     async def admit(self, sender: Identity, request: AdmitSite) -> SiteRow:
-        """Answer `link_admit`. The link's node only carries the message: the voters check the token.
+        """Handle `link_admit`. The link's node only carries the message: the voters check the token.
 
-        :raises FrameRejected: if it is no application
+        :raises FrameRejected: if the message is not an application
         :raises ConfigError: if its token or its name does not admit it
         """
         require_link_node(self._book, sender)
@@ -210,7 +209,7 @@ class LinkHandlers:
                 if known.key_id != request.key_id:
                     what = (
                         f"{name} is linked with another key of this site;"
-                        f" `meshfold link rm {name}` there ends that"
+                        f" run `meshfold link rm {name}` there to remove that link"
                     )
                     raise ConfigError(what, fix="then invite it again", item=name)
                 self._check_name(table, known)
@@ -224,7 +223,7 @@ class LinkHandlers:
                 or token.until_ms < self._clock.now_ms()
             ):
                 raise ConfigError(
-                    f"the token of {name} has ended or is unknown", fix="invite it again", item=name
+                    f"the token of {name} has expired or is unknown", fix="invite it again", item=name
                 )
             self._check_use(token, name, application.card)
             site = LinkedSite(
@@ -248,7 +247,7 @@ class LinkHandlers:
             if is_same and site.removed_at > token.written_at:
                 raise ConfigError(f"{site.name} was removed", fix="invite it again", item=name)
             if site.card.tunnel_pub == card.tunnel_pub and site.name != name and not site.removed_at:
-                raise ConfigError(f"{name} has the keys of {site.name}", fix="make its mesh anew", item=name)
+                raise ConfigError(f"{name} has the keys of {site.name}", fix="recreate its mesh", item=name)
 
     def _check_name(self, table: LinkTable, site: LinkedSite) -> None:
         known = self._registry.site(check_site(site.name))
@@ -257,12 +256,12 @@ class LinkHandlers:
             raise ConfigError(f"the link {table.name} has no site {site.name}", fix=fix, item=site.name)
         if known is not None and not known.removed_at and known.card != site.card:
             fix = (
-                f"if it was made anew or has new keys, run `meshfold link rm {site.name}` and invite it again"
+                f"if it was recreated or has new keys, run `meshfold link rm {site.name}` and invite it again"
             )
             raise ConfigError(f"another site has the name {site.name}", fix=fix, item=site.name)
         for link in self._control.rules.current.links:
             if link.origins.get(site.name, site.card.fingerprint) != site.card.fingerprint:
-                fix = f"if it was made anew, change `origins` of [links.{link.name}]"
+                fix = f"if it was recreated, change `origins` of [links.{link.name}]"
                 raise ConfigError(f"another site has the name {site.name}", fix=fix, item=site.name)
         if (known is None or known.removed_at) and len(self._linked()) >= SITES_MAX:
             raise ConfigError(f"a mesh has at most {SITES_MAX} other sites", item=site.name)
@@ -281,9 +280,9 @@ class LinkHandlers:
         return _row(site)
 
     async def remove(self, sender: Identity, request: RemoveSite) -> SiteRow:
-        """Answer `link_remove`.
+        """Handle `link_remove`.
 
-        On return, the routes that the site got have new keys, and its token has ended.
+        On return, the routes that the site received have new keys, and its token is invalid.
 
         :raises ConfigError: if there is no such site
         """
@@ -309,7 +308,7 @@ class LinkHandlers:
         return _row(site)
 
     async def sites(self, sender: Identity, request: Empty) -> SiteList:
-        """Answer `link_sites`."""
+        """Handle `link_sites`."""
         require_action(self._book, sender, Action.META_READ, "see the other sites")
         fingerprint = self._control.authority.issuer.trust.fingerprint
         return SiteList(list(map(_row, self._linked())), fingerprint, await self.runner())
@@ -320,7 +319,7 @@ class LinkHandlers:
         return next((group.leader for group in groups if group.group == LINKS_ELECTION), None)
 
     async def problem(self) -> str:
-        """Say why the links do not run; empty if they do."""
+        """Return why the links are not running, or an empty string if they are."""
         sites = self._linked()
         if lost := [site.name for site in sites if not self._is_in_rules(site)]:
             return f"the rules have no link for {_some(lost)}; put it back, or run `meshfold link rm`"
@@ -336,7 +335,7 @@ class LinkHandlers:
         return ""
 
     async def plan(self, sender: Identity, request: LinkPlanQuery) -> LinkPlan:
-        """Answer `link_plan`."""
+        """Handle `link_plan`."""
         require_link_node(self._book, sender)
         control = self._control
         now_ms = self._clock.now_ms()

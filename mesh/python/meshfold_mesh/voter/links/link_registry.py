@@ -1,4 +1,4 @@
-"""`LinkRegistry`: the records about other sites in the control log.
+"""The records about other sites in the control log.
 
 | key below `link/` | record |
 |---|---|
@@ -22,8 +22,8 @@ __all__ = ("IssuedToken", "LinkRegistry", "Revoked")
 T = TypeVar("T")
 
 PREFIX: Final = "link/"
-#: By a hash of producer and route: key epochs, each with the time in ns after which no voucher below
-#: them may be used.
+#: By a hash of producer and route: key epochs, each with the time in ns after which no voucher for an earlier
+#: epoch may be used.
 Revoked = dict[str, list[tuple[tuple[int, ...], int]]]
 
 
@@ -31,7 +31,7 @@ class IssuedToken(msgspec.Struct, frozen=True):
     """A token of a link."""
 
     link: str
-    #: what the sites that join call this one
+    #: the name that joining sites use for this site
     our_name: str
     until_ms: int
     uses: int
@@ -44,7 +44,7 @@ class IssuedToken(msgspec.Struct, frozen=True):
 
 
 class LinkRegistry:
-    """Reads this voter's copy of the records. Changes raise as `ControlLog.put`."""
+    """Reads this voter's copy of the records. Changes raise the same errors as `ControlLog.put`."""
 
     def __init__(self, log: RaftLog) -> None:
         self._log = log
@@ -66,21 +66,21 @@ class LinkRegistry:
 
     @property
     def sites_version(self) -> int:
-        """It changes with the record of any site."""
+        """A version that changes whenever the record of any site changes."""
         return max(
             (saved.version for saved in self._log.state.snapshot(f"{PREFIX}site/").values()), default=0
         )
 
     def site(self, name: str) -> LinkedSite | None:
-        """A site, also if it was removed."""
+        """Return a site, even if it was removed."""
         return self._get(f"site/{name}", LinkedSite)
 
     def sites(self) -> list[LinkedSite]:
-        """All sites by name, also those that were removed."""
+        """Return all sites by name, including removed ones."""
         return list(self._all("site/", LinkedSite).values())
 
     def tokens(self) -> dict[str, IssuedToken]:
-        """The tokens by their ids in hex, also those that have ended."""
+        """Return the tokens by their ids in hex, including expired ones."""
         return self._all("token/", IssuedToken)
 
     def revoked(self, site: str) -> Revoked:

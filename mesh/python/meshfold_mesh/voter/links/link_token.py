@@ -1,4 +1,4 @@
-"""The token of a link, and what a site that has one says about itself."""
+"""The token of a link, and the introduction that a joining site sends with it."""
 
 from __future__ import annotations
 
@@ -41,12 +41,13 @@ class SiteToken(msgspec.Struct, array_like=True):
 
     @classmethod
     def parse(cls, text: str) -> SiteToken:
-        """Return the token of a text.
+        """Parse a token.
 
-        :raises ConfigError: if it is none
+        :raises ConfigError: if the text is not a token
         """
         try:
-            # Python accepts these two of the other alphabet, and since 3.15 with a warning.
+            # Python would accept these two characters of the standard base64 alphabet, since 3.15 with a
+            # warning.
             if "+" in text or "/" in text:
                 raise ValueError
             token = msgspec.msgpack.decode(
@@ -57,7 +58,7 @@ class SiteToken(msgspec.Struct, array_like=True):
         if token is None or token.encode() != text:
             raise ConfigError(
                 "this is not the token of a link",
-                fix="copy all that `meshfold link invite` wrote",
+                fix="copy the complete output of `meshfold link invite`",
                 item="token",
             )
         return token
@@ -68,7 +69,7 @@ class SiteIntroduction(msgspec.Struct, array_like=True):
 
     token_id: _Id
     name: Annotated[str, msgspec.Meta(max_length=32)]
-    #: of its card
+    #: the endorsement of its card
     endorsement: bytes
 
     def encode(self) -> bytes:
@@ -77,9 +78,9 @@ class SiteIntroduction(msgspec.Struct, array_like=True):
 
     @classmethod
     def parse(cls, raw: bytes) -> SiteIntroduction:
-        """Return the introduction in some bytes.
+        """Parse an introduction.
 
-        :raises FrameRejected: if they are none
+        :raises FrameRejected: if the bytes are not an introduction
         """
         try:
             return msgspec.msgpack.decode(raw, type=cls)

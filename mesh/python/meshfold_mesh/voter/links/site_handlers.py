@@ -1,5 +1,6 @@
-"""Passes keys between sites: the leader writes vouchers for the other site's voters,
-and opens theirs for entitled readers.
+"""Exchanges keys between sites.
+
+The leader issues vouchers for the remote site's voters, and decrypts their vouchers for authorised readers.
 """
 
 from __future__ import annotations
@@ -31,14 +32,14 @@ from meshfold_security.voucher import Voucher
 
 __all__ = ("SiteHandlers",)
 
-#: The clock of the broker, which dates the entries of a mirror, may be so far ahead of this voter's.
+#: How far the broker's clock, which dates the entries of a mirror, may be ahead of this voter's.
 BROKER_AHEAD_MS: Final = 30_000
-#: Former producers of one site that are remembered. The oldest are forgotten.
+#: The maximum former producers that are remembered per site. The oldest are evicted.
 REVOKED_MAX: Final = 2 * FORMER_MAX
 
 
 class SiteHandlers:
-    """Answers the queries about vouchers at the voter that leads."""
+    """Serves the queries about vouchers on the leading voter."""
 
     def __init__(self, clock: HybridClock, book: GrantStore, audit: AuditLog, control: Control) -> None:
         self._clock = clock
@@ -49,7 +50,7 @@ class SiteHandlers:
         self._catalog = StoreCatalog(control.log, control.rules)
 
     async def vouch(self, sender: Identity, query: VouchRequest) -> VouchResponse:
-        """Answer `site_vouch`. See `Vouchers.write`."""
+        """Handle `site_vouch`. See `Vouchers.write`."""
         address = Address.parse(query.route)
         recipient = self._recipient(sender, address, query.recipient.decode(errors="replace"))
         try:
@@ -111,7 +112,7 @@ class SiteHandlers:
         )
 
     async def open(self, sender: Identity, query: OpenVoucher) -> VoucherKeys:
-        """Answer `site_open`. See `Vouchers.open`."""
+        """Handle `site_open`. See `Vouchers.open`."""
         mirror = Address.parse(query.mirror)
         wanted = {"m": Action.META_READ}
         if query.payloads:
@@ -139,16 +140,16 @@ class SiteHandlers:
         return VoucherKeys({key_class: keys[key_class] for key_class in wanted}, revoked_ns=revoked_ns)
 
     def _fingerprints(self, name: str) -> set[str]:
-        """Return those of the meshes that are or were the site with a name."""
+        """Return the fingerprints of the meshes that have, or once had, this site name."""
         tables = self._control.rules.current.links
         pinned = {table.origins[name] for table in tables if name in table.origins}
         site = self._registry.site(name)
         return pinned if site is None else {*pinned, site.card.fingerprint, *site.earlier_fingerprints}
 
     def _checked(self, raw: bytes, mirror: Address) -> Voucher:
-        """Return a voucher that the site of a mirror has signed.
+        """Parse a voucher, and check that the mirror's site has signed it.
 
-        So no link can pass one site off as another.
+        This prevents a link from passing one site off as another.
         """
         voucher = Voucher.check(raw)
         if voucher.fingerprint not in self._fingerprints(mirror.variant):
@@ -156,7 +157,7 @@ class SiteHandlers:
         return voucher
 
     async def revocations(self, sender: Identity, query: SiteQuery) -> SignedRevocations:
-        """Answer `link_revocations`: the former producers of the routes that a site gets."""
+        """Handle `link_revocations`: the former producers of the routes that a site gets."""
         require_link_node(self._book, sender)
         leaving = self._leaving(self._registry.site(query.site))
         epochs = self._control.policy_store.record.epochs
@@ -174,7 +175,7 @@ class SiteHandlers:
         return SignedRevocations(Revocations.write(issuer, former[:FORMER_MAX]) if former else b"")
 
     def _still_owns(self, writer: Identity, address: Address) -> bool:
-        """A grant that has only expired counts, because it may be renewed."""
+        """A grant that has merely expired still counts, because it may be renewed."""
         if self._book.probe(writer.tag, Action.OWN, address).allowed:
             return True
         revoked = self._control.policy_store.record.revoked
@@ -186,7 +187,7 @@ class SiteHandlers:
         )
 
     async def revoked(self, sender: Identity, query: ReportRevocations) -> Empty:
-        """Answer `link_revoked`.
+        """Handle `link_revoked`.
 
         :raises FrameRejected: if that site has not signed the statement
         """

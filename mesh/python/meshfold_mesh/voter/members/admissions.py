@@ -1,4 +1,4 @@
-"""Admits nodes at a voter. Every voter receives the join requests, and the one that leads answers them."""
+"""Admits nodes on a voter. Every voter receives the join requests, and the leader responds."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class Admissions:
         handlers.serve(INVITE_WITHDRAW, self.withdraw)
 
     async def upload_all(self) -> None:
-        """Copy to the log what was made or withdrawn in this voter's folder."""
+        """Copy the tokens that were created or withdrawn in this voter's folder to the log."""
         for token_id in sorted(await asyncio.to_thread(self._files.ids)):
             await self._upload(token_id)
 
@@ -131,15 +131,13 @@ class Admissions:
         ]
 
     def check_name(self, name: str, node_pub: bytes) -> None:
-        """Raise `ConfigError` if another member has the name,
-        or if the rules give its routes to other nodes.
-        """
+        """Raise `ConfigError` if the name is taken, or the rules give its routes to other nodes."""
         self._control.members.check_free(name, node_pub)
         role = self._control.rules.current.publisher_under(name)
         if role is not None:
             raise ConfigError(
                 f"a node named {name} would own {name}/>, where the role {role.name} publishes",
-                fix=f'choose another name. If it is meant to, write "{name}" under [nodes] in rules.toml',
+                fix=f'choose another name. If that is intended, write "{name}" under [nodes] in rules.toml',
                 item=name,
             )
 
@@ -148,7 +146,7 @@ class Admissions:
         return tuple(voter.raw for voter in self._trust.voters), self._trust.known_voters.state()
 
     async def put(self, sender: Identity, request: PutInvite) -> Empty:
-        """Answer `invite_put`: record a token that was made or withdrawn in a voter's folder."""
+        """Handle `invite_put`: record a token that was created or withdrawn in a voter's folder."""
         if sender.tag not in self._trust.known_voters.replicas:
             require_admin(self._trust.book, sender, "invite nodes")
         invite = msgspec.msgpack.decode(request.invite, type=Invite)
@@ -160,21 +158,21 @@ class Admissions:
         return NOTHING
 
     def _check_proof(self, sender: Identity, request: PutInvite) -> None:
-        """Return if an invite comes from a present voter or its folder.
+        """Check that an invite comes from a current voter or its folder.
 
-        An administrator without an issuer may not make tokens.
+        An administrator without an issuer may not create tokens.
         """
         signer = self._files.signer_of(request)
         if signer is None or not self._trust.known_voters.has_issuer(signer):
             self._trust.require_voter(sender)
 
     async def listing(self, sender: Identity, request: Empty) -> InviteList:
-        """Answer `invite_ls`: the tokens, without their secrets."""
+        """Handle `invite_ls`: the tokens, without their secrets."""
         require_admin(self._trust.book, sender, "list tokens")
         return InviteList([describe(invite, self._me.clock.now_ms()) for invite in self.invites.all()])
 
     async def withdraw(self, sender: Identity, request: WithdrawInvite) -> InviteRow:
-        """Answer `invite_withdraw`: withdraw the token whose id begins so.
+        """Handle `invite_withdraw`: withdraw the token with this id prefix.
 
         :raises ConfigError: if no token matches, or several do
         """

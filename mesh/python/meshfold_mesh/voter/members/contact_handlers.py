@@ -1,7 +1,8 @@
-"""Answers who is alive and who uses whose routes. A voter knows, because it receives all heartbeats.
+"""Serves the queries about who is alive and who uses whose routes.
 
-Users of a route learn its owner, and the owner learns its users. Any member with a grant may see which
-members are alive. Counters, other grants and other uses are shown to nobody.
+A voter knows this because it receives all heartbeats. The users of a route learn its owner, and the owner
+learns its users. Any member with a grant may see which members are alive. Counters, unrelated grants and
+unrelated uses are never disclosed.
 """
 
 from __future__ import annotations
@@ -45,14 +46,14 @@ from meshfold_security.capability import pattern_covers
 
 __all__ = ("ContactHandlers",)
 
-#: After this time a voter that started has heard every living node.
+#: After this time, a newly started voter has received a heartbeat from every live node.
 WARM_UP_S: Final = 2.5 * HEARTBEAT_S
-#: An answer takes no further contact once it has so many bytes.
+#: No further contact is added to a response once it has this many bytes.
 CONTACTS_BYTES: Final = 128 * 1024
 
 
 class ContactHandlers:
-    """Answers the queries `contacts`, `alive`, `find_member` and `find_route` at one voter."""
+    """Serves the queries `contacts`, `alive`, `find_member` and `find_route` on one voter."""
 
     def __init__(
         self,
@@ -81,11 +82,11 @@ class ContactHandlers:
         responder.serve(FIND_ROUTE, self.find_route)
 
     def _living(self) -> list[Identity]:
-        """Every living node, this one first."""
+        """Every live node, this one first."""
         return [self._me.identity, *self._trust.directory.present()]
 
     def _concerned(self, owns: list[str], uses: list[RouteUse]) -> dict[bytes, list[RouteUse]]:
-        """The living users of some routes and the owners of others, with these routes.
+        """The live users of some routes and the owners of others, with these routes.
 
         The form of an owner is empty.
         """
@@ -104,17 +105,18 @@ class ContactHandlers:
             for tag in directory.users(form, address):
                 concerned.setdefault(tag, []).append(RouteUse(form, address))
         for tag, routes in concerned.items():
-            # So the owner sends its counters at once,
-            # also if the user's heartbeats to it do not name them yet.
+            # This makes the owner send its counters immediately, even if the user's heartbeats do not name
+            # the routes yet.
             read = [use.address for use in routes if use.form]
             routes += [use for use in directory.pattern_uses.of(tag) if any(uses_among([use], read))]
         return concerned
 
     async def contacts(self, sender: Identity, query: FindContacts) -> ContactPage:
-        """Answer `contacts`: the owners of what the sender uses, the users of what it owns,
-        and their grants for that.
+        """Handle `contacts`: return the sender's contacts, with the grants for their routes.
 
-        :raises FrameRejected: with reason `route` if it names something else than a route
+        They are the owners of what the sender uses, and the users of what it owns.
+
+        :raises FrameRejected: with reason `route` if the query names something that is not a route
         """
         trust = self._trust
         owns = trust.claims.owned(sender, query.owns)
@@ -144,7 +146,7 @@ class ContactHandlers:
         )
 
     async def alive(self, sender: Identity, request: MemberListVersion) -> MemberChanges:
-        """Answer `alive`: the changes since a version of the member list.
+        """Handle `alive`: the changes since a version of the member list.
 
         :raises GrantDenied: if the sender holds no grant
         """
@@ -157,7 +159,7 @@ class ContactHandlers:
         return MemberChanges(changes, wrong_clock=bool(self._clock_check.problem()))
 
     async def find(self, sender: Identity, request: FindMember) -> FoundMember:
-        """Answer `find_member`: the member with a name, or the living one with an id.
+        """Handle `find_member`: the member with a name, or the live one with an id.
 
         :raises GrantDenied: if the sender holds no grant
         """
@@ -171,7 +173,7 @@ class ContactHandlers:
         )
 
     async def find_route(self, sender: Identity, request: FindRoute) -> FoundRoute:
-        """Answer `find_route`. It tells nothing about a route whose metadata the sender may not read.
+        """Handle `find_route`. It reveals nothing about a route whose metadata the sender may not read.
 
         :raises GrantDenied: if the sender holds no grant
         """
@@ -204,11 +206,10 @@ class ContactHandlers:
         return living | {node.tag.hex(): ListedMember("silent", node.name) for node in self._silent()}
 
     def silent(self) -> list[str]:
-        """The names of members that this voter does not hear any more,
-        and that did not close and are not retired.
+        """Return the names of the members that have gone silent without closing or being retired.
 
-        A node with a wrong clock is not silent: it answers, though its heartbeats are refused.
-        Neither is one with two copies.
+        A node with a wrong clock does not count, because it responds although its heartbeats are rejected.
+        Neither does a node with two copies.
         """
         return [node.name for node in self._silent()]
 
@@ -235,5 +236,5 @@ class ContactHandlers:
         return self._members.by_name(request.name) if request.name else None
 
     async def _warm_up(self) -> None:
-        """Return when every living node has had time for a heartbeat since this voter started."""
+        """Return when every live node has had time for a heartbeat since this voter started."""
         await asyncio.sleep(max(0.0, (self._warm_ms - self._me.clock.mono_ms()) / 1000))

@@ -1,6 +1,7 @@
-"""The members that are expected to run: they were heard, and have not stopped cleanly since.
+"""The members that are expected to be running: they were seen, and have not stopped cleanly since.
 
-The leader keeps them in the control log. So a member is missed even if it failed together with all voters.
+The leader records them in the control log, so a member is reported missing even if it failed together with
+all voters.
 """
 
 from __future__ import annotations
@@ -34,11 +35,11 @@ class ExpectedMembers:
 
     @property
     def listened_s(self) -> float:
-        """For how long this voter has received heartbeats."""
+        """The seconds for which this voter has been receiving heartbeats."""
         return (self._me.clock.mono_ms() - self._started_ms) / 1000
 
     def unheard(self) -> list[Identity]:
-        """Return those that this voter has not heard since it started."""
+        """Return the expected members that this voter has not heard from since it started."""
         if self.listened_s < RETURN_S:
             return []
         tags = self._tags().difference(self._trust.directory.tags(), (self._me.identity.tag,))
@@ -50,7 +51,7 @@ class ExpectedMembers:
         :raises NotLeader, NoQuorum: if it could not be logged
         """
         log = self._control.log
-        # A local mesh ends with its server, so nobody hears its last nodes stop.
+        # A local mesh stops together with its server, so no voter sees its last nodes stop.
         if not self._control.leads or self._me.context.embedded:
             return
         directory = self._trust.directory

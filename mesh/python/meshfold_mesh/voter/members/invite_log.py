@@ -1,9 +1,10 @@
-"""Join tokens and their uses in the control log, so that any voter can admit a node,
-and no token is used too often.
+"""Join tokens and their uses in the control log.
+
+The log lets any voter admit a node, and ensures that no token is used too often.
 
 invite/ID          expiry 8 | id of an enrol key 8 | the invite, encrypted under that key;
                    only the expiry if it was withdrawn
-invite-use/ID/N    the Nth request that used it, and its answer
+invite-use/ID/N    the Nth request that used it, and its response
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ USES: Final = "invite-use/"
 
 
 class InviteLog:
-    """The invites of the control log. Reads see what this voter has applied; writes raise as the log."""
+    """The invites in the control log. Reads see this voter's applied state; writes raise the log's errors."""
 
     def __init__(self, log: RaftLog, enrol_keys: EnrolKeys) -> None:
         self._log = log
@@ -55,7 +56,7 @@ class InviteLog:
         return invite
 
     def fleets_until_ms(self, now_ms: int) -> int | None:
-        """When the first fleet that has an open token now is left without one; None if none has."""
+        """Return the earliest time at which a fleet with an open token is left without one, or None."""
         latest = {
             invite.token.name: invite.token.expires_ms
             for invite in self.all(now_ms)
@@ -95,7 +96,7 @@ class InviteLog:
         await self._log.compare_and_set(INVITES + invite.token.id.hex(), value, 0)
 
     async def withdraw(self, invite: Invite) -> None:
-        """Withdraw a token for good."""
+        """Withdraw a token permanently."""
         await self._log.put(INVITES + invite.token.id.hex(), _expiry(invite))
 
     async def use(self, invite: Invite, admission: Admission) -> None:

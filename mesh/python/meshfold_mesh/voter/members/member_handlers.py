@@ -1,7 +1,7 @@
-"""Answers the queries about members: list, approve, retire, remove.
+"""Serves the queries about members: list, approve, retire and remove.
 
-Retiring revokes the key and every grant of a member. Its consumers are then deleted, and its leases are not
-extended. Removing deletes its record, which is refused unless it was retired.
+Retiring a member revokes its key and all its grants. Its consumers are then deleted, and its leases are not
+extended. Removing a member deletes its record, which is allowed only after it was retired.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ __all__ = ("MemberHandlers",)
 
 
 class MemberHandlers:
-    """Answers queries about members at one voter.
+    """Serves queries about members on one voter.
 
     :param revoking: held while a grant is revoked
     """
@@ -54,16 +54,16 @@ class MemberHandlers:
         handlers.serve(MEMBER_REMOVE, self.remove)
 
     async def members(self, sender: Identity, request: Empty) -> RecordedMembers:
-        """Answer `members`: every member in the log, by name."""
+        """Handle `members`: every member in the log, by name."""
         if not self._trust.book.grants_of(sender.tag):
             require_action(self._trust.book, sender, Action.META_READ, "list members")
         rows = [self._row(member) for member in await self._control.members.all()]
         return RecordedMembers(sorted(rows, key=lambda row: (row.name, row.id)))
 
     async def approve(self, sender: Identity, request: MemberSelector) -> RecordedMember:
-        """Answer `member_approve`: let a dormant member come back.
+        """Handle `member_approve`: let a dormant member come back.
 
-        For any other, its absence counts from now on.
+        For a member that is not dormant, this restarts its dormancy timer.
 
         :raises ConfigError: if no member matches, several do, or it is retired
         """
@@ -77,7 +77,7 @@ class MemberHandlers:
         return self._row(identity)
 
     async def retire(self, sender: Identity, request: MemberSelector) -> SignedChange[RetiredMember]:
-        """Answer `member_retire`: revoke the key and every grant of a member, and of its replicas.
+        """Handle `member_retire`: revoke the key and every grant of a member, and of its replicas.
 
         :raises ConfigError: if no member matches, several do, or it is a voter
         """
@@ -90,8 +90,7 @@ class MemberHandlers:
                 item=identity.name,
             )
         store = self._control.policy_store
-        # A client repeats a query that takes long.
-        # The second one waits for the first, and then has nothing to do.
+        # A client retries a slow query. The retry waits for the first attempt, and then has nothing to do.
         async with self._revoking:
             if not self._control.members.is_retired(identity.node_pub):
                 family = [identity, *self._control.members.replicas_of(identity)]
@@ -108,7 +107,7 @@ class MemberHandlers:
         return SignedChange(retired, record.encode())
 
     async def remove(self, sender: Identity, request: MemberSelector) -> RecordedMember:
-        """Answer `member_rm`: delete the record of a retired member. Its key stays revoked.
+        """Handle `member_rm`: delete the record of a retired member. Its key stays revoked.
 
         :raises ConfigError: if no member matches, several do, or it is not retired
         """
@@ -125,7 +124,7 @@ class MemberHandlers:
         return row
 
     async def _find(self, which: str) -> Identity:
-        """Return the member with a name, or with an id that begins so.
+        """Return the member with a name, or with an id prefix.
 
         :raises ConfigError: if no member matches, or several do
         """
@@ -140,7 +139,7 @@ class MemberHandlers:
             return matches[0]
         ids = ", ".join(member.tag.hex() for member in matches)
         raise ConfigError(
-            f"{which!r} names {len(matches)} members" + (f": {ids}" if ids else ""),
+            f"{which!r} matches {len(matches)} members" + (f": {ids}" if ids else ""),
             fix="`meshfold node ls` lists them, with their ids",
             item=which,
         )

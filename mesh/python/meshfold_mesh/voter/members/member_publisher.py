@@ -1,9 +1,7 @@
 """Publishes the signed member list and its changes.
 
-A voter knows who is alive, because it receives all heartbeats.
-
-A subscriber leaves a query open, which is answered at the next change.
-Without queries, the list costs nothing.
+A voter knows who is alive because it receives all heartbeats. Subscribers use long polling: their query stays
+open until the next change. Without queries, the list costs nothing.
 """
 
 from __future__ import annotations
@@ -20,7 +18,8 @@ from meshfold_security import NodeKeys
 
 __all__ = ("MemberPublisher",)
 
-#: Open queries: of all nodes, and of one. Further ones are answered at once, so that other queries have room.
+#: The maximum open queries, in total and per node. Further ones get an immediate response, which leaves room
+#: for other queries.
 WAITING_MAX: Final = 64
 WAITING_EACH_MAX: Final = 8
 
@@ -28,7 +27,7 @@ WAITING_EACH_MAX: Final = 8
 class MemberPublisher:
     """The member list of one voter.
 
-    :param members: returns the living and the silent members by hex tag
+    :param members: returns the live and the silent members by hex tag
     """
 
     def __init__(
@@ -52,7 +51,7 @@ class MemberPublisher:
         return self._list.changes(list_id, version).sign(self._keys, self._context.cluster)
 
     async def changed(self, subscriber: bytes, list_id: str, version: int) -> None:
-        """Return when the list has another version, or after `WAIT_S`."""
+        """Wait until the list has another version, or for at most `WAIT_S`."""
         if self._waiting.total() >= WAITING_MAX or self._waiting[subscriber] >= WAITING_EACH_MAX:
             return
         now = self._loop.time
@@ -61,7 +60,8 @@ class MemberPublisher:
         self._waiting += own
         try:
             while (list_id, version) == (self._list.id, self._list.version) and now() < end_s:
-                # No message tells that a member has fallen silent. One look serves all subscribers.
+                # No message announces that a member has gone silent, so poll. One poll serves all
+                # subscribers.
                 await asyncio.sleep(self._updated_s + HEARTBEAT_S - now())
                 if now() >= self._updated_s + HEARTBEAT_S:
                     self._update()

@@ -1,4 +1,4 @@
-"""Admits the replicas of a member, at the voter that leads.
+"""Admits the replicas of a member, on the leading voter.
 
 The member's signature takes the place of a join token.
 """
@@ -34,7 +34,7 @@ __all__ = ("ReplicaHandlers",)
 
 
 class ReplicaHandlers:
-    """Answers `replica_admit` at one voter."""
+    """Serves `replica_admit` on one voter."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class ReplicaHandlers:
         handlers.serve(REPLICA_ADMIT, self.admit)
 
     async def admit(self, sender: Identity, request: AdmitReplica) -> AdmittedReplica:
-        """Answer `replica_admit`: record a replica of the sender, and send what it needs to start.
+        """Handle `replica_admit`: record a replica of the sender, and send what it needs to start.
 
         :raises GrantDenied: if the sender cannot have replicas
         :raises ConfigError: if it has too many, or the keys are those of another member
@@ -81,7 +81,7 @@ class ReplicaHandlers:
             or sender.tag in self._trust.known_voters.replicas
         ):
             raise GrantDenied(
-                f"{sender.name} cannot have replicas: it is a voter, a link, a replica, or no member",
+                f"{sender.name} cannot have replicas: it is a voter, a link, a replica, or not a member",
                 fix="give the application a node of its own",
                 principal=sender.name,
                 action="",
@@ -96,7 +96,7 @@ class ReplicaHandlers:
         escape_token(name)
         known = members.by_tag(tag)
         if members.is_retired(keys.node_pub) or (known is not None and known.name != name):
-            raise ConfigError(f"the keys of {name} are retired, or those of another member", item=name)
+            raise ConfigError(f"the keys of {name} are retired, or belong to another member", item=name)
         if known is not None:
             return self._trust.directory.admit(known.raw)
         if len(members.replicas_of(member)) >= REPLICAS_MAX:

@@ -1,8 +1,7 @@
-"""Notices members that were restored from an older image, for the audit log and `meshfold status`.
+"""Detects members that were restored from an older image, for the audit log and `meshfold status`.
 
-The leader keeps the last incarnations of each member in the control log. An incarnation that follows any of
-them but the newest is a restore. Whether its frames are accepted is decided at each node, by its
-`IncarnationRegistry`.
+The leader records each member's recent incarnations in the control log. An incarnation whose predecessor is
+not the newest of them is a restore. Each node's `IncarnationRegistry` decides whether to accept its frames.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ class RestoreDetector:
     async def record(self) -> None:
         """At the leader: write the incarnations that have appeared.
 
-        Call it regularly. Raises as `PolicyStore.lead`.
+        Call it periodically. Raises the same errors as `PolicyStore.lead`.
         """
         if not self._control.leads:
             return
@@ -74,9 +73,9 @@ class RestoreDetector:
                 if not self._has_settled(start):
                     return
                 await log.put(RESTORED + member.tag.hex(), b"%d" % self._me.clock.now_ms())
-                because = f"life {start.incarnation.hex()} from an older image replaces {lives[-1].hex()}"
+                because = f"run {start.incarnation.hex()} from an older image replaces {lives[-1].hex()}"
                 self._audit.record(member.name, "restore", "", True, because)
-            # The predecessor counts as new, so that an image that is restored often is not forgotten.
+            # Treat the predecessor as recent, so that an image that is restored often is not evicted.
             earlier = [life for life in lives if life != start.predecessor]
             lives = [*earlier, start.predecessor, start.incarnation][-INCARNATIONS_EACH_MAX:]
             await log.put(LIVES + member.tag.hex(), msgspec.msgpack.encode(lives))

@@ -1,12 +1,11 @@
-"""`EnrolKeys`: the secrets that only voters have, and from which they derive link keys, link tokens and the
-key of stored invites.
+"""The secrets from which the voters derive link keys, link tokens and the key for stored invites.
 
-The first is `enrol.key` of the issuer. Each removal of a voter, and each rebuild, generates another one. The
-voters exchange these like all keys (`shared_keys`), and the control log names the current one. Whatever is
-created uses the current key, and records its id.
+Only voters have them. The first is the issuer's `enrol.key`. Each removal of a voter and each rebuild
+generates a new one. The voters exchange them like all other keys (`shared_keys`), and the control log names
+the current one. Everything that is created uses the current key, and records its id.
 
-Invariant: a key becomes current only if it was generated after the last removal,
-and a majority of the voters has it on disk.
+Invariant: a key becomes current only if it was generated after the last removal, and a majority of the voters
+has it on disk.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ FIRST_ID: Final = 0
 
 
 class EnrolKeys:
-    """The enrol keys at one voter."""
+    """The enrol keys on one voter."""
 
     def __init__(self, issuer: Issuer, store: KeyStore, log: RaftLog) -> None:
         self._issuer = issuer
@@ -60,6 +59,9 @@ class EnrolKeys:
         return self._issuer.with_enrol_key(key)
 
     def all(self) -> list[X25519PrivateKey]:
-        """Return all keys. Another site encrypts vouchers for the one that was current when it was linked."""
+        """Return all keys.
+
+        A remote site encrypts vouchers for the key that was current when it was linked.
+        """
         later = map(X25519PrivateKey.from_private_bytes, self._store.enrol_keys().values())
         return [self._issuer.enrol_private, *later]

@@ -1,4 +1,4 @@
-"""Decides when a key is rotated: by its age, and by the number of frames sealed under it.
+"""Decides when a key is rotated: by its age, and by the number of frames encrypted with it.
 
 Time and counts are inputs.
 """
@@ -17,11 +17,11 @@ FRAMES_MAX: Final = 2**32
 ROUTES_MAX: Final = 16_384
 #: Incarnations of producers that are counted for one route. Beyond that the oldest is dropped.
 INCARNATIONS_MAX: Final = 64
-#: Routes that are rotated at once. Their owners state the counts,
-#: so they could claim any number of rotations.
+#: The maximum routes that are rotated at a time. Owners report the counts themselves, so they could otherwise
+#: trigger any number of rotations.
 DUE_MAX: Final = 8
-#: The shortest time between two rotations that one producer causes.
-#: It cannot seal `FRAMES_MAX` frames faster.
+#: The minimum time between two rotations that one producer causes. No producer can encrypt `FRAMES_MAX`
+#: frames faster.
 CAUSED_MS: Final = 600_000
 Path = tuple[str, ...]
 
@@ -39,7 +39,7 @@ class RotationPlan:
         self._caused: dict[bytes, int] = {}
 
     def sealed(self, path: Path, producer: bytes, incarnation: bytes, frames: int) -> None:
-        """Set how many frames an incarnation of a producer has sealed on a route."""
+        """Set how many frames a producer incarnation has encrypted on a route."""
         if path not in self._frames and len(self._frames) >= ROUTES_MAX:
             return
         lives = self._frames.setdefault(path, {})
@@ -76,5 +76,5 @@ class RotationPlan:
 
 
 def _most(lives: dict[tuple[bytes, bytes], int]) -> bytes:
-    """The producer that sealed most frames."""
+    """Return the producer that encrypted the most frames."""
     return max(lives, key=lives.__getitem__)[0]

@@ -1,7 +1,7 @@
-"""Remembers the rank of the last policy record that a voter signed. It must not sign two records of one rank.
+"""Persists the rank of the last policy record that a voter signed, so it never signs one rank twice.
 
-The file has the same 48 bytes twice, so that one copy may be damaged:
-policy epoch 4 | log index 8 | digest 32 | crc32c 4
+The file has the same 48 bytes twice, so that one copy may be damaged: policy epoch 4 | log index 8 | digest
+32 | crc32c 4
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ class LastSigned:
                 self.rank = Rank(epoch, index)
                 return
         raise StoreDamaged(
-            f"{path} is damaged: nobody knows which policy this voter signed",
-            fix="restore the file, or leave this voter out: the others go on without it",
+            f"{path} is damaged, so it is unknown which policy this voter signed",
+            fix="restore the file, or leave this voter out: the others continue without it",
             path=str(path),
             offset=0,
         )

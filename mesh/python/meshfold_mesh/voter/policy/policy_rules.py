@@ -1,6 +1,6 @@
 """Which policy records may follow each other, and which parts of the key tree a change concerns.
 
-Pure functions.
+All functions in this module are pure.
 """
 
 from __future__ import annotations
@@ -28,16 +28,14 @@ __all__ = (
     "topmost",
 )
 
-#: A revocation is dropped this long after it became pointless. No clock of the mesh is further behind.
+#: A revocation is dropped this long after its subject has expired. No clock in the mesh is further behind.
 ENDED_MS: Final = 3_600_000
 #: A node of the key tree: the first tokens of an address.
 Path = tuple[str, ...]
 
 
 def follows(old: PolicyRecord, new: PolicyRecord, ended: frozenset[bytes] = frozenset()) -> bool:
-    """Whether a record may replace another one: it keeps every revocation that has not ended,
-    and lowers no epoch.
-    """
+    """Return whether `new` may replace `old`: it keeps every unexpired revocation, and lowers no epoch."""
     if new.rank <= old.rank or not old.revoked <= new.revoked | ended or new.suite != old.suite:
         return False
     paths = {rotation.path for rotation in old.epochs.rotations}
@@ -75,9 +73,9 @@ def ended_revocations(
 
 
 def paths_of(grant: Grant) -> list[Path]:
-    """The nodes of the key tree whose keys a grant gives. None is below another one."""
+    """Return the key tree nodes whose keys a grant gives access to. None is below another."""
     paths = {path_of(capability.pattern) for capability in grant.capabilities if capability.actions & KEYED}
-    # The other site of a link has keys, even if the link has none.
+    # The remote site of a link has keys, even if the link node has none.
     paths.update(map(path_of, carried([grant])))
     return topmost(paths)
 
@@ -89,9 +87,7 @@ def topmost(paths: Iterable[Path]) -> list[Path]:
 
 
 def loses_permissions(ended: Grant, remaining: Sequence[Grant]) -> bool:
-    """Whether a grant allowed an action that none of the holder's remaining grants allows on its
-    whole pattern.
-    """
+    """Return whether a grant allowed an action that no remaining grant allows on its whole pattern."""
     return any(
         capability.actions & ~_allowed(remaining, capability.pattern) for capability in ended.capabilities
     )
@@ -100,7 +96,7 @@ def loses_permissions(ended: Grant, remaining: Sequence[Grant]) -> bool:
 def lost_paths(
     ended: Grant, remaining: Sequence[Grant], coming: Sequence[GrantedPermissions] = ()
 ) -> list[Path]:
-    """The nodes of the key tree of which a grant gave a key that the holder's remaining grants do not give.
+    """Return the key tree nodes whose keys a grant gave, and the holder's remaining grants do not.
 
     :param coming: what the holder is about to be granted
     """

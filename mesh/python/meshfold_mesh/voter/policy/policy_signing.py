@@ -1,11 +1,11 @@
-"""How several voters sign one policy record, and hold the same keys.
+"""How several voters sign one policy record and hold the same keys.
 
-The voter that leads sends the record and its new keys to the others. Each of them checks that the record
-follows its own log, fetches keys that it misses, and signs. Only voters ask and are answered.
+The leader sends the record and its new keys to the other voters. Each checks that the record follows from its
+own log, fetches any keys that it is missing, and signs. Only voters may use these calls.
 
-Invariants: a voter signs only for the leader as it knows it, only a record that follows its own log, only if
-it holds the keys that the record names, and at most one record of a rank, over restarts too. A record without
-the signatures of a majority is never used.
+Invariants: a voter signs only for the leader that it knows, only a record that follows from its own log, and
+only if it holds the keys that the record names. It signs at most one record per rank, even across restarts. A
+record without the signatures of a majority is never used.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ from meshfold_security import Identity, KeyTree, PolicyRecord, voters_hash
 
 __all__ = ("PolicySigning",)
 
-#: How far ahead a rank may be that another voter claims to have signed.
-#: A larger one would use up the epochs of the mesh.
+#: How far ahead another voter may claim to have signed. A larger claim could exhaust the mesh's policy
+#: epochs.
 AHEAD_MAX: Final = 64
 
 
@@ -89,12 +89,12 @@ class PolicySigning:
         newest = [self._trust.directory.lookup(voter.tag) or voter for voter in self._trust.voters]
         return [voter for voter in newest if not self._me.is_ours(voter)]
 
-    # -- asking --
+    # -- client side --
 
     async def collect(self, record: PolicyRecord) -> tuple[PolicyRecord | None, Rank]:
         """Return the record with the signatures of a majority.
 
-        If voters have signed this rank already: None, and their rank.
+        If voters have already signed this rank, return None and their rank.
 
         :raises NoQuorum: if no majority signs it
         """
@@ -108,7 +108,8 @@ class PolicySigning:
         signatures = [own]
         refusals = list[str]()
         floor = Rank(0, 0)
-        # The slower voters go on after the return, because they also store the keys.
+        # The requests to slower voters continue after the return, because those voters must also store the
+        # keys.
         pending = {
             self._scope.isolate("asking for a signature", self._request_signature(voter, record, request))
             for voter in self._others()
@@ -116,7 +117,7 @@ class PolicySigning:
         while pending and 2 * len(signatures) <= voters:
             done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
-                outcome = "this voter stops" if task.cancelled() else task.result()
+                outcome = "this voter is stopping" if task.cancelled() else task.result()
                 if isinstance(outcome, str):
                     refusals.append(outcome)
                 elif isinstance(outcome, _Signature):
@@ -132,16 +133,14 @@ class PolicySigning:
         raise NoQuorum(
             f"{len(signatures)} of {voters} voters signed the policy, no majority: "
             + "; ".join(sorted(refusals)),
-            fix="start the voters that are away",
+            fix="start the voters that are offline",
             group=GROUP,
         )
 
     async def _request_signature(
         self, voter: Identity, record: PolicyRecord, request: SignPolicy
     ) -> _Signature | Rank | str:
-        """The signature of a voter; or the rank that it has signed already;
-        or the reason why there is neither.
-        """
+        """Return a voter's signature, the rank that it has already signed, or why there is neither."""
         try:
             answer = await self._requester.ask(voter, POLICY_SIGN, request)
             if answer.signed is not None:
@@ -156,7 +155,7 @@ class PolicySigning:
     async def fetch_keys(self, wanted: Mapping[str, bytes]) -> None:
         """Fetch keys from the other voters until none of `wanted` is missing.
 
-        :raises NoQuorum: if the voters that answer do not have them all
+        :raises NoQuorum: if the voters that respond do not have them all
         """
         for voter in self._others():
             missing = self._shared.missing(wanted)
@@ -169,18 +168,18 @@ class PolicySigning:
         missing = self._shared.missing(wanted)
         if missing:
             raise NoQuorum(
-                f"{self._me.identity.name} misses {len(missing)} keys that the voters which answer"
+                f"{self._me.identity.name} is missing {len(missing)} keys that the responding voters"
                 " do not have",
-                fix="start the voters that are away: a majority of all has every key",
+                fix="start the voters that are offline: any majority of the voters has every key",
                 group=GROUP,
             )
 
     async def catch_up(self) -> None:
-        """Fetch the keys that this voter's log lists. Raises as `fetch_keys`."""
+        """Fetch the keys that this voter's log lists. Raises the same errors as `fetch_keys`."""
         await self.fetch_keys(self._shared.applied(self._applied().epochs))
 
     async def _fetch_from(self, voter: Identity, wanted: Mapping[str, bytes]) -> None:
-        # The leader repeats a query that takes long. Two threads must not write the file of the same key.
+        # The leader retries a slow query, and two threads must not write the same key file.
         async with self._fetching:
             names = sorted(self._shared.missing(wanted))
             for start in range(0, len(names), KEYS_PAGE_MAX):
@@ -192,10 +191,10 @@ class PolicySigning:
                 except ValueError as error:
                     raise FrameRejected("format", str(error)) from None
 
-    # -- answering --
+    # -- server side --
 
     async def handle_keys(self, sender: Identity, request: KeyNames) -> VoterKeys:
-        """Answer `voter_keys`: the keys with these names, as far as they are here.
+        """Handle `voter_keys`: the keys with these names, as far as they are here.
 
         :raises GrantDenied: if the sender is not a voter
         """
@@ -203,7 +202,7 @@ class PolicySigning:
         return VoterKeys(self._shared.give(request.names))
 
     async def handle_sign(self, sender: Identity, request: SignPolicy) -> PolicySignature:
-        """Answer `policy_sign`: our signature, or the rank that we have signed already.
+        """Handle `policy_sign`: our signature, or the rank that we have signed already.
 
         :raises GrantDenied: if the sender is not a voter
         :raises NotLeader: if it does not lead, as far as this voter knows
@@ -231,7 +230,7 @@ class PolicySigning:
         return PolicyRecord(self._me.context.cluster, voters_hash(self._trust.voters), 0, 0)
 
     def _check_follows(self, known: PolicyRecord, proposed: PolicyRecord) -> None:
-        """Return if a proposed record may replace the one that this voter knows.
+        """Check that a proposed record may replace the one that this voter knows.
 
         :raises FrameRejected: with reason `member` or `policy` if it may not
         """
@@ -241,24 +240,22 @@ class PolicySigning:
         now_ms = self._me.clock.now_ms()
         ended = ended_revocations(known, now_ms, state.snapshot("grant/"), state.snapshot("member/"))
         if known.log_index and not follows(known, proposed, ended):
-            raise FrameRejected("policy", "a record that unsays something")
+            raise FrameRejected("policy", "a record that undoes an earlier change")
 
     async def _fetch_new(self, leader: Identity, known: PolicyRecord, keys: Mapping[str, bytes]) -> None:
-        """Fetch the keys that the leader generated,
-        and those that our log lists and this voter missed while it was away.
-        """
+        """Fetch the leader's new keys, and those in this voter's log that it missed while it was offline."""
         noted = self._shared.applied(known.epochs)
         for name, value in keys.items():
             if noted.get(name, value) != value:
-                raise FrameRejected("commit", f"another key than our log notes: {name[:80]}")
+                raise FrameRejected("commit", f"a key that does not match this voter's log: {name[:80]}")
         missing = self._shared.missing({**noted, **keys})
         if missing:
             await self._fetch_from(leader, missing)
         if self._shared.missing(keys):
-            raise FrameRejected("key", "the voter that leads did not give its keys")
+            raise FrameRejected("key", "the leading voter did not send its keys")
 
     def _check_commitments(self, known: PolicyRecord, record: PolicyRecord) -> None:
-        """Return if this voter holds the keys that the new raises of the record commit to."""
+        """Check that this voter holds the keys that the record's new rotations commit to."""
         before = set(known.epochs.rotations)
         for rotation in record.epochs.rotations:
             if rotation in before or rotation.shredded:
@@ -272,11 +269,11 @@ class PolicySigning:
                 raise FrameRejected("commit", f"another key of {'.'.join(rotation.path) or '>'}")
 
     async def _sign(self, record: PolicyRecord) -> _Signature | None:
-        """Sign a record, unless this voter has signed another one of its rank, or a higher rank.
+        """Sign a record, unless this voter has signed a different one of the same or a higher rank.
 
-        The rank is on disk first.
+        The rank is written to disk first.
         """
-        # A cancelled caller must not let the next write begin before this one has ended.
+        # A cancelled caller must not let the next write start before this one has finished.
         return await uninterrupted(self._sign_next(record))
 
     async def _sign_next(self, record: PolicyRecord) -> _Signature | None:

@@ -1,7 +1,8 @@
-"""The policy of the mesh, as one signed record in the control log, and the keys that follow from it.
+"""The mesh's policy, as one signed record in the control log, and the keys that follow from it.
 
-A change has this order: the record is signed and logged; nodes that are entitled to new keys get a key
-packet; then the record is published. One node publishes both, so the packets arrive first.
+A change proceeds in this order: the record is signed and logged, the nodes that are entitled to new keys
+receive a key packet, and then the record is published. The same node publishes both, so the packets arrive
+first.
 """
 
 from __future__ import annotations
@@ -55,20 +56,21 @@ __all__ = ("PolicyStore",)
 
 #: A planned rotation begins this long after it is announced, so that the key packets arrive before it.
 LEAD_MS: Final = 500
-#: Seconds for which a silent node still gets key packets. It may only be slow, or this voter is.
+#: The seconds for which a silent node still receives key packets, because that node or this voter may only be
+#: slow.
 SILENT_S: Final = 60.0
 RETRIES_MAX: Final = 8
 POLICY_KEY: Final = "policy"
 #: The log keys of the voter list in force, and of the next one while a change is under way.
 VOTERS_KEY: Final = "voters/list"
 NEXT_KEY: Final = "voters/next"
-#: The log key with the time at which the root's first epoch began, in ms since 1970.
-#: The record dates only later ones.
+#: The log key with the Unix time in milliseconds at which the root's first epoch began. The record dates only
+#: later epochs.
 FIRST_EPOCH_KEY: Final = "first-epoch"
-#: Prefix of the log keys of former raises. They tell when each key was used.
+#: The prefix of the log keys of past rotations, which record when each key was in use.
 PAST_PREFIX: Final = "epochs/"
-#: Former raises below the root that are kept. Earlier epochs of shreddable routes cannot be read any more.
-#: Those of the root are all kept.
+#: The maximum past rotations below the root that are retained. Older epochs of shreddable routes can no
+#: longer be read. All rotations of the root are retained.
 PAST_MAX: Final = 16_384
 #: Shreddable routes of one owner, and of all. Each has an entry in every policy record.
 DECLARED_EACH_MAX: Final = 64
@@ -109,8 +111,8 @@ class PolicyStore:
         self._signing = signing
         self._changing = asyncio.Lock()
         self._leading = asyncio.Lock()
-        #: held from the decision that keys are too old until they are rotated,
-        #: so that two causes make one rotation
+        #: held from the decision that keys are too old until they are rotated, so that two causes trigger
+        #: only one rotation
         self.choosing_rotations = asyncio.Lock()
         #: the term in which this voter verified that it has every key
         self._verified_term = 0
@@ -124,11 +126,10 @@ class PolicyStore:
         self.packets = 0
 
     async def restore_lost_record(self) -> None:
-        """At the start of the only voter: put the policy that it has saved as a node into the log,
-        if the log has an older one.
+        """When a single voter starts, restore its saved policy to the log if the log's record is older.
 
-        That is so after the damaged end of the log was discarded.
-        Other nodes have the newer record, too, and refuse older ones.
+        This happens after the damaged tail of the log was discarded. Other nodes also have the newer record,
+        and reject older ones.
 
         :raises ConfigError: if the saved policy is not signed by this voter
         """
@@ -150,12 +151,11 @@ class PolicyStore:
         await self._log.put(POLICY_KEY, own.encode())
 
     async def lead(self) -> None:
-        """Return when this voter may decide: it leads, has the newest record,
-        and holds every key that the log lists.
+        """Check that this voter may decide: it leads, has the newest record, and holds every listed key.
 
         :raises NotLeader: if another voter leads
-        :raises NoQuorum: if no majority answers or has renewed the issuers,
-            or none of the voters that answer has a missing key
+        :raises NoQuorum: if no majority responds or has renewed the issuers, or no responding voter has a
+            missing key
         """
         # The read proves the leadership. It is outside the lock,
         # so that concurrent callers share a round of heartbeats.
@@ -181,7 +181,7 @@ class PolicyStore:
 
     @property
     def is_current(self) -> bool:
-        """Whether today's voters signed the record."""
+        """Whether the current voters signed the record."""
         return self.record.voters == voters_hash(self._trust.voters)
 
     async def _follow_voters(self) -> None:
@@ -200,17 +200,16 @@ class PolicyStore:
             raise NoQuorum("the voters are changing", fix="try again shortly", group=GROUP)
 
     def _require_valid_issuers(self) -> None:
-        """Return if the grants of the issuers count.
+        """Check that the issuers' grants are valid.
 
-        After a long time without voters they do not, for a moment.
+        They are briefly invalid after a long time without running voters.
         """
         known = self._trust.known_voters
         if not known.in_term(self._me.clock.now_ms()):
             raise NoQuorum(
-                f"by the clock of {self._me.name},"
-                f" the issuers ended at {utc(known.issuers_expire_ms)} and are"
-                " not renewed yet",
-                fix="start the voters that are away, and check their clocks",
+                f"by the clock of {self._me.name}, the issuers expired at {utc(known.issuers_expire_ms)}"
+                " and are not renewed yet",
+                fix="start the voters that are offline, and check their clocks",
                 group=GROUP,
             )
 
@@ -234,9 +233,7 @@ class PolicyStore:
                 self.tree.store.shred(rotation.path, rotation.epoch)
 
     async def _remember(self) -> None:
-        """Copy the raises of the record to the log,
-        because the record drops those that no live frame needs.
-        """
+        """Copy the record's rotations to the log, because the record drops those that no live frame needs."""
         saved = await self._log.snapshot(PAST_PREFIX)
         for rotation in self.record.epochs.rotations:
             key = (
@@ -254,7 +251,7 @@ class PolicyStore:
 
     @property
     def history(self) -> list[KeyRotation]:
-        """The key rotations since the mesh was created. Some are in it twice."""
+        """The key rotations since the mesh was created. The list can contain duplicates."""
         return [*self._past, *self.record.epochs.rotations]
 
     async def change(self, make: Callable[[PolicyRecord], PolicyRecord]) -> PolicyRecord:
@@ -271,8 +268,9 @@ class PolicyStore:
         async with self._changing:
             for _ in range(RETRIES_MAX):
                 old = self.record
-                # If voters have signed a record that was never logged, this one needs a higher rank.
-                # `make` may generate keys, which are on disk before the record names them. Hence the thread.
+                # If voters have signed a record that was never logged, this one needs a higher rank. `make`
+                # runs in a thread, because it may generate keys, which must be on disk before the record
+                # names them.
                 made = await asyncio.to_thread(
                     make, replace(old, policy_epoch=max(old.policy_epoch, floor.policy_epoch))
                 )
@@ -298,18 +296,18 @@ class PolicyStore:
                 if saved is not None:
                     self.record = PolicyRecord.parse(saved.value)
                     self._version = saved.version
-        raise NoQuorum("the policy was changed by others all the time", group=GROUP)
+        raise NoQuorum("the policy kept being changed concurrently", group=GROUP)
 
     def grants_with_keys(self, tag: bytes) -> list[Grant]:
         """The valid grants of a node that the log has.
 
-        Only these get keys, because the end of others would not be noticed.
+        Only these get keys, because the expiry of other grants would not be processed.
         """
         logged = self._log.state.values
         return [grant for grant in self._trust.book.grants_of(tag) if GRANTS + grant.hash.hex() in logged]
 
     def packet_for(self, grantee: Identity, grants: Iterable[Grant]) -> bytes:
-        """Make a key packet with the keys that the grants entitle to."""
+        """Create a key packet with the keys that the grants give access to."""
         self.packets += 1
         return self.tree.packet(
             self._me.keys,
@@ -322,7 +320,7 @@ class PolicyStore:
         )
 
     def _raised(self, epochs: Epochs, paths: Iterable[Path], policy_epoch: int, activate_ms: int) -> Epochs:
-        """Raise nodes of the tree to their next epochs. The keys are generated first."""
+        """Rotate key tree nodes to their next epochs. The keys are generated first."""
         now_ms = self._me.clock.now_ms()
         made = {
             rotation.path: rotation
@@ -358,16 +356,15 @@ class PolicyStore:
         return KeyRotation(path, epoch, activate_ms, policy_epoch, kc, shreddable=True)
 
     def _stamped_ms(self) -> int:
-        """Now by our stamps, which may be ahead of the wall clock.
+        """Return the time on the hybrid clock, which may be ahead of the wall clock.
 
-        The stamp of a frame decides its key, and the announcement of a change must be sealed under the keys
-        from before it.
+        A frame's timestamp determines its key, and the announcement of a change must be encrypted with the
+        keys from before the change.
         """
         return self._me.clock.stamp() >> 16
 
     async def rotate(self, *paths: Path, lead_ms: int = LEAD_MS, members: bool = False) -> PolicyRecord:
-        """Begin new epochs for nodes of the key tree, with one change of the record,
-        and distribute their keys.
+        """Rotate key tree nodes in one change of the record, and distribute their new keys.
 
         :param members: whether the members' key is replaced, too
         """
@@ -385,7 +382,7 @@ class PolicyStore:
         return record
 
     async def root_age_ms(self) -> int:
-        """How long the root has had its epoch, by the wall clock. Raises as the log."""
+        """How long the root has had its epoch, by the wall clock. Raises the control log's errors."""
         now_ms = self._me.clock.now_ms()
         since_ms, (epoch,) = self.record.epochs.timeline(())[-1]
         if epoch > 0:
@@ -429,7 +426,7 @@ class PolicyStore:
     async def revoke(self, items: Iterable[bytes], grant: Grant | None) -> PolicyRecord:
         """Revoke grants or keys.
 
-        The policy epoch rises, and the routes that the grant opened get new keys at once.
+        The policy epoch rises, and the routes that the grant could decrypt get new keys at once.
 
         :param grant: None replaces every key
         """
@@ -516,7 +513,7 @@ class PolicyStore:
         ]
 
     def _check_declared(self, address: Address) -> None:
-        """Return if one more route may be declared shreddable.
+        """Check that one more route may be declared shreddable.
 
         :raises QueueFull: if its owner, or all owners together, have too many
         """
@@ -529,7 +526,8 @@ class PolicyStore:
             if count >= most:
                 raise QueueFull(
                     f"{whose} {most} shreddable routes, and may not have more",
-                    fix="declare a route without shreddable=True where its epochs need not be erased alone",
+                    fix="declare a route without shreddable=True if its epochs need not be erased"
+                    " individually",
                     capacity=most,
                     route=address.short,
                 )
@@ -568,7 +566,7 @@ class PolicyStore:
         return record
 
     async def decide_clone(self, tag: bytes, incarnations: list[bytes]) -> PolicyRecord:
-        """Refuse incarnations of a node, and those that follow them. The remaining copy goes on."""
+        """Reject incarnations of a node, and their successors. The remaining copy continues."""
 
         def decided(record: PolicyRecord) -> PolicyRecord:
             return replace(
@@ -597,7 +595,7 @@ class PolicyStore:
         await self.publish()
 
     async def _send_packet(self, grantee: Identity, grants: list[Grant]) -> None:
-        """A packet that cannot be made concerns only its node. That asks for its keys, and gets the error."""
+        """Send a key packet. A failure affects only its node, which requests its keys and gets the error."""
         try:
             packet = self.packet_for(grantee, grants)
             await self._connection.transport.publish(self._connection.subjects.node("k", grantee.tag), packet)
@@ -625,7 +623,7 @@ class PolicyStore:
     async def publish(self) -> None:
         """Publish the record, after each change and regularly. This node applies it first."""
         if not self.is_current:
-            # `lead` has the new voters sign it.
+            # `lead` will have the new voters sign it.
             return
         me = self._me
         raw = self.record.encode()

@@ -1,11 +1,11 @@
 """The keys that every voter holds, and how a voter verifies that it has them.
 
-The control log has the digest of each key as `keys/NAME`, never the key itself.
-Voters send keys to each other in sealed messages.
+The control log stores the digest of each key as `keys/NAME`, never the key itself. Voters send keys to each
+other in encrypted messages.
 
-Invariants: a key is listed in the log only after a majority of the voters has it on disk, and used only after
-that. So the next leader, with a majority behind it, finds every key that was ever used. A received key is
-stored only if its digest matches.
+Invariants: a key is listed in the log only after a majority of the voters has it on disk, and is used only
+after that. The next leader is backed by a majority, so it finds every key that was ever used. A received key
+is stored only if its digest matches.
 """
 
 from __future__ import annotations
@@ -66,8 +66,8 @@ class SharedKeys:
     def missing(self, wanted: Mapping[str, bytes]) -> dict[str, bytes]:
         """The wanted digests that no key in the store has.
 
-        A members' key that newer ones have pushed out of the store is not missing.
-        The log still lists it if the leader failed while it replaced that key.
+        A members' key that newer ones have evicted from the store does not count as missing. The log still
+        lists it if the leader failed while it replaced that key.
         """
         held = self.held()
         epochs = [members_key[0] for members_key in self._store.members()]
@@ -92,13 +92,13 @@ class SharedKeys:
         """
         for name, key in given.items():
             if wanted.get(name) != digest_of(name, key):
-                raise FrameRejected("commit", f"another key than the log notes: {name[:80]}")
+                raise FrameRejected("commit", f"a key that does not match the log: {name[:80]}")
             self._store.adopt(name, key)
 
     async def record(self) -> None:
         """Write the digests of new keys to the log, and delete those of keys that are gone.
 
-        Raises as the log.
+        Raises the control log's errors.
         """
         noted = await self._log.snapshot(PREFIX)
         held = self.held()

@@ -1,7 +1,7 @@
-"""Seals Raft messages on the secure channels between voters, which needs no signature and no key exchange.
+"""Encrypts Raft messages on the secure channels between voters, without signatures or key exchanges.
 
-A voter uses a channel after its peer has answered the query `raft_channel`.
-Until then, and with a version that does not know this query, messages go in boxes.
+A voter uses a channel after its peer has responded to the query `raft_channel`. Until then, and with a
+version that does not know this query, messages are sent in boxes.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from meshfold_security.channel_table import ROTATE_MS
 
 __all__ = ("RaftChannels",)
 
-#: Seconds before the same voter is asked again.
+#: The backoff in seconds before the same voter is queried again.
 PAUSE_S: Final = 1.0
 
 
@@ -51,7 +51,7 @@ class RaftChannels:
         self._scope = scope
 
     def seal(self, voter: Identity, data: bytes, subject: str) -> bytes:
-        """Seal a message: on a channel if there is one, else in a box."""
+        """Encrypt a message, on a channel if there is one and otherwise in a box."""
         now_ms = self._clock.mono_ms()
         if (channel := self._agreed.get(voter.tag)) is not None and now_ms - channel.begun_ms < ROTATE_MS:
             return channel.seal_request(FrameKind.CONSENSUS, data, subject, now_ms)
@@ -85,6 +85,6 @@ class RaftChannels:
         return channel.open_request(FrameKind.CONSENSUS, message.data, message.subject, now_ms)
 
     def forget(self, voter: Identity, *, unless: bytes | None = None) -> None:
-        """Stop using the channel to a voter, unless it is one to this incarnation."""
+        """Stop using the channel to a voter, unless it belongs to the incarnation `unless`."""
         if (channel := self._agreed.get(voter.tag)) is not None and channel.incarnation != unless:
             del self._agreed[voter.tag]

@@ -35,9 +35,9 @@ def group_folder(state_dir: Path, identity: Identity) -> Path:
 
 
 def _reject_single_voter_log(state_dir: Path) -> None:
-    """Raise `ConfigError` if a single voter has kept its log here.
+    """Raise `ConfigError` if a single voter has left its log here.
 
-    Several new voters would outvote it, and start from nothing.
+    Several new voters would outvote it, and start with an empty log.
     """
     for snapshot in state_dir.glob("voter/*/raft/snapshot.*"):
         if not (snapshot.parent / SHARED).exists():
@@ -50,10 +50,10 @@ def _reject_single_voter_log(state_dir: Path) -> None:
 
 
 def open_group(me: ThisNode, trust: MeshTrust, wire: RaftTransport) -> RaftLog:
-    """Open this voter's replica of the log. It takes part after `start`.
+    """Open this voter's replica of the log. It participates after `start`.
 
-    :raises ConfigError: if the folder cannot be used, or belongs to another voter or mesh;
-        or if the identity has voted and its replica is gone, so that it could vote differently
+    :raises ConfigError: if the folder cannot be used, or belongs to another voter or mesh; or if the identity
+        has voted and its replica is gone, so that it could vote differently
     :raises StoreDamaged: if acknowledged entries are damaged
     """
     identity = me.identity
@@ -65,16 +65,16 @@ def open_group(me: ThisNode, trust: MeshTrust, wire: RaftTransport) -> RaftLog:
             _reject_single_voter_log(state_dir)
     path = group_folder(state_dir, identity) / "raft"
     mark = me.store.restart_state.folder / "voted"
-    # A voter that is no founder got its log as a learner.
+    # A voter that is not a founder received its log as a learner.
     has_voted = mark.exists() or (trust.is_voter and founders is None)
     if has_voted and not (path / "state").exists():
         replacement = f"join a new node, and run `meshfold voter replace {identity.name} NEW`"
         if len(trust.voters) == 1:
             replacement = "restore a backup with `meshfold restore`"
         raise ConfigError(
-            f"{identity.name} has voted, and its log {path} is gone: under the same identity it could"
-            " vote otherwise",
-            fix=f"put the folder back; or {replacement}",
+            f"{identity.name} has voted, and its log {path} is gone: under the same identity it could vote"
+            " differently",
+            fix=f"restore the folder; or {replacement}",
             item=str(path),
         )
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -96,7 +96,7 @@ def open_group(me: ThisNode, trust: MeshTrust, wire: RaftTransport) -> RaftLog:
 def erase_keys(state_dir: Path, identity: Identity) -> None:
     """Overwrite and remove the keys of a former voter.
 
-    Its log stays: it has the votes, in case the node is added again.
+    Its log is retained, because it records the node's votes in case the node is added again.
     """
     folder = group_folder(state_dir, identity) / "keys"
     for path in folder.glob("*.key"):

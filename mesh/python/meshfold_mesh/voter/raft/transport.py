@@ -1,11 +1,11 @@
-"""Carries the Raft messages of the voters over the broker, in frames of kind CONSENSUS.
+"""Carries the voters' Raft messages over the broker, in frames of kind CONSENSUS.
 
-Each message is sealed to one voter and bound to its subject.
-So the voters share no key that would have to exist before the log does, or be replaced when a voter leaves.
+Each message is encrypted for one voter and bound to its subject. The voters therefore share no key that would
+have to exist before the log does, or be replaced when a voter leaves.
 
-Invariants: only frames of voters are opened; messages may be lost, repeated and late, so the queue is bounded
-and drops the oldest; every lost or refused message is counted with its reason. The age of a box is not
-checked, because Raft's terms and indexes show it; each frame is accepted once.
+Invariants: only frames from voters are decrypted. Messages may be lost, duplicated or delayed, so the queue
+is bounded and drops the oldest. Every lost or rejected message is counted with its reason. The age of a box
+is not checked, because Raft's terms and indexes reveal stale messages; each frame is accepted only once.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from meshfold_security.frame import SENDER_TAG, Header
 
 __all__ = ("RaftTransport", "raft_id")
 
-#: Messages that wait to be sealed and sent.
+#: The maximum messages that wait to be encrypted and sent.
 WAITING_MAX: Final = 256
-#: After this time without a message of the leader, the server is asked whether it is still connected.
-#: Heartbeats come every 50 ms.
+#: After this time without a message from the leader, the server is probed for whether the leader is still
+#: connected. Heartbeats arrive every 50 ms.
 PROBE_S: Final = 0.075
-#: The answer to a message on an unknown channel, usually after a restart.
+#: The response to a message on an unknown channel, usually after a restart.
 NO_CHANNEL: Final = b"\0no channel"
 
 
@@ -106,7 +106,7 @@ class RaftTransport:
         self._wake.set()
 
     async def listen(self, log: RaftLog) -> None:
-        """Pass messages to the log, and send, until the scope closes. Messages that wait then are lost.
+        """Exchange messages for the log until the scope closes. Messages still queued then are lost.
 
         :raises TransportClosed: if the transport was closed
         """
@@ -118,9 +118,7 @@ class RaftTransport:
         self._scope.defer(subscription.close)
 
     async def _watch_leader(self, log: RaftLog) -> None:
-        """Replace a leader whose connection to the server has ended,
-        without waiting for the election timeout.
-        """
+        """Replace a disconnected leader without waiting for the election timeout."""
         loop = self._scope.loop
         while True:
             await log.wait_for_peers()
@@ -187,12 +185,12 @@ class RaftTransport:
             return self._channels.open(voter, message)
         opened = self._sealing.open_message(message.data, message.subject)
         if opened.sender.tag != voter.tag:
-            raise FrameRejected("member", "a frame behind the identity of another")
+            raise FrameRejected("member", "a frame with the identity of another node")
         self._channels.forget(voter, unless=opened.header.incarnation)
         return opened.body
 
     def _sender_of(self, data: bytes) -> Identity:
-        """The voter that a message names as its sender. Those of others are refused before they are opened.
+        """Return the voter that a message names as its sender. Other senders are rejected before decryption.
 
         :raises FrameRejected: with reason `kind` or `member`, or as `Header.parse`
         """

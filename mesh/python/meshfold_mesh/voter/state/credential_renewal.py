@@ -1,7 +1,7 @@
-"""Renews what expires of a member: its login, its identity, and its grants.
+"""Renews a member's expiring credentials: its login, its identity and its grants.
 
-The voter that leads signs with its own issuer, and only extends the time.
-A grant is renewed as far as its renewal policy says, and a revoked one never is.
+The leading voter signs them with its own issuer, and only extends their validity. A grant is renewed as far
+as its renewal policy allows, and a revoked grant is never renewed.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ __all__ = (
 
 #: Prefix of the log keys of all grants, before the hash of the grant.
 GRANTS: Final = "grant/"
-#: A renewable grant is renewed when its holder asks for keys within this time before its end, or later.
+#: A renewable grant is renewed when its holder requests keys within this time before it expires, or
+#: afterwards.
 RENEW_BEFORE_MS: Final = GRANT_MS // 3
 
 
@@ -56,22 +57,22 @@ class RenewalResult:
 
     login: str = ""
     identity: bytes = b""
-    #: a login that can only ask for a new one
+    #: a narrow login, which only permits requesting a new one
     narrow: str = ""
     grants: Mapping[Grant, RenewalPolicy] = field(default_factory=dict[Grant, RenewalPolicy])
 
 
 @lru_cache(maxsize=1024)
 def logged_grant(raw: bytes) -> Grant:
-    """Parse a grant of the control log.
+    """Parse a grant from the control log.
 
-    Cached, because each query for keys reads all that its sender ever had.
+    The result is cached, because each key query reads every grant that its sender ever had.
     """
     return Grant.parse(raw)
 
 
 def logged_grants(log: RaftLog, node_pub: bytes) -> list[Grant]:
-    """All grants of a node, also expired and revoked ones, as far as this voter has applied the log."""
+    """Return all grants of a node in this voter's applied log, including expired and revoked ones."""
     # Avoids parsing most of the grants of others.
     naming = (
         logged_grant(saved.value)
@@ -87,9 +88,9 @@ def is_revoked(grant: Grant, revoked: frozenset[bytes]) -> bool:
 
 
 def is_default(grant: Grant, member: Identity, *, is_open: bool) -> bool:
-    """Whether an issuer gave this grant to the member for its name.
+    """Return whether an issuer gave this grant to the member because of its name.
 
-    It is renewable without a mark, as long as it is valid.
+    Such a grant is renewable without a marker, as long as it is valid.
     """
     return (
         grant.tag == member.tag
@@ -100,7 +101,7 @@ def is_default(grant: Grant, member: Identity, *, is_open: bool) -> bool:
 
 
 class CredentialRenewal:
-    """Renews credentials at one voter."""
+    """Renews credentials on one voter."""
 
     def __init__(
         self,
@@ -124,10 +125,10 @@ class CredentialRenewal:
         self._authority = authority
 
     def renewable(self, node_pub: bytes) -> list[Grant]:
-        """The grants of a node that have a renewal policy and are not revoked,
-        as far as this voter has applied the log.
+        """Return a node's unrevoked grants that have a renewal policy, from this voter's applied log.
 
-        Expired ones are included: a node that was away for longer than its grants were valid gets them again.
+        Expired grants are included, so that a node that was offline for longer than their lifetime receives
+        them again.
         """
         matching = []
         revoked = self._trust.book.policy.revoked
@@ -141,7 +142,7 @@ class CredentialRenewal:
         return matching
 
     def renewal_policy_of(self, grant: Grant, member: Identity) -> RenewalPolicy | None:
-        """The renewal policy on which a grant of a member is renewed. None if it ends with its own time."""
+        """Return the renewal policy of a member's grant, or None if the grant simply expires."""
         renewal_policy = logged_renewal_policy(self._log, grant)
         if renewal_policy is None and (
             is_default(grant, member, is_open=self._rules.is_open)
@@ -151,12 +152,12 @@ class CredentialRenewal:
         return renewal_policy
 
     def is_renewable(self, grant: Grant, member: Identity) -> bool:
-        """Whether a member that asks for keys shortly before the end of this grant gets a new one."""
+        """Return whether a member that requests keys shortly before this grant expires gets a new one."""
         renewal_policy = self.renewal_policy_of(grant, member)
         return renewal_policy is not None and renewal_policy.lasts_beyond(grant.not_after_ms)
 
     def generations(self, grant: Grant, holder: Identity | None) -> list[Grant]:
-        """A grant with those that it replaced and that replaced it, as far as the log has them."""
+        """Return a grant with its predecessors and successors, as far as the log has them."""
 
         def renewal_policy_of(other: Grant) -> RenewalPolicy | None:
             return (
@@ -247,7 +248,7 @@ class CredentialRenewal:
 
 
 def _renew_identity(authority: AuthorityFolder, identity: Identity, now_ms: int) -> Identity:
-    """Sign the same identity for a new time."""
+    """Sign the same identity for a new validity period."""
     return authority.issuer.issue_identity(
         node_pub=identity.node_pub,
         wrap_pub=Identity.parse(identity.raw).wrap_pub,
@@ -269,14 +270,14 @@ def renew_grants(
     grace_ms: int = 0,
     renewal_policy: RenewalPolicy = FOR_EVER,
 ) -> list[Grant]:
-    """Issue new grants for the renewable ones that have less than a third of their time left.
+    """Issue new grants for the renewable ones that have less than a third of their lifetime left.
 
-    Of the grants with the same capabilities, only the one that ends last counts.
-    So they get one new grant, and none if that would not end later.
+    Among grants with the same capabilities, only the one that expires last counts. They get one new grant, or
+    none if that would not expire later.
 
-    :param held: the node's grants that are not revoked, and if they are not renewable, not expired
-    :param renewable: those of them that have this `renewal_policy`
-    :param grace_ms: the grace period, which the grants have to outlast
+    :param held: the node's grants that are not revoked and, unless they are renewable, not expired
+    :param renewable: the subset of `held` that has this `renewal_policy`
+    :param grace_ms: the grace period, which the grants must outlast
     """
     after_grace_ms = now_ms + extension_ms(grace_ms)
     until_ms = renewal_policy.cap(after_grace_ms + GRANT_MS)

@@ -1,10 +1,8 @@
-"""Members that were away for longer than the `dormant_after` of their roles.
+"""Tracks members that were offline for longer than the `dormant_after` of their roles.
 
-They wait until an operator approves them.
-
-A member that runs asks the leader for keys every ten minutes. The control log has the time of such a request,
-and is updated a few times in each `dormant_after`, and at least daily. Voters and their operators are never
-dormant: nobody could approve them.
+Such a member must wait until an operator approves it. A running member requests keys from the leader every
+ten minutes. The control log records the time of such a request a few times per `dormant_after`, and at least
+daily. Voters and their operators never become dormant, because nobody could approve them.
 """
 
 from __future__ import annotations
@@ -26,18 +24,18 @@ from meshfold_security.identity import utc
 
 __all__ = ("DormancyTracker",)
 
-#: The time in the log is updated after this part of `dormant_after`, or after a day.
-#: A member has that much more time.
+#: The time in the log is updated after this fraction of `dormant_after`, or after a day. A member gets that
+#: much extra time.
 STEPS: Final = 8
 STEP_MS_MAX: Final = 86_400_000
-#: A member that runs asks more often than this. It has that much more time, too.
+#: A running member requests keys more often than this. It gets that much extra time, too.
 ASKS_MS: Final = 15 * 60_000
-#: A dormant member is a problem for so long after it has asked.
+#: A dormant member is reported as a problem for this long after its last request.
 WAITING_MS: Final = 60_000
 
 
 class DormancyTracker:
-    """When each member was last here, as far as one voter has applied the log."""
+    """When each member was last online, according to one voter's applied log."""
 
     def __init__(
         self, clock: HybridClock, trust: MeshTrust, log: RaftLog, rules: RulesLog, members: MemberRegistry
@@ -47,8 +45,8 @@ class DormancyTracker:
         self._trust = trust
         self._log = log
         self._rules = rules
-        #: the dormant members that this voter has refused, by tag,
-        #: with when it last did by the monotonic clock
+        #: the dormant members that this voter has rejected, by tag, with the monotonic time of the last
+        #: rejection
         self._refused: dict[bytes, tuple[Identity, int]] = {}
 
     def _limit_ms(self, member: Identity) -> int | None:
@@ -61,7 +59,7 @@ class DormancyTracker:
         return None if is_operator else limit_ms
 
     def _seen_ms(self, member: Identity) -> int:
-        """A member that has never asked was here when it joined. A member and its replicas count as one."""
+        """Return when a member was last online, or when it joined. A member and its replicas count as one."""
         member = self._members.member_for(member)
         saved = self._log.state.values.get(SEEN + member.tag.hex())
         return member.not_before_ms if saved is None else int(saved.value)
@@ -73,7 +71,7 @@ class DormancyTracker:
         return limit_ms is not None and offline_ms > limit_ms + _step_ms(limit_ms) + ASKS_MS
 
     def require_awake(self, member: Identity) -> None:
-        """Return unless the member is dormant.
+        """Check that the member is not dormant.
 
         :raises GrantExpired: if it is
         """
@@ -85,23 +83,23 @@ class DormancyTracker:
 
     def _text(self, member: Identity) -> str:
         limit = duration_text(self._limit_ms(member) or 0)
-        return f"{member.name} was last here at {utc(self._seen_ms(member))}, and is dormant after {limit}"
+        return f"{member.name} was last online at {utc(self._seen_ms(member))}, and is dormant after {limit}"
 
     async def mark_seen(self, member: Identity) -> None:
-        """Record that a member is here, if that is due.
+        """Record that a member is online, if an update is due.
 
-        A time of a clock that was ahead is replaced. Raises as the log.
+        A time from a clock that was ahead is replaced. Raises the control log's errors.
         """
         offline_ms = self._clock.now_ms() - self._seen_ms(member)
         if abs(offline_ms) >= _step_ms(self._limit_ms(member)):
             await self.approve(member)
 
     async def approve(self, member: Identity) -> None:
-        """Count the absence of a member from now on. Raises as the log."""
+        """Restart a member's dormancy timer. Raises the control log's errors."""
         await self._log.put(SEEN + self._members.member_for(member).tag.hex(), b"%d" % self._clock.now_ms())
 
     def problems(self) -> Iterator[Problem]:
-        """Yield a problem for each dormant member that asks to come back."""
+        """Yield a problem for each dormant member that is trying to return."""
         now_ms = self._clock.mono_ms()
         for tag, (member, refused_ms) in list(self._refused.items()):
             if (
@@ -119,4 +117,4 @@ def _step_ms(limit_ms: int | None) -> int:
 
 
 def _fix(member: Identity) -> str:
-    return f"if it is in the right hands, run: meshfold node approve {member.name}"
+    return f"if you still trust it, run: meshfold node approve {member.name}"

@@ -1,9 +1,7 @@
-"""`HeldPermissions`: since when each node has had its rights to keys.
+"""Records since when each node has continuously held its permissions to keys.
 
-Grants are replaced, so they cannot say it.
-
-A right has no break while some grant in the log covers it that is not revoked,
-and that is valid or will be renewed.
+Grants cannot tell this, because they are replaced. A permission is continuous as long as some grant in the
+log covers it that is not revoked, and that is either valid or will be renewed.
 """
 
 from __future__ import annotations
@@ -28,10 +26,10 @@ HELD_SINCE: Final = "held-since/"
 
 
 class HeldPermissions:
-    """The entries of the control log. Only the voter that leads changes them.
+    """The entries of the control log. Only the leading voter changes them.
 
     :param revoked: returns the revocations in force
-    :param is_renewed: returns whether the holder of an expired grant gets a new one when it asks
+    :param is_renewed: returns whether the holder of an expired grant gets a new one on its next request
     """
 
     def __init__(
@@ -46,21 +44,21 @@ class HeldPermissions:
         self._revoked = revoked
         self._is_renewed = is_renewed
         self._changing = asyncio.Lock()
-        #: the grants that were noted, and may not be in the log yet
+        #: the grants that were recorded here, and may not be in the log yet
         self._coming: list[Grant] = []
-        #: for each node, the entry and the capabilities that last agreed.
-        #: Comparing them again would take milliseconds
+        #: for each node, the entry and the capabilities that last matched. They are cached because comparing
+        #: them takes milliseconds
         self._settled: dict[bytes, object] = {}
 
     def of(self, node_pub: bytes) -> list[HeldPermission]:
-        """Return the rights of a node. Some may have ended, so check its grants as well."""
+        """Return a node's permissions. Some may have expired, so check its grants as well."""
         saved = self._log.state.values.get(HELD_SINCE + node_pub.hex())
         return [] if saved is None else msgspec.msgpack.decode(saved.value, type=list[HeldPermission])
 
     async def record(self, grant: Grant) -> None:
-        """Record the rights of a grant.
+        """Record the permissions of a grant.
 
-        Call it just before the grant is written to the log. Raises as the log.
+        Call it just before the grant is written to the log. Raises the control log's errors.
         """
         async with self._changing:
             node_pub = grant.subject_pub
@@ -76,7 +74,10 @@ class HeldPermissions:
             await self._write(node_pub, standing, grant.capabilities)
 
     async def forget_ended(self) -> None:
-        """Remove the rights whose grants were revoked or deleted. Call it regularly. Raises as the log."""
+        """Remove the permissions whose grants were revoked or deleted.
+
+        Call it periodically. Raises the control log's errors.
+        """
         for node_pub in self._outdated():
             async with self._changing:
                 coming = [grant for grant in self._still_coming() if grant.subject_pub == node_pub]
@@ -120,7 +121,7 @@ class HeldPermissions:
             if not is_revoked(grant, revoked)
             for capability in grant.capabilities
         ]
-        # Rotations are dated by stamps, which may be ahead of the wall clock.
+        # Rotations are dated by the hybrid clock, which may be ahead of the wall clock.
         return held_permissions(self.of(node_pub), capabilities, added, self._clock.stamp() >> 16)
 
     async def _write(self, node_pub: bytes, standing: Iterable[Grant], added: Iterable[Capability]) -> None:

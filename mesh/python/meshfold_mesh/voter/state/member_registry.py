@@ -18,14 +18,14 @@ from meshfold_security import Identity
 __all__ = ("LIVES", "PREFIX", "RESTORED", "RETIRED", "SEEN", "MemberRegistry")
 
 PREFIX: Final = "member/"
-#: Prefix of the log keys that mark retired nodes which the policy no longer names,
-#: before the public key in hex.
+#: The prefix of the log keys that mark retired nodes that the policy no longer lists. It is followed by the
+#: public key in hex.
 RETIRED: Final = "retired/"
-#: Prefixes of the log keys with the last incarnations of a member, and with the time of its last restore,
-#: before its tag.
+#: The prefixes of the log keys with a member's recent incarnations, and with the time of its last restore.
+#: They are followed by its tag.
 LIVES: Final = "lives/"
 RESTORED: Final = "restored/"
-#: The same for the time when it was last here.
+#: The same for the time when it was last online.
 SEEN: Final = "seen/"
 
 
@@ -66,17 +66,15 @@ class MemberRegistry:
         return None
 
     def member_for(self, node: Identity) -> Identity:
-        """The member of a replica.
+        """Return the member that a replica belongs to.
 
-        For any other node, and for a replica whose member is retired, the node itself.
+        For any other node, and for a replica whose member is retired, return the node itself.
         """
         name = member_of(node.name)
         return node if name == node.name else self.by_name(name) or node
 
     def replicas_of(self, member: Identity) -> list[Identity]:
-        """The replicas of the member with this name that are not retired,
-        as far as this voter has applied the log.
-        """
+        """Return the named member's replicas that are not retired, from this voter's applied log."""
         text = f"{member.name}~".encode()
         records = (saved.value for saved in self._log.state.snapshot(PREFIX).values() if text in saved.value)
         return [
@@ -114,12 +112,12 @@ class MemberRegistry:
             await self._log.put(key, identity.raw)
 
     async def forget(self, member: Identity) -> None:
-        """Delete what the log has of a retired member. Raises as the log."""
+        """Delete what the log has of a retired member. Raises the control log's errors."""
         for prefix in (LIVES, RESTORED, SEEN, PREFIX):
             await self._log.delete(prefix + member.tag.hex())
 
     def check_free(self, name: str, node_pub: bytes) -> None:
-        """Return if the key may have the name.
+        """Check that the key may have the name.
 
         :raises ConfigError: if another member has it
         """
@@ -127,7 +125,7 @@ class MemberRegistry:
         if holder is not None and holder.node_pub != node_pub:
             raise ConfigError(
                 f"the name {name} belongs to the member {holder.tag.hex()}",
-                fix="choose another name, or end that membership first:"
+                fix="choose another name, or retire that member first:"
                 f" meshfold node retire {holder.tag.hex()}",
                 item=name,
             )

@@ -1,9 +1,8 @@
-"""`RenewalPolicy`: why a grant is renewed, and until when.
+"""Why a grant is renewed, and until when.
 
-The control log has them beside each grant that is renewed.
-
-The grants of one holder with the same capabilities and the same renewal policy are *generations* of one
-right. The voters renew the newest, and revoke all of them together.
+The control log stores a `RenewalPolicy` with each renewable grant. The grants of one holder with the same
+capabilities and the same renewal policy are *generations* of one permission. The voters renew the newest
+generation, and revoke all of them together.
 """
 
 from __future__ import annotations
@@ -22,19 +21,19 @@ RENEWABLE: Final = "standing/"
 
 
 class RenewalPolicy(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The renewal policy of one right."""
+    """The renewal policy of one permission."""
 
-    #: whether the rules give it. If not, an invitation did
+    #: whether the rules give the permission; otherwise it comes from an invitation
     by_rules: bool = False
-    #: when it ends, in ms since 1970; None if it has no end
+    #: when the permission expires, as Unix time in milliseconds; None if it never does
     until_ms: int | None = None
 
     def lasts_beyond(self, at_ms: int) -> bool:
-        """Whether the right ends after a time."""
+        """Return whether the permission is still valid after `at_ms`."""
         return self.until_ms is None or at_ms < self.until_ms
 
     def cap(self, end_ms: int) -> int:
-        """Return a time, or the end of the right if that is earlier."""
+        """Return `end_ms`, or the permission's expiry if that is earlier."""
         return end_ms if self.until_ms is None else min(end_ms, self.until_ms)
 
     def encode(self) -> bytes:

@@ -1,4 +1,4 @@
-"""`RulesLog`: the rules in force, which are one entry of the control log, and the revisions before them."""
+"""The current rules, which are one entry of the control log, and their earlier revisions."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from meshfold_security import Grant
 __all__ = ("RulesLog",)
 
 RULES_KEY: Final = "rules"
-#: Earlier revisions take turns in `EARLIER_MAX` keys that begin like this.
+#: The prefix of the `EARLIER_MAX` keys that hold earlier revisions as a ring.
 EARLIER: Final = "rules-earlier/"
 #: Nodes whose share of the store is remembered.
 NAMES_MAX: Final = 16_384
-#: A node without a role may use this part of the store.
+#: A node without a role may use this fraction of the store.
 SMALL_SHARE_PARTS: Final = 64
 
 
@@ -34,7 +34,7 @@ class _Share(NamedTuple):
     #: if not, it gets only the small share
     is_trusted: bool
     size_bytes: int | None
-    #: when the first of its roles ends
+    #: when the first of its roles expires
     until_ms: float
 
 
@@ -57,8 +57,7 @@ class RulesLog:
         self._rules = NO_RULES
         #: by node
         self._shares: dict[str, _Share] = {}
-        #: counts the grants that were written while the rules changed,
-        #: so that they are compared with them again
+        #: counts the grants that were written while the rules changed, which triggers another reconciliation
         self.late_grants = 0
 
     def _read(self) -> None:
@@ -91,7 +90,7 @@ class RulesLog:
         return earlier if earlier.revision == number else None
 
     async def write(self, revision: Revision) -> None:
-        """Write the revision after the newest one. Raises as the log.
+        """Write the revision after the newest one. Raises the control log's errors.
 
         :raises VersionConflict: if another one was written meanwhile
         """
@@ -99,7 +98,7 @@ class RulesLog:
         version = self._version
         follows = before.revision + 1 == revision.revision
         if follows and before.revision:
-            # First, so that no failure between the two writes loses a revision.
+            # Save the old revision first, so that a failure between the two writes cannot lose it.
             await self._log.put(_earlier_key(before.revision), msgspec.json.encode(before))
         value = msgspec.json.encode(revision)
         if not follows or await self._log.compare_and_set(RULES_KEY, value, version) is None:

@@ -1,5 +1,6 @@
-"""What voters do for durable routes: they keep the stream, create consumers,
-countersign entries and remove old ones.
+"""The voters' side of durable routes.
+
+They manage the stream, create JetStream consumers, countersign entries and remove old ones.
 """
 
 from meshfold_mesh.voter.store.handlers import StoreHandlers

@@ -1,6 +1,4 @@
-"""`Attester`: signs the attestations of the entries that the ledger has accepted,
-and stores them in the stream.
-"""
+"""Signs attestations for the entries that the ledger has accepted, and stores them in the stream."""
 
 from __future__ import annotations
 
@@ -61,15 +59,15 @@ class Attester:
         self._signed_before: dict[tuple[Address, bytes], int] = {}
 
     def add(self, key: tuple[Address, bytes], entries: list[tuple[int, bytes]]) -> None:
-        """Let entries of one route and writer wait for `sign_all`, unless too many wait."""
+        """Queue entries of one route and writer for `sign_all`, unless the queue is full."""
         if self._unsigned_count < UNSIGNED_MAX:
             self._unsigned.setdefault(key, []).extend(entries)
             self._unsigned_count += len(entries)
 
     async def sign_all(self) -> None:
-        """Store an attestation for all entries that wait.
+        """Store attestations for all queued entries.
 
-        Raises as `StoreStream`; the rest then still waits.
+        Raises the errors of `StoreStream`, in which case the remaining entries stay queued.
         """
         for (address, tag), entries in list(self._unsigned.items()):
             while entries:

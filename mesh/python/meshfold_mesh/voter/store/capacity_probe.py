@@ -1,8 +1,9 @@
-"""`CapacityProbe`: finds out how much the broker can store, while this voter leads.
+"""Measures how much the broker can store, while this voter leads.
 
-A server tells that only to its system account. But it refuses a stream that reserves more than it has. So the
-gauge asks for ever smaller empty streams, and deletes the first one that it gets. The stream of the mesh
-reserves nothing: a server that restarts on a fuller disk would refuse every change of that reservation.
+A server reports its capacity only to its system account, but it rejects a stream that reserves more than it
+has. The probe therefore requests ever smaller empty streams, and deletes the first one that is created. The
+mesh's own stream reserves nothing, because a server that restarts on a fuller disk would reject every change
+to that reservation.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ __all__ = ("CapacityProbe",)
 #: The first and the last size that is tried. Each is seven eighths of the one before.
 LARGEST_BYTES: Final = 2**43
 SMALLEST_BYTES: Final = 2**20
-#: Seconds between two looks whether a measurement is due, and between two measurements without a cause.
+#: The seconds between checks for whether a measurement is due, and between periodic measurements.
 LOOK_S: Final = 10.0
 EVERY_S: Final = 3600.0
 PROBLEM: Final = "size of the store"
@@ -54,7 +55,7 @@ class CapacityProbe:
                 await self.measure_if_due(ledger)
 
     async def measure_if_due(self, ledger: Ledger) -> None:
-        """Bring the capacity of the ledger's quotas up to date. After a failure the last one stays."""
+        """Update the capacity of the ledger's quotas. After a failure, the previous value remains."""
         now = asyncio.get_running_loop().time
         async with self._lock:
             state = ledger.term, self._stream.jetstream.outages
@@ -75,20 +76,22 @@ class CapacityProbe:
                 self._problems.clear(PROBLEM)
 
     def _report(self, ledger: Ledger, error: MeshfoldError) -> None:
-        """Report a failure once the assumed capacity may hold nodes up."""
+        """Report a failure once the assumed capacity may start to block nodes."""
         quotas = ledger.quotas
         matters = not quotas.measured_bytes and quotas.used.total() > quotas.credit_bytes
         if matters and not isinstance(error, NotLeader):
             self._problems.report(
                 PROBLEM,
-                f"quotas are small, because the size of the store is not known: {error}."
-                f" If that stays, set it: `nats stream edit {ledger.head.stream} --max-bytes SIZE`",
+                (
+                    f"quotas are small, because the size of the store is not known: {error}."
+                    f" If this persists, set it: `nats stream edit {ledger.head.stream} --max-bytes SIZE`"
+                ),
             )
 
     async def _measure(self, info: StreamInfo) -> int:
         if info.offline_replicas:
-            raise StoreUnavailable("a server of the cluster is away", path="jetstream", because="unsure")
-        # An earlier leader may have ended before it deleted its probe.
+            raise StoreUnavailable("a server of the cluster is offline", path="jetstream", because="unsure")
+        # An earlier leader may have stopped before it deleted its probe.
         await self._stream.delete_probe()
         size_bytes = LARGEST_BYTES
         stored_bytes = 0
@@ -98,7 +101,8 @@ class CapacityProbe:
             except StoreUnavailable as error:
                 if error.fields.get("because") != "full":
                     raise
-                # A cluster compares with the space that is free, and a single server with all that it has.
+                # A cluster compares the reservation with its free space, and a single server with its total
+                # space.
                 stored_bytes = info.state.size_bytes if error.fields.get("err_code") == NO_PLACEMENT else 0
                 size_bytes = size_bytes * 7 // 8
             else:

@@ -1,4 +1,4 @@
-"""`StoreCatalog`: the records about durable routes in the control log.
+"""The records about durable routes in the control log.
 
 | key below `store/` | record |
 |---|---|
@@ -43,7 +43,7 @@ class StreamHead(msgspec.Struct, frozen=True):
     counted: StreamOffset = StreamOffset()
     #: how often the broker has lost data
     losses: int = 0
-    #: everything behind `counted` was stored after this time, by the clock of a voter
+    #: everything after `counted` was stored after this time, on a voter's clock
     after_ms: int = 0
     #: earlier generations have removed the foreign messages up to this time, by the broker's clock
     cleaned_ns: int = 0
@@ -62,8 +62,8 @@ class RouteRecord(msgspec.Struct, frozen=True):
     payer: str
     election: str = ""
     token: int = 0
-    #: the descriptions of the schemas that it was declared with, the latest last.
-    #: They are not kept decoded, which takes 50 times the memory
+    #: the descriptions of the schemas that the route was declared with, the latest last. They are stored
+    #: encoded, because decoding takes 50 times the memory
     schemas: tuple[bytes, ...] = ()
     #: the outline of the latest schema, if that is too large to be listed
     outline: bytes = b""
@@ -81,15 +81,15 @@ class TaskRecord(msgspec.Struct, frozen=True):
     name: str
     task: str
     kind: ConsumerKind
-    #: of the lease of its node; 0 without failover
+    #: the fencing token of its node's lease; 0 without failover
     token: int
     node: str
     node_id: str
-    #: of its outputs
+    #: the producer id of its outputs
     producer: bytes
     progress: TaskProgress
-    #: whether its consumer no longer has it, or it has never run.
-    #: The record stays, so that a late report does not bring it back
+    #: whether its consumer no longer has this task, or it has never run. The record is retained, so that a
+    #: late report does not recreate the task
     is_removed: bool = False
 
     @property
@@ -109,9 +109,9 @@ def is_compacted(address: str, record: RouteRecord) -> bool:
 
 
 class StoreCatalog:
-    """Reads this voter's copy of the records, which may be behind unless it leads.
+    """Reads this voter's copy of the records, which may be stale unless the voter leads.
 
-    Changes raise as `ControlLog.put`.
+    Changes raise the same errors as `ControlLog.put`.
     """
 
     def __init__(self, log: RaftLog, rules: RulesLog) -> None:
@@ -157,7 +157,7 @@ class StoreCatalog:
         return self._all("route/", RouteRecord)
 
     def addresses(self, prefix: str) -> list[str]:
-        """The addresses of the routes that begin with a text."""
+        """The addresses of the routes that begin with `prefix`."""
         keys = self._log.state.snapshot(f"{PREFIX}route/{prefix}")
         return [key.removeprefix(f"{PREFIX}route/") for key in keys]
 
@@ -200,7 +200,7 @@ class StoreCatalog:
         return None if saved is None else PolicyRecord.parse(saved.value).policy
 
     def grants_of(self, holder: Identity) -> list[Grant]:
-        """The grants of a node in the control log, also those that have ended."""
+        """The grants of a node in the control log, including those that have ended."""
         records = (saved.value for saved in self._log.state.snapshot(GRANTS).values())
         grants = (logged_grant(raw) for raw in records if holder.node_pub in raw)
         return [grant for grant in grants if grant.tag == holder.tag]
@@ -242,7 +242,7 @@ class StoreCatalog:
         await self._put(f"signer/{node_pub.hex()}", node_pub)
 
     async def remove(self, address: str) -> None:
-        """Remove all records of a route. With a changelog goes the record of its task."""
+        """Remove all records of a route. Removing a changelog also removes its task's record."""
         writers = [f"writer/{address}/{tag}" for tag in self.writers(address)]
         task = TaskName.of_changelog(address)
         of_task = (

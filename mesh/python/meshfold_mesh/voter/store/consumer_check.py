@@ -1,7 +1,7 @@
-"""`ConsumerCheck`: deletes the consumers of nodes that may no longer read their routes.
+"""Deletes the JetStream consumers of nodes that may no longer read their routes.
 
-It compares the broker's consumers with the grants, and remembers nothing.
-So a new leader also finds what the last one left.
+It compares the broker's consumers with the grants and has no state of its own, so a new leader also finds
+what the last one missed.
 """
 
 from __future__ import annotations
@@ -24,15 +24,13 @@ from meshfold_security.identity import SKEW_MS
 
 __all__ = ("ConsumerCheck",)
 
-#: Seconds between two checks without a cause. They find a consumer that another voter created while
-#: its grant ended.
+#: The seconds between periodic checks. They catch a consumer that another voter created just as its grant
+#: ended.
 CHECK_S: Final = 60.0
 
 
 class ConsumerCheck:
-    """Checks the consumers at the voter that leads:
-    when it begins to lead, after a revocation, on request, and regularly.
-    """
+    """Checks the consumers on the leader: after an election or a revocation, on request, and periodically."""
 
     def __init__(
         self, clock: HybridClock, book: GrantStore, log: RaftLog, catalog: StoreCatalog, stream: StoreStream
@@ -48,13 +46,13 @@ class ConsumerCheck:
         self._due_at = 0.0
 
     def soon(self) -> None:
-        """Make a check due."""
+        """Schedule a check."""
         self._due_at = 0.0
 
     async def run_if_due(self) -> None:
         """Check the consumers if that is due.
 
-        Call it regularly. Raises as the log, and as `JetStream.request`.
+        Call it periodically. Raises the errors of the control log and of `JetStream.request`.
         """
         term = self._catalog.leading_term()
         if term is None or self._catalog.head() is None:
@@ -80,7 +78,7 @@ class ConsumerCheck:
             try:
                 await self._check_consumer(stream, consumer)
             except MeshfoldError as error:
-                # A consumer on a server that is away must not protect the others.
+                # A consumer on an offline server must not prevent the others from being checked.
                 failure = error
         if failure is not None:
             raise failure
@@ -94,7 +92,7 @@ class ConsumerCheck:
         addresses = [subject.split(".", 4)[-1] for subject in subjects]
         if _may_follow(self._book.grants_of(reader), addresses):
             return
-        # A voter that has just started does not have the grants of the log in its book.
+        # A voter that has just started does not have the log's grants in its grant store yet.
         if not _may_follow(self._valid_in_log(reader), addresses):
             await self._stream.delete_consumer(stream, consumer)
 

@@ -1,8 +1,7 @@
-"""`ConsumerQuotas`: lets a member, together with its replicas,
-have half of the consumers that the others leave.
+"""Limits a member and its replicas to half of the JetStream consumers that other members leave free.
 
-Each voter creates consumers, and the server removes unused ones without telling anybody. So a voter counts
-those that it creates, and reads the server's list from time to time, and before it refuses a node.
+Every voter creates consumers, and the server removes unused ones without notice. A voter therefore counts the
+consumers that it creates, and reads the server's list occasionally and before it rejects a node.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ __all__ = ("ConsumerQuotas",)
 #: Consumers for all nodes. The stream allows more:
 #: for the voters' own, and for those that this voter has not heard of yet.
 CONSUMERS_MAX: Final = 24_576
-#: The list is read after so many new consumers, and for a refusal at most once in so many seconds.
+#: The list is read after this many new consumers, and before a rejection at most once per this many seconds.
 LIST_AFTER: Final = 256
 LIST_S: Final = 1.0
 
@@ -73,7 +72,7 @@ class ConsumerQuotas:
         return self._admitted >= LIST_AFTER or (is_old and self._is_at_quota(reader))
 
     async def _list(self, stream: str) -> None:
-        # A cluster that misses a server may have no list. The count so far then holds.
+        # A cluster with an offline server may be unable to list them. The current count then applies.
         with contextlib.suppress(MeshfoldError):
             self._names = await self._stream.consumers(stream)
             tags = filter(None, map(self._stream.reader_of, self._names))

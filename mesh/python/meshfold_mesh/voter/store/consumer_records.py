@@ -1,4 +1,4 @@
-"""`ConsumerRecords`: the tasks of all consumers in the control log, and the commands that wait for them.
+"""The tasks of all consumers in the control log, and their pending commands.
 
 | key below `durable/` | record |
 |---|---|
@@ -68,7 +68,7 @@ __all__ = ("ConsumerRecords",)
 
 TASKS: Final = f"{PREFIX}consumer/"
 COMMANDS: Final = f"{PREFIX}command/"
-#: A page ends with the record that takes it beyond this size.
+#: A page ends with the record that exceeds this size.
 PAGE_BYTES: Final = 96 * 1024
 
 
@@ -77,16 +77,16 @@ def _decode(value: bytes) -> TaskRecord:
 
 
 def _has_moved(value: bytes) -> bool:
-    """Whether a record is that of a checkpoint which has left a disk.
+    """Return whether a record belongs to a checkpoint that was moved off a disk.
 
-    It only names the producer of earlier outputs.
+    Such a record only names the producer of earlier outputs.
     """
     record = _decode(value)
     return record.is_removed and not record.token
 
 
 class ConsumerRecords:
-    """Answers the queries about consumers at the voter that leads.
+    """Serves the queries about consumers on the leading voter.
 
     :param require: returns the address of a route if a member may take an action on it, and raises otherwise
     :param state: returns what this voter knows of the route with an address
@@ -126,7 +126,7 @@ class ConsumerRecords:
         return None if saved is None else msgspec.msgpack.decode(saved.value, type=ConsumerCommand)
 
     async def _values(self, prefix: str) -> dict[str, bytes]:
-        """Return the records whose keys begin with a text, in the order of the keys."""
+        """Return the records whose keys begin with `prefix`, in key order."""
         # Proves that this voter leads, and has every record.
         await self._log.get(TASKS)
         saved = self._log.state.snapshot(TASKS + prefix)
@@ -192,10 +192,11 @@ class ConsumerRecords:
         return NOTHING
 
     async def _add_placeholders(self, sender: Identity, like: TaskRecord, tasks: Mapping[str, str]) -> None:
-        """Give each task that has never run a record,
-        so that its command counts towards a quota and can be forgotten.
+        """Add a record for each task that has never run.
 
-        :param tasks: their names by key
+        Its command then counts towards a quota, and can be removed.
+
+        :param tasks: the task names by key
         """
         records = {
             key: msgspec.structs.replace(
@@ -233,7 +234,7 @@ class ConsumerRecords:
             earlier = at_broker if to_disk else on_disk
             if query.to != "nowhere":
                 if any(_decode(value).token > token for value in at_broker.values()):
-                    # Another node has taken over, so the changelog refuses the sender.
+                    # Another node has taken over, so the changelog rejects the sender.
                     return NOTHING
                 key = task_key(name, sender.name if to_disk else "", record.task)
                 with self._quotas.reserved((f"consumer/{key}", record)):
@@ -282,7 +283,7 @@ class ConsumerRecords:
         )
 
     def _may_fail_over(self, record: TaskRecord) -> bool:
-        """A node that is stopped may not have got the grant of its role yet."""
+        """A stopped node may not have received the grant for its role yet."""
         held = self._book.grants_of(bytes.fromhex(record.node_id))
         return self._rules.lets_run(record.node, record.name) or any(
             allow_running(grant.capabilities, record.name) for grant in held
@@ -319,7 +320,7 @@ class ConsumerRecords:
         except GrantDenied:
             if may_list_consumer(self._book, sender, consumer.name, routes):
                 raise
-            # The refusal would reveal that it exists, and what it reads.
+            # A denial would reveal that the consumer exists, and what it reads.
             raise unknown from None
         short = Address.parse(routes[0]).short if routes else ""
         self._audit.record(

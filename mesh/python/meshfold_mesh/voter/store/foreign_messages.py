@@ -1,8 +1,8 @@
-"""`ForeignMessages`: removes what no writer of a durable route was entitled to store.
+"""Removes messages that no writer of a durable route was authorised to store.
 
 Any member can store messages on any subject of the stream, because the server stores its own acknowledgement
-under a reply subject. A burst is removed with one call, also the part that was not read yet, if one pattern
-covers it and no durable route. Other messages are removed by number, many at once.
+under a reply subject. If one pattern covers a burst and no durable route, a single call removes the burst,
+including the part that has not been read yet. Other messages are removed by number, many at a time.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from meshfold_mesh.voter.store.stream import StoreStream
 
 __all__ = ("ForeignMessages", "patterns_of")
 
-#: Messages that are collected before they are removed, and calls that are under way at once.
+#: The messages that are collected before they are removed, and the maximum concurrent calls.
 AT_ONCE: Final = 64
-#: So many messages with subjects of one length are a burst.
+#: This many messages with subjects of the same length count as a burst.
 BURST_MIN: Final = 16
-#: Tokens of a valid subject, and how many of them stand before the address.
+#: The number of tokens in a valid subject, and how many of them precede the address.
 TOKENS: Final = 10
 PREFIX_TOKENS: Final = 4
 #: A token that may be part of a pattern. Members can also store wildcards,
@@ -99,7 +99,7 @@ class ForeignMessages:
         return len(self._waiting) >= AT_ONCE
 
     def add(self, seq: int, subject: str) -> None:
-        """Count a message as refused, and remember to remove it.
+        """Count a message as rejected, and remember to remove it.
 
         The subject is empty if it could not be read.
         """
@@ -109,7 +109,7 @@ class ForeignMessages:
     async def remove(self, routes: Collection[str]) -> None:
         """Remove the messages that wait.
 
-        No route may be declared meanwhile. Raises as `StoreStream` and `StoreCatalog.lead`.
+        No route may be declared meanwhile. Raises the same errors as `StoreStream` and `StoreCatalog.lead`.
         """
         by_length: defaultdict[int, list[_Tokens]] = defaultdict(list)
         for tokens in self._waiting.values():
@@ -129,7 +129,7 @@ class ForeignMessages:
         # In this order: a route that another leader declares has no message before `end`.
         end = (await self._stream.info(self._name)).state.last_seq + 1
         if await self._catalog.lead() != self._term:
-            raise NotLeader("another voter has led meanwhile")
+            raise NotLeader("another voter has led in the meantime")
         removed = await self._stream.purge(self._name, pattern, end)
         if removed:
             self._audit.record(

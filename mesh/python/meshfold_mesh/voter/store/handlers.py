@@ -1,4 +1,4 @@
-"""Answers the queries about durable routes. Any voter creates consumers; the leader does everything else."""
+"""Serves the queries about durable routes. Any voter creates consumers; the leader does everything else."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ SEARCH_MAX: Final = 32
 
 
 class StoreHandlers:
-    """The durable routes at one voter."""
+    """The durable routes on one voter."""
 
     def __init__(
         self,
@@ -176,15 +176,15 @@ class StoreHandlers:
         return [address for address, task in tasks.items() if task is not None and self._tasks.has_task(task)]
 
     def start(self, scope: Scope) -> None:
-        """Keep the stream from now on, whenever this voter leads."""
+        """From now on, manage the stream whenever this voter leads."""
 
         def on_failure(name: str, error: BaseException) -> None:
             scope.report(name, f"{name} has failed: {error_text(error)}; see the log, and restart this voter")
 
         scope.defer(self._monitor.leave)
         self._revocations.start(scope)
-        # These read what any writer has stored. If that ended the node, one entry could end all voters,
-        # at each start.
+        # These tasks read whatever any writer has stored. If their failure stopped the node, a single entry
+        # could crash every voter on every start.
         reading = scope.child("stream", on_failure=on_failure)
         reading.spawn("keeping durable routes", self._monitor.run())
         reading.spawn("checking stored entries", self._scrubber.run())
@@ -195,9 +195,9 @@ class StoreHandlers:
         self._revocations.notice()
 
     def _require(self, sender: Identity, action: Action, route: str) -> Address:
-        """Return the address of a route if the sender owns it, or may take the action.
+        """Return a route's address if the sender owns the route or may perform the action.
 
-        A link reads without keys.
+        A link node may read without keys.
         """
         address = Address.parse(route)
         book = self._trust.book
@@ -211,7 +211,7 @@ class StoreHandlers:
         return address
 
     async def declare(self, sender: Identity, query: DeclareRoute) -> DeclareResponse:
-        """Answer `durable_declare`. See `DurableLog.declare`."""
+        """Handle `durable_declare`. See `DurableLog.declare`."""
         address = self._require(sender, Action.OWN, query.route)
         text = address.text
         if address.placeholders:
@@ -261,7 +261,8 @@ class StoreHandlers:
             _check_fits(query, token, known)
         if query.token and (known is None or token.number > known.token):
             check_leadership(query.proof, self._trust.voters, sender.tag, token.election, token.number)
-        # The voters of its own site have judged the schemas of a mirror, and its vouchers describe them.
+        # The voters of a mirror's own site have already validated its schemas, and its vouchers describe
+        # them.
         earlier = () if known is None or is_mirror(query.route) else known.schemas
         schemas, outline = admit_schema(query, earlier)
         account = account_for(Address.parse(query.route).text, sender.name)
@@ -287,7 +288,7 @@ class StoreHandlers:
         )
 
     async def follow(self, sender: Identity, query: FollowRoutes) -> FollowResponse:
-        """Answer `durable_follow`: create a consumer for a node that owns the routes or may read them."""
+        """Handle `durable_follow`: create a consumer for a node that owns the routes or may read them."""
         addresses = {self._require(sender, Action.META_READ, route) for route in query.routes}
         head = self._catalog.head()
         name = await self._stream.find_promptly(None if head is None else head.stream)
@@ -306,7 +307,8 @@ class StoreHandlers:
                 await asyncio.sleep(0)
         since_ns = query.since_ns
         if since_ns is None:
-            # The newest entry that was counted. The subject's last message could be a foreign one.
+            # Use the newest entry that was counted, because the subject's last message could be a foreign
+            # one.
             since_ns = min(
                 states[address.text].newest.time_ns if address.text in states else 0 for address in addresses
             )
@@ -334,7 +336,7 @@ class StoreHandlers:
         )
 
     async def pull(self, sender: Identity, query: PullEntries) -> Empty:
-        """Answer `durable_pull`.
+        """Handle `durable_pull`.
 
         The name of a consumer has the tag of its reader, so a node reaches only its own.
         """
@@ -342,7 +344,7 @@ class StoreHandlers:
         return NOTHING
 
     async def chunk(self, sender: Identity, query: FetchChunk) -> ChunkWriter:
-        """Answer `durable_chunk` with the identity of the producer. The broker sends the chunk.
+        """Handle `durable_chunk` with the identity of the producer. The broker sends the chunk.
 
         :raises PayloadGone: if the producer has stored nothing of the route, or the grant has limits, which
             only the owner enforces
@@ -369,7 +371,7 @@ class StoreHandlers:
         return self._catalog.usage(address, "" if head is None else head.generation)
 
     async def state(self, sender: Identity, query: RouteStateQuery) -> RouteStateResponse:
-        """Answer `durable_state`: delivery guarantee, retention and usage of a route."""
+        """Handle `durable_state`: delivery guarantee, retention and usage of a route."""
         address = self._require(sender, Action.META_READ, query.route)
         await self._catalog.lead()
         state = self._stored.state(address.text)
@@ -379,14 +381,14 @@ class StoreHandlers:
         return RouteStateResponse(state)
 
     async def schema(self, sender: Identity, query: SchemaQuery) -> SchemaResponse:
-        """Answer `durable_schema`."""
+        """Handle `durable_schema`."""
         address = self._require(sender, Action.META_READ, query.route)
         await self._catalog.lead()
         record = self._catalog.route(address.text)
         return SchemaResponse(description_of(query.schema_id, () if record is None else record.schemas))
 
     async def routes(self, sender: Identity, query: ListRoutes) -> RoutePage:
-        """Answer `durable_routes`: the durable routes that the sender may read."""
+        """Handle `durable_routes`: the durable routes that the sender may read."""
         book = self._trust.book
         held = (capability for grant in book.grants_of(sender.tag) for capability in grant.capabilities)
         patterns = {capability.pattern for capability in held if capability.actions & Action.META_READ}
@@ -394,15 +396,16 @@ class StoreHandlers:
         return self._stored.page(query, patterns)
 
     async def generation(self, sender: Identity, query: GenerationQuery) -> Generation:
-        """Answer `durable_generation`."""
+        """Handle `durable_generation`."""
         self._require(sender, Action.META_READ, query.route)
         ledger = await self._monitor.ledger()
         return Generation(ledger.head.generation, ledger.quota(account_of(query.route, sender.name)))
 
     async def check(self, sender: Identity, query: CheckStream) -> CheckResponse:
-        """Answer `durable_check`.
+        """Handle `durable_check`.
 
-        A link names its last entries, because the ledger misses only what it has counted.
+        A link lists its last entries, because the ledger detects the loss only of entries that it has
+        counted.
         """
         lost = list[str]()
         if not sender.name.startswith(LINK_PREFIX):
@@ -419,7 +422,7 @@ class StoreHandlers:
         return CheckResponse(head.generation, lost, counted.seq, ledger.saved_seq)
 
     async def prove(self, sender: Identity, query: ProofQuery) -> Proof:
-        """Answer `durable_prove`: the writer of an entry, and the attestation that should name it."""
+        """Handle `durable_prove`: the writer of an entry, and the attestation that should name it."""
         address = self._require(sender, Action.META_READ, query.route)
         await self._catalog.lead()
         ledger = await self._monitor.ledger()
@@ -462,7 +465,7 @@ class StoreHandlers:
         return Proof("pending" if pending else "none")
 
     async def trim(self, sender: Identity, query: TrimRequest) -> TrimResponse:
-        """Answer `durable_trim`: an owner removes the entries of a state that it has replaced.
+        """Handle `durable_trim`: an owner removes the entries of a state that it has replaced.
 
         :raises WiringError: if the route holds events, which only its retention removes
         """
@@ -470,7 +473,7 @@ class StoreHandlers:
         async with self._monitor.checked(address) as ledger:
             if address in ledger.routes and not is_compacted(address, ledger.routes[address]):
                 raise WiringError(
-                    f"only its retention removes events of {query.route}",
+                    f"events of {query.route} are removed only by its retention",
                     fix="see `meshfold route retention`",
                     item=query.route,
                 )
@@ -485,7 +488,7 @@ class StoreHandlers:
             return TrimResponse(valid)
 
     async def purge(self, sender: Identity, query: PurgeRequest) -> PurgeResponse:
-        """Answer `durable_purge`: an administrator removes everything of a route, and frees its space.
+        """Handle `durable_purge`: an administrator removes everything of a route, and frees its space.
 
         :raises WiringError: if the route is not durable
         """
@@ -504,7 +507,7 @@ class StoreHandlers:
         return PurgeResponse(address.short, state.events, state.size_bytes)
 
     async def store(self, sender: Identity, query: Empty) -> StoreSummary:
-        """Answer `durable_store`: the stream's settings and size."""
+        """Handle `durable_store`: the stream's settings and size."""
         require_action(self._trust.book, sender, Action.META_READ, "see the store")
         name = await self._stream.find()
         head = self._catalog.head()

@@ -1,8 +1,7 @@
-"""`HeldEntries`: the last entries of writers that did not own their routes.
+"""Holds the most recent entries of writers that did not own their routes.
 
-They wait a moment before they count as foreign.
-
-Invariant: each entry is either released to its writer's next accepted entry, or becomes a foreign message.
+These entries wait briefly before they count as foreign. Each one is either accepted together with its
+writer's next valid entry, or becomes a foreign message.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ from meshfold_security.stored import DIGESTS_MAX
 
 __all__ = ("HeldEntries", "HeldEntry", "ResumePoint")
 
-#: If a writer owns its route again, its entries of this time before are signed, too. It may not have noticed
-#: the revocation, and would store them again behind later ones. So the entries of a former owner are removed
-#: only after this time.
+#: If a writer regains its route, its entries from this long before are signed too. It may not have noticed
+#: the revocation, and would otherwise store them again after later ones. A former owner's entries are
+#: therefore removed only after this time.
 REGRANTED_NS: Final = 2 * 10**9
 
 
 class ResumePoint(NamedTuple):
-    """Where another leader can continue to count. See `Head`."""
+    """Where another leader can resume counting. See `StreamHead`."""
 
     counted: StreamOffset
     after_ms: int
@@ -66,7 +65,7 @@ class HeldEntries:
     def just_before(self, key: tuple[Address, bytes], time_ns: int) -> list[HeldEntry]:
         """Return the entries of a writer that were stored within `REGRANTED_NS` before a time.
 
-        Give up older ones.
+        Older entries are discarded.
         """
         held = self._held.get(key, deque())
         while held and held[0].message.time_ns < time_ns - REGRANTED_NS:
@@ -74,11 +73,11 @@ class HeldEntries:
         return list(held)
 
     def release(self, key: tuple[Address, bytes]) -> None:
-        """Forget the entries of a writer, because they were accepted."""
+        """Stop holding a writer's entries, because they were accepted."""
         self._held.pop(key, None)
 
     def expire(self) -> None:
-        """Give up the entries whose time is over."""
+        """Discard the entries that have been held for too long."""
         for key, held in list(self._held.items()):
             while held and held[0].remove_at <= self._now_s():
                 self._evict_oldest(held)
@@ -86,7 +85,7 @@ class HeldEntries:
                 del self._held[key]
 
     def earliest(self) -> ResumePoint | None:
-        """The place before the first entry that is held. Call it after `expire`."""
+        """The position before the first held entry. Call it after `expire`."""
         places = (held[0].before for held in self._held.values())
         return min(places, key=lambda place: place.counted.seq, default=None)
 

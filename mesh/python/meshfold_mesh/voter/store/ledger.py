@@ -1,9 +1,7 @@
-"""`Ledger`: the leading voter's account of one generation of the stream.
+"""The leading voter's accounting for one generation of the stream.
 
-It counts, countersigns and removes messages.
-
-A message is counted only if its writer was entitled to store it, and had room for it.
-All others are foreign: they are removed, and push nothing out.
+The ledger counts, countersigns and removes messages. A message is counted only if its writer was authorised
+to store it and had quota for it. All other messages are foreign: they are removed, and never evict anything.
 """
 
 from __future__ import annotations
@@ -42,7 +40,7 @@ __all__ = ("Ledger",)
 
 #: Bytes that the server stores with each message, besides subject, headers and data.
 MESSAGE_BYTES: Final = 34
-#: Headers of a message with a label: that, its size, and the expected stream.
+#: The headers of a labelled message: the label, the size and the expected stream.
 HEADERS: Final = frozenset((LABEL_HEADER, "Nats-Msg-Size", "Nats-Expected-Stream"))
 #: Routes that are checked at once.
 AT_ONCE: Final = 64
@@ -55,7 +53,7 @@ MIRRORED_MAX: Final = 4096
 
 
 class Ledger:
-    """Valid while this voter leads in `term`, and the broker loses nothing."""
+    """The ledger of one term. It is valid while this voter leads in `term` and the broker loses nothing."""
 
     def __init__(
         self,
@@ -109,7 +107,7 @@ class Ledger:
         self._held = HeldEntries(self._foreign, asyncio.get_running_loop().time)
         #: the routes that this round of checks has not reached
         self._unchecked: list[str] = []
-        #: whether `settle` should not wait for its time
+        #: whether `settle` should run without waiting for its interval
         self.urgent = False
         #: whether the stream has entries that cannot be read
         self.damaged = False
@@ -155,9 +153,9 @@ class Ledger:
         return max((run for sender, (run, _) in labels.items() if sender.endswith(writer)), default=0)
 
     async def count(self, message: StreamMessage) -> None:
-        """Count the next message of the stream, of which only the headers are here.
+        """Count the next message of the stream, given only its headers.
 
-        Raises as `StoreStream`, and has not counted it then.
+        Raises the errors of `StoreStream`, in which case the message is not counted.
         """
         self._times.reach(message.seq - 1)
         if not await self._count(message):
@@ -189,7 +187,7 @@ class Ledger:
         if address not in self.routes:
             return False  # It was purged meanwhile.
         if was_accepted and owned:
-            # It may be confirmed, so it stays beyond any quota.
+            # It may already be confirmed, so it is retained regardless of any quota.
             return self._accept(key, kind, message, label)
         if was_accepted:
             # It gets no new attestation, because only the broker says that it is the same message.
@@ -205,14 +203,14 @@ class Ledger:
         return message.seq <= self.usage(address).last_seq or self.quotas.admit(node, _size_of(message))
 
     def _label(self, message: StreamMessage, address: str) -> EntryLabel | None:
-        """Return the label of a message, or None if no writer of the route has made one for it."""
+        """Return a message's label, or None if no writer of the route created one for it."""
         record = self.routes.get(address)
         headers = message.headers
         size = headers.get("Nats-Msg-Size", "")
         if record is None or not (size.isdecimal() and len(size) < 10):
             return None
-        # The server appends the size. After an unfinished line it is part of another header,
-        # and `size` is the writer's word.
+        # The server appends the size header. After an unterminated line it becomes part of another header,
+        # and `size` is then whatever the writer claims.
         stream = self.head.stream
         if not headers.keys() <= HEADERS or headers.get("Nats-Expected-Stream", stream) != stream:
             return None
@@ -244,7 +242,7 @@ class Ledger:
     ) -> bool:
         """Count a message of an owner.
 
-        An entry gets an attestation, and so do those that were refused just before it.
+        An entry gets an attestation, and so do those that were rejected just before it.
         """
         address = key[0].text
         if kind != "s":
@@ -263,9 +261,7 @@ class Ledger:
         return True
 
     async def settle(self) -> None:
-        """Remove foreign messages and what exceeds a size or count,
-        then store the attestations that are due.
-        """
+        """Remove foreign messages and those over a size or count limit, and store due attestations."""
         self.urgent = False
         self._held.expire()
         await self._foreign.remove(self.routes)
@@ -286,7 +282,7 @@ class Ledger:
         await self._usages.trim(address, before_seq, mark)
 
     async def remove(self, address: str) -> None:
-        """Forget a route whose messages were removed."""
+        """Remove a route whose messages were deleted."""
         await self._catalog.remove(address)
         del self.routes[address]
         self._usages.forget(address)
@@ -313,8 +309,9 @@ class Ledger:
         return address not in self.routes or seq >= self.usage(address).floor_seq
 
     async def is_intact(self, address: str | None) -> bool:
-        """Whether the stream has the last message that was counted, and the entries of a route;
-        with None, of the next routes in turn.
+        """Return whether the stream has the last counted message and a route's entries.
+
+        With None, the next routes in the rotation are checked.
         """
         name = self.head.stream
         counted = self.counted

@@ -1,6 +1,4 @@
-"""Answers the queries about the limits of the store:
-the quotas of nodes, and the retention that an operator sets.
-"""
+"""Serves the queries about the store's limits: node quotas, and the retention that an operator sets."""
 
 from __future__ import annotations
 
@@ -38,13 +36,13 @@ from meshfold_security import GrantStore, Identity
 
 __all__ = ("LimitHandlers",)
 
-#: Nodes with a fixed quota, and other nodes in one answer.
+#: Nodes with a fixed quota, and other nodes in one response.
 FIXED_MAX: Final = 256
 LISTED_MAX: Final = 1024
 
 
 class LimitHandlers:
-    """The limits of the store, at the voter that leads.
+    """The limits of the store, on the leading voter.
 
     :param require: returns the address of a route if a node owns it, or may take an action
     """
@@ -69,7 +67,7 @@ class LimitHandlers:
         handlers.serve(DURABLE_RETENTION, self.set_retention)
 
     async def quota(self, sender: Identity, query: GenerationQuery) -> Quota:
-        """Answer `durable_quota`, for a writer whose credit is used up."""
+        """Handle `durable_quota`, for a writer whose credit is used up."""
         self._require(sender, Action.OWN, query.route)
         ledger = await self._monitor.ledger()
         if not ledger.quotas.measured_bytes:
@@ -77,7 +75,7 @@ class LimitHandlers:
         return ledger.quota(account_of(query.route, sender.name))
 
     async def usage(self, sender: Identity, query: Empty) -> StoreUsage:
-        """Answer `durable_usage`: the nodes that use most, and all with a fixed quota."""
+        """Handle `durable_usage`: the nodes that use most, and all with a fixed quota."""
         require_admin(self._book, sender, "see who uses the store")
         ledger = await self._monitor.ledger()
         await self._gauge.measure_if_due(ledger)
@@ -87,7 +85,7 @@ class LimitHandlers:
         return StoreUsage(quotas.pool_bytes, quotas.used.total(), nodes)
 
     async def set_quota(self, sender: Identity, query: SetQuota) -> NodeUsage:
-        """Answer `durable_set_quota`. It removes no events.
+        """Handle `durable_set_quota`. This removes no events.
 
         :raises TooLarge: if the fixed quotas would not fit into the store, or be too many
         """
@@ -111,7 +109,7 @@ class LimitHandlers:
             return _usage_of(quotas, query.node)
 
     async def set_retention(self, sender: Identity, query: SetRetention) -> Retention:
-        """Answer `durable_retention`: an administrator pins the retention of a route, or unpins it.
+        """Handle `durable_retention`: an administrator pins the retention of a route, or unpins it.
 
         :raises WiringError: if the route is not durable, or holds a state
         """
@@ -143,7 +141,7 @@ def _check_retention_is_settable(address: Address, catalog: StoreCatalog) -> Non
         raise WiringError(f"{address.short} is not a durable route", item=address.short)
     if is_compacted(address.text, record):
         raise WiringError(
-            f"{address.short} holds a state, of which a shorter retention would remove parts",
+            f"{address.short} holds state, and a shorter retention would remove parts of it",
             fix="its writer removes what is not needed; `meshfold route purge` removes all of it",
             item=address.short,
         )

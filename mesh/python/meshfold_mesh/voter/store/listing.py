@@ -1,6 +1,4 @@
-"""`StoredRoutes`: what a voter knows of each durable route,
-and of all that a route with placeholders matches.
-"""
+"""Lists a voter's records of durable routes, and aggregates the matches of a route with placeholders."""
 
 from __future__ import annotations
 
@@ -37,7 +35,7 @@ def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
 
 
 class StoredRoutes:
-    """Reads this voter's records, which may be behind unless it leads.
+    """Reads this voter's records, which may be stale unless the voter leads.
 
     :param usage: returns what the route with an address has in the stream
     """
@@ -68,7 +66,7 @@ class StoredRoutes:
         )
 
     def _addresses(self, pattern: str) -> list[str]:
-        """Return, in order, the addresses that begin as a pattern does."""
+        """Return the sorted addresses that share a pattern's literal prefix."""
         return sorted(self._catalog.addresses(pattern.removesuffix(">").partition("*")[0]))
 
     def _state_of_single(self, address: str) -> RouteState | None:

@@ -1,7 +1,7 @@
-"""`OwnershipHistory`: whether the writer of a message owned its route when the message was stored.
+"""Determines whether a message's writer owned its route when the message was stored.
 
-A label proves only who wrote it. Tickets do not end,
-and a server may accept a login long after its grants have ended.
+A label proves only who wrote the message. Tickets never expire, and a server may accept a login long after
+its grants have expired.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from meshfold_security.incarnations import IncarnationRegistry
 
 __all__ = ("OwnershipHistory",)
 
-#: Former owners whose ends are remembered.
+#: The maximum former owners whose expiry is cached.
 ENDS_MAX: Final = 4096
 
 
 class OwnershipHistory:
-    """The owners of durable routes, for the leader of one term. Times are in ms since 1970."""
+    """The owners of durable routes, for the leader of one term. Times are Unix times in milliseconds."""
 
     def __init__(
         self,
@@ -45,16 +45,17 @@ class OwnershipHistory:
         self._starts = starts
         self._catalog = catalog
         self._revocations = revocations
-        #: by route and writer: the writer's standing in the grant book, and the end that was computed for it
+        #: by route and writer: the writer's standing in the grant store, and the expiry that was computed for
+        #: it
         self._ends: dict[tuple[Address, bytes], tuple[object, int]] = {}
-        # A voter that was away may lead before it has been sent the newest policy.
+        # A voter that was offline may lead before it has been sent the newest policy.
         policy = catalog.policy()
         if policy is not None and policy.epoch > book.policy.epoch:
             book.set_policy(policy)
         revocations.notice()
 
     def is_rejected_copy(self, label: EntryLabel) -> bool:
-        """Whether a message is from a copy of its writer that an operator has refused."""
+        """Whether a message is from a copy of its writer that an operator has rejected."""
         return self._starts.is_refused(label.writer, label.incarnation)
 
     def owned(self, address: Address, tag: bytes, at_ms: int) -> bool:
@@ -71,7 +72,7 @@ class OwnershipHistory:
         return at_ms <= known[1] or book.decide(tag, Action.OWN, address).allowed
 
     def _end_ms(self, address: Address, tag: bytes) -> int:
-        """Return when the writer's last grant for the route ends or ended; 0 if it has none."""
+        """Return when the writer's last grant for the route expires or expired; 0 if it has none."""
         writer = self._catalog.writer(address.text, tag)
         if writer is None:
             return 0

@@ -1,14 +1,14 @@
-"""`Quotas`: how many bytes of the store each node may use. Nodes are known by their names.
+"""Store quotas: how many bytes each node may use. Nodes are identified by name.
 
-A node is *charged* for what it has in the stream. Its *quota* is half of the space that the others leave, or
-the `store` of its role. A node without a role has a small share. An operator can *fix* a quota instead, which
-is then kept free for its node.
+A node is *charged* for what it has in the stream. Its *quota* is half of the space that the other nodes leave
+free, or the `store` of its role. A node without a role has a small share. An operator can *fix* a quota
+instead, which reserves that space for the node.
 
-The broker takes an entry before any voter sees it. So a writer stops by itself at its quota, and stores at
-most its *credit* beyond what the voters have counted. A node that goes on uses up its *overdraft*, and then
-its messages are removed.
+The broker accepts an entry before any voter sees it. A writer therefore stops by itself at its quota, and
+stores at most its *credit* beyond what the voters have counted. A node that keeps writing uses up its
+*overdraft*, after which its messages are removed.
 
-Invariant: the overdraft is larger than the credit, so nothing is removed of a node that follows the rules.
+Invariant: the overdraft is larger than the credit, so a node that follows the protocol never loses messages.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from meshfold_mesh.protocol.store import CREDIT_BYTES
 
 __all__ = ("Quotas", "fair_share")
 
-#: The credit is this part of the capacity.
+#: The credit is this fraction of the capacity.
 CREDIT_PARTS: Final = 32
 #: The capacity that is assumed until it is measured.
 UNMEASURED_BYTES: Final = CREDIT_PARTS * CREDIT_BYTES
@@ -30,7 +30,7 @@ UNMEASURED_BYTES: Final = CREDIT_PARTS * CREDIT_BYTES
 def fair_share(pool: int, used_by_others: int) -> int:
     """Return how much of a pool one node may use.
 
-    It leaves as much free as it takes, so there is some for the next one.
+    A node leaves as much free as it uses, so there is always space for the next node.
     """
     return max(0, pool - used_by_others) // 2
 
@@ -79,7 +79,7 @@ class Quotas:
         self._used_bytes += size_bytes
 
     def refund(self, sizes: Mapping[str, int]) -> None:
-        """Give nodes the bytes of removed messages back."""
+        """Refund the bytes of removed messages to their nodes."""
         for node, size_bytes in sizes.items():
             self.charge(node, -size_bytes)
             if not self.used[node]:
@@ -100,9 +100,9 @@ class Quotas:
         )
 
     def admit(self, node: str, size_bytes: int) -> bool:
-        """Whether a node's next message may stay.
+        """Return whether a node's next message is accepted.
 
-        Beyond its quota, the message is taken from its overdraft.
+        Beyond the node's quota, the message is charged to its overdraft.
         """
         if self.used[node] + size_bytes <= self.limit_bytes(node):
             del self._overdrawn[node]

@@ -1,12 +1,11 @@
-"""`RecordQuotas`: how much of the voters' memory each member can fill with the records of its routes,
-writers, readers and tasks.
+"""Limits the voters' memory that each member can fill with records.
 
-Each record is charged to an *account*: a member together with its replicas, or `@SITE` for the routes of
-another site. An account may use half of what the others leave: of the bytes, of the routes and of the
-readers. A member without a role gets at most `NO_ROLE_BYTES`.
+The records are those of its routes, writers, readers and tasks. Each is charged to an *account*: a member
+together with its replicas, or `@SITE` for the routes of another site. An account may use half of the bytes,
+routes and readers that the other accounts leave free. A member without a role gets at most `NO_ROLE_BYTES`.
 
-The charges follow from the records alone, so they are the same after a restart and at the next leader.
-An account at its quota can still declare and update what it has.
+The charges are derived from the records alone, so they are the same after a restart and on the next leader.
+An account at its quota can still redeclare and update what it already has.
 """
 
 from __future__ import annotations
@@ -31,8 +30,8 @@ from meshfold_security import Identity
 
 __all__ = ("RecordQuotas", "account_for")
 
-#: What all accounts together can have. With its copies and caches, a record takes up to seven times its size
-#: in the leader's memory.
+#: The total for all accounts. With its copies and caches, a record takes up to seven times its size in the
+#: leader's memory.
 POOL_BYTES: Final = 128 * 1024 * 1024
 READERS_MAX: Final = 32_768
 NO_ROLE_BYTES: Final = 6 * 1024 * 1024
@@ -41,7 +40,8 @@ NO_ROLE_BYTES: Final = 6 * 1024 * 1024
 ROUTE_BYTES: Final = 512
 READER_BYTES: Final = 512
 INPUT_BYTES: Final = 128
-#: Up to this size the record of a writer is always replaced, because renewed grants must not stop it.
+#: A writer's record is always replaced up to this size, because renewing its grants must not block the
+#: writer.
 WRITER_BYTES: Final = 4096
 
 
@@ -98,7 +98,7 @@ class RecordQuotas:
 
     @contextlib.contextmanager
     def reserved(self, *records: tuple[str, object]) -> Generator[None]:
-        """Reserve space for records until they are written: for all of them, or for none.
+        """Reserve space for records until they are written, for all of them or for none.
 
         :param records: each with its key below `PREFIX`
         :raises TooLarge: if an account would exceed its quota

@@ -1,8 +1,8 @@
-"""`RevocationTimes`: when grants and keys were revoked.
+"""Records when grants and keys were revoked.
 
-The policy does not say so. But a voter that reads the stream later has to tell what a writer stored before
-its revocation from what it stored afterwards. So the leader saves the time in the control log. A leader that
-ends before that leaves it to the next one.
+The policy does not contain these times, but a voter that reads the stream later must distinguish what a
+writer stored before its revocation from what it stored afterwards. The leader therefore saves the time in the
+control log. If it stops before doing so, the next leader saves it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ __all__ = ("RevocationTimes",)
 
 
 class RevocationTimes:
-    """The times at one voter, in ms since 1970. Nothing is saved in a mesh without durable routes."""
+    """The revocation times on one voter, as Unix times in milliseconds.
+
+    Nothing is saved in a mesh without durable routes.
+    """
 
     def __init__(self, clock: HybridClock, book: GrantStore, catalog: StoreCatalog) -> None:
         self._clock = clock
@@ -52,7 +55,7 @@ class RevocationTimes:
     async def save(self) -> None:
         """If this voter leads, save the new times, and remove those that are not needed any more.
 
-        Raises as `ControlLog.put`.
+        Raises the same errors as `ControlLog.put`.
         """
         head = self._catalog.head()
         if head is None or self._catalog.leading_term() is None:
@@ -61,8 +64,8 @@ class RevocationTimes:
         seen_ms = self._seen_ms
         for item in sorted(seen_ms.keys() - saved):
             await self._catalog.put_revoked_ms(item, seen_ms[item])
-        # The policy drops a revocation `ENDED_MS` after its grant has expired.
-        # All that is left to count is younger than that.
+        # The policy drops a revocation `ENDED_MS` after its grant has expired. Everything that remains to be
+        # counted is newer than that.
         if self._clock.now_ms() - head.after_ms < ENDED_MS // 2:
             for item in sorted(saved - self._book.policy.revoked):
                 await self._catalog.remove_revoked_ms(item)

@@ -1,7 +1,8 @@
-"""`RouteUsages`: what each route has in the stream, and the removal of what exceeds its retention.
+"""Tracks each route's usage of the stream, and removes what exceeds its retention.
 
-Invariant: the stream has at least what the saved usages say. So a usage is saved before its messages are
-removed, and a stream that has less has lost data. The quotas are charged with the sum of all usages.
+Invariant: the stream contains at least what the saved usages say. A usage is therefore saved before its
+messages are removed, and a stream that contains less has lost data. The quotas are charged with the sum of
+all usages.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class RouteUsages:
         self._usages: dict[str, RouteUsage] = {}
         #: the routes whose usages have changed since they were saved
         self.unsaved: set[str] = set()
-        #: an earlier leader may have ended between saving and purging
+        #: an earlier leader may have stopped between saving and purging
         self._unpurged = set(routes)
         self._names: dict[bytes, str] = {}
         self.quotas = Quotas(
@@ -68,9 +69,9 @@ class RouteUsages:
         return self._usages[address]
 
     def name_of(self, address: str, tag: bytes) -> str:
-        """The name of a writer of a route, under which it is charged.
+        """Return the name under which a route's writer is charged.
 
-        For a replica, that of its member; for a link, that of the site.
+        For a replica this is its member's name, and for a link it is the site's name.
         """
         if is_mirror(address):
             return account_of(address, "")
@@ -125,7 +126,7 @@ class RouteUsages:
             self.unsaved.difference_update(some)
 
     def forget(self, address: str) -> None:
-        """Forget a route whose messages were removed."""
+        """Remove a route whose messages were deleted."""
         if (usage := self._usages.pop(address, None)) is not None:
             self.quotas.refund(usage.charges)
         self.unsaved.discard(address)

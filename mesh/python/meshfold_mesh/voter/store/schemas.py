@@ -1,4 +1,4 @@
-"""The schemas that a durable route has had: which one may follow, and their descriptions for readers."""
+"""The schema history of a durable route: which schema may follow, and the descriptions for readers."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from meshfold_mesh.protocol.store import DeclareRoute
 
 __all__ = ("admit_schema", "description_of")
 
-#: The descriptions of one route, and their bytes.
-#: Beyond these the oldest are forgotten, and readers have to accept those.
+#: The maximum descriptions per route, and their total size. Beyond that the oldest are evicted, and readers
+#: must accept those schemas explicitly.
 ROUTE_SCHEMAS_MAX: Final = 128
 ROUTE_BYTES_MAX: Final = 32 * 1024
 #: A larger description is listed by its outline.
@@ -29,8 +29,8 @@ KIND_CHARACTERS_MAX: Final = 64
 def admit_schema(query: DeclareRoute, earlier: tuple[bytes, ...]) -> tuple[tuple[bytes, ...], bytes]:
     """Return `RouteRecord.schemas` and `RouteRecord.outline` with the schema of a producer.
 
-    :raises SchemaMismatch: if it is no descriptor,
-        or is not compatible with an earlier one of the same version
+    :raises SchemaMismatch: if it is not a descriptor, or is not compatible with an earlier one of the same
+        version
     """
     description = query.description
     descriptor = _parse(description)
@@ -50,7 +50,7 @@ def admit_schema(query: DeclareRoute, earlier: tuple[bytes, ...]) -> tuple[tuple
 
 def _parse(description: bytes) -> dict[str, Any]:
     descriptor = parse_description(description)
-    # Other members get it in answers, so it must not have what their JSON cannot represent.
+    # Other members receive it in responses, so it must contain nothing that JSON cannot represent.
     try:
         is_valid = canonical(msgspec.json.decode(description)) == description
     except ValueError:

@@ -1,7 +1,7 @@
-"""`Scrubber`: finds entries that the server counts, but can no longer read.
+"""Finds entries that the server still counts but can no longer read.
 
-A server skips a message with a wrong checksum, and tells nobody. So the leading voter reads the headers of a
-route again: when a reader has found a gap, and else a few times a day.
+A server silently skips a message with a wrong checksum. The leading voter therefore rereads the headers of a
+route when a reader has found a gap, and otherwise a few times a day.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ __all__ = ("Scrubber",)
 #: Seconds between two passes over all routes, and at least between any two passes.
 EVERY_S: Final = 6 * 3600.0
 PAUSE_S: Final = 60.0
-#: So many headers are read between two pauses of so many seconds.
+#: The scrubber pauses after this many headers, for this many seconds.
 TURN_MESSAGES: Final = 64
 TURN_S: Final = 0.02
-#: Heartbeats without a message after which no more will come. A replica may be a little behind.
+#: The number of heartbeats without a message after which no more are expected. A replica may lag slightly.
 IDLE_BEATS: Final = 2
 
 

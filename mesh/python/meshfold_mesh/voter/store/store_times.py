@@ -1,7 +1,8 @@
-"""`StoreTimes`: when a message was stored, by the clock of the voters.
+"""Determines when a message was stored, on the voters' clocks.
 
-The broker dates each message, but its clock may be wrong, and it may lie. So the leader notes from time to
-time where the stream ends. What comes behind that place was stored later, whatever date it has.
+The broker timestamps each message, but its clock may be wrong, and it is not trusted. The leader therefore
+records the end of the stream from time to time. A message after that position was stored later, regardless of
+its timestamp.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ class _End(NamedTuple):
 
 
 class StoreTimes:
-    """Dates the messages of the stream while they are counted. Times are in ms since 1970."""
+    """Dates the messages of the stream while they are counted. Times are Unix times in milliseconds."""
 
     def __init__(self, after_ms: int) -> None:
         #: all messages that are not counted yet were stored after this time
@@ -29,7 +30,7 @@ class StoreTimes:
         self._broker_ahead_ms = 0
 
     def observe(self, info: StreamInfo, asked_ms: int, answered_ms: int) -> None:
-        """Take the state that the broker had between two times."""
+        """Record the stream's state, which the broker reported between two times."""
         self._broker_ahead_ms = max(0, info.now_ns // 10**6 - answered_ms)
         if self._end is None:
             self._end = _End(info.state.last_seq, asked_ms)
@@ -41,7 +42,5 @@ class StoreTimes:
             self._end = None
 
     def stored_ms(self, broker_ns: int) -> int:
-        """Return the earliest time at which the next message can have been stored,
-        given the broker's date.
-        """
+        """Return the earliest possible storage time of the next message, given its broker time."""
         return max(self.after_ms, broker_ns // 10**6 - self._broker_ahead_ms)

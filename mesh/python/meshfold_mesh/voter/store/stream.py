@@ -1,12 +1,12 @@
-"""`StoreStream`: the calls of JetStream's API. Only voters may make them.
+"""The JetStream API calls for the mesh's stream. Only voters may make them.
 
-A cluster that has lost a server is degraded: its API may have no leader while the stream has one, and for
-minutes it assigns new consumers to the dead server. Consumers are then created as `direct` ones, for which
-the leader of the stream is enough.
+A cluster that has lost a server is degraded: its API may have no leader although the stream has one, and for
+minutes it assigns new consumers to the dead server. Consumers are then created as `direct` consumers, which
+need only the stream's leader.
 
-Members can store any number of subjects of any length, also beside those of a route. So no call asks for the
-subjects that match a wildcard, and a consumer has either exact subjects or a window. A server drops a client
-to which it has too much to send.
+Members can store any number of subjects of any length, including next to a route's subjects. No call
+therefore requests the subjects that match a wildcard, and a consumer has either exact subjects or a flow
+control window. A server disconnects a client to which it has too much to send.
 """
 
 from __future__ import annotations
@@ -47,18 +47,19 @@ UNUSED_S: Final = 5
 UNACKNOWLEDGED_S: Final = 30
 #: Copies of the stream on a cluster.
 REPLICAS: Final = 3
-#: A replica that was silent for so long is away.
+#: A replica that has been silent for this long counts as offline.
 OFFLINE_NS: Final = 5 * 10**9
 #: Consumers of the stream. Without a number, the server allows 1,000.
 STREAM_CONSUMERS_MAX: Final = 32_768
-#: A cluster that does not answer a call for a reader within the first time counts as degraded for the
-#: second, in seconds.
+#: If a cluster does not respond to a reader's call within the first time, it counts as degraded for the
+#: second. Both are in seconds.
 PROMPT_S: Final = 0.3
 DEGRADED_S: Final = 180.0
-#: Seconds after which such a call to a degraded cluster is sent again. It drops calls during an election.
+#: The seconds after which such a call to a degraded cluster is retried, because the cluster drops calls
+#: during an election.
 RESEND_S: Final = 0.15
-#: If the place of a reader cannot be looked up, it begins so much earlier.
-#: The servers' clocks must agree that well.
+#: If a reader's offset cannot be looked up, it starts this much earlier. The servers' clocks must agree
+#: within this margin.
 SLACK_NS: Final = 10 * 10**9
 
 
@@ -106,7 +107,7 @@ class _Replica(msgspec.Struct):
     name: str = ""
     offline: bool = False
     current: bool = False
-    #: since the leader has heard it
+    #: the time since the leader last heard from it
     active_ns: int = msgspec.field(default=0, name="active")
 
     @property
@@ -153,7 +154,7 @@ class _Filter(msgspec.Struct):
 
 
 class _ApiResponse(msgspec.Struct):
-    """The fields that are used of all other answers."""
+    """The fields that are used of all other responses."""
 
     streams: list[str] | None = None
     consumers: list[str] | None = None
@@ -165,10 +166,10 @@ class _ApiResponse(msgspec.Struct):
 
 
 class StoreStream:
-    """The one stream of a mesh. All calls raise as `JetStream.request`.
+    """The mesh's single stream. All calls raise the same errors as `JetStream.request`.
 
-    A new stream has a new name, and writers name the stream that they expect.
-    So none of them continues in an empty one unawares.
+    A new stream gets a new name, and writers name the stream that they expect, so no writer continues in an
+    empty stream without noticing.
     """
 
     def __init__(self, me: ThisNode, connection: BrokerConnection) -> None:
@@ -217,14 +218,15 @@ class StoreStream:
             raise _malformed(str(error) or "the cluster is slow") from None
 
     async def find_promptly(self, known: str | None) -> str | None:
-        """As `find`, for a reader. A degraded cluster is not asked if the name is known."""
+        """Like `find`, for a reader. A degraded cluster is not queried if the name is known."""
         if known is None:
             return await self.find()
         return known if self._degraded else await self._promptly(self.find)
 
     async def start_after(self, name: str, after: StreamOffset, since_ns: int) -> tuple[int, int]:
-        """Return `seq` and `since_ns` for a consumer that continues after a message,
-        or from a time if that one is gone.
+        """Return `seq` and `since_ns` for a consumer that continues after a message.
+
+        If that message is gone, the consumer starts from a time instead.
         """
         try:
             last = await self._promptly(lambda: self.message(name, seq=after.seq)) if after.seq else None
@@ -257,7 +259,7 @@ class StoreStream:
         except StoreUnavailable as error:
             if error.fields.get("err_code") != TOO_MANY_CONSUMERS:
                 raise
-            # The account has a lower limit, which then holds.
+            # The account has a lower limit, which then applies.
             await self._call(f"STREAM.CREATE.{name}", _ApiResponse, **config)
         return name
 
@@ -266,9 +268,9 @@ class StoreStream:
         return f"PROBE_{self._me.context.cluster.hex().upper()}"
 
     async def create_probe(self, size_bytes: int, replicas: int) -> None:
-        """Create an empty stream that reserves so much.
+        """Create an empty stream that reserves `size_bytes`.
 
-        The server refuses more than it has, with `because` `full`.
+        If the server has less, it rejects the call, and the error's `because` is `full`.
         """
         await self._call(
             f"STREAM.CREATE.{self._probe}",
@@ -310,8 +312,9 @@ class StoreStream:
         return info
 
     async def message(self, name: str, **which: int | str) -> StoredMessage | None:
-        """Return a message by `seq`, the `next_by_subj` from there, or the `last_by_subj`,
-        or None if there is none.
+        """Return the message selected by `seq`, `next_by_subj` or `last_by_subj`, or None.
+
+        `next_by_subj` searches from `seq`.
         """
         return (await self._about_message(f"STREAM.MSG.GET.{name}", **which)).message
 
@@ -334,7 +337,7 @@ class StoreStream:
 
     async def purge(self, name: str, pattern: str, before_seq: int) -> int:
         """Remove the messages before a number whose subjects match a pattern. Return how many there were."""
-        # The server reads 0, and some versions 1, as everything.
+        # The server treats 0, and in some versions 1, as "purge everything".
         if before_seq <= 1:
             return 0
         return (await self._call(f"STREAM.PURGE.{name}", _ApiResponse, filter=pattern, seq=before_seq)).purged
@@ -416,7 +419,7 @@ class StoreStream:
         await publish(f"$JS.API.CONSUMER.MSG.NEXT.{query.stream}.{consumer}", body, reply=inbox)
 
     async def discard_pull_consumer(self, name: str, reader: bytes, inbox: str) -> None:
-        """Remove the pull consumer of a node's query, without waiting for the answer.
+        """Remove the pull consumer of a node's query, without waiting for the response.
 
         Otherwise it expires.
         """

@@ -1,5 +1,4 @@
-"""`StreamMonitor`: while this voter leads, it reads the headers of all new messages into a ledger,
-and checks the stream.
+"""While this voter leads, reads the headers of all new messages into a ledger, and checks the stream.
 
 If the broker has lost data, a new generation begins: the stream is counted again, and the writers refill it.
 """
@@ -34,7 +33,7 @@ __all__ = ("StreamMonitor",)
 #: Seconds between two rounds of attestations, and between two checks of the stream.
 SETTLE_S: Final = 1.0
 CHECK_S: Final = 5.0
-#: Messages after which other tasks get a turn.
+#: The number of messages after which the task yields to the event loop.
 TURN_MESSAGES: Final = 64
 #: Seconds for which messages are collected. Waking up for each one costs more than counting it.
 COLLECT_S: Final = 0.01
@@ -44,7 +43,7 @@ _log = get_logger("meshfold.mesh")
 
 
 class StreamMonitor:
-    """Keeps the stream of a mesh. It sends nothing until a route is durable."""
+    """Manages the stream of a mesh. It sends nothing until a route is durable."""
 
     def __init__(
         self,
@@ -79,14 +78,14 @@ class StreamMonitor:
         return ledger if ledger is not None and ledger.term == self._catalog.leading_term() else None
 
     async def ledger(self) -> Ledger:
-        """Return the ledger, to read it. Raises as `checked`."""
+        """Return the ledger, to read it. Raises the same errors as `checked`."""
         if (ledger := self.current) is not None:
             return ledger
         async with self.checked(None) as opened:
             return opened
 
     async def check(self) -> None:
-        """Check the stream now. Those who ask meanwhile share that check. Raises as `checked`."""
+        """Check the stream now. Concurrent callers share one check. Raises the same errors as `checked`."""
         shares = self._checking.locked()
         async with self._checking:
             if not shares:
@@ -95,9 +94,9 @@ class StreamMonitor:
 
     @contextlib.asynccontextmanager
     async def checked(self, address: str | None) -> AsyncGenerator[Ledger]:
-        """Lock the ledger, after checking the stream for one route, or with None for those whose turn it is.
+        """Check the stream, and then lock the ledger. A missing stream is created.
 
-        A missing stream is created.
+        The check covers one route, or with None the next routes in the rotation.
 
         :raises NotLeader, NoQuorum: if this voter does not lead
         :raises MeshfoldError: as `JetStream.request`
@@ -148,7 +147,7 @@ class StreamMonitor:
         return head
 
     async def run(self) -> None:
-        """Keep the stream whenever this voter leads, until cancelled."""
+        """Manage the stream whenever this voter leads, until cancelled."""
         problems = self._diagnostics.problems
         while True:
             try:
@@ -216,7 +215,7 @@ class StreamMonitor:
                 if self.current is not ledger:
                     return
                 if check:
-                    # The earlier of two clocks, so that one wrong clock removes nothing.
+                    # Use the earlier of the two clocks, so that one wrong clock cannot cause deletions.
                     broker_ns = (await self._stream.info(ledger.head.stream)).now_ns
                     await ledger.expire(set(ledger.routes), min(broker_ns, self._me.clock.now_ms() * 10**6))
                 await ledger.settle()
@@ -225,7 +224,7 @@ class StreamMonitor:
                     await ledger.save()
             self._diagnostics.problems.clear(PROBLEM)
         except MeshfoldError as error:
-            # Counting goes on: in a full store it finds what can be removed.
+            # Keep counting, because in a full store that finds what can be removed.
             self._report(error)
 
     async def leave(self) -> None:

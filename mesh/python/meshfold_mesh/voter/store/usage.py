@@ -1,7 +1,7 @@
-"""`RouteUsage`: what a route has in the stream, and which part of it is beyond its retention.
+"""A route's usage of the stream, and which part of it exceeds its retention.
 
-Messages are counted in spans, each about a 32nd of a limit.
-Whole spans are removed, so the record stays small.
+Messages are counted in spans of about 1/32 of a limit each. Only whole spans are removed, which keeps the
+record small.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class _Span(msgspec.Struct, array_like=True):
     events: int = 0
     size_bytes: int = 0
     closed: bool = False
-    #: it was counted under a larger size limit, so it may be most of the present one
+    #: whether it was counted under a larger size limit, so that it may fill most of the current one
     coarse: bool = False
 
 
@@ -68,11 +68,14 @@ class RouteUsage(msgspec.Struct):
 
     @property
     def limited_bytes(self) -> int:
-        """What counts against the size limit. A coarse span stays until the later ones fill that."""
+        """The bytes that count against the size limit.
+
+        A coarse span is retained until later spans fill it.
+        """
         return self.size_bytes - (self.spans[0].size_bytes if self.spans and self.spans[0].coarse else 0)
 
     def mark_coarse(self) -> None:
-        """Call it before the size limit is lowered."""
+        """Mark the current spans as coarse. Call this before lowering the size limit."""
         for span in self.spans:
             span.closed = True
             span.coarse = True
@@ -126,7 +129,8 @@ class RouteUsage(msgspec.Struct):
         while self.spans and self.spans[0].last_seq < before_seq:
             self._drop_oldest()
         if self.spans and before_seq > self.floor_seq:
-            # An unknown part of this span goes. Its size counts until the next trim removes the rest.
+            # An unknown part of this span is removed. Its full size counts until the next trim removes the
+            # rest.
             self.spans[0].entries = 0
             self.spans[-1].closed = True
         self.floor_seq = max(self.floor_seq, before_seq)

@@ -69,7 +69,7 @@ export function RouteView({ mesh, subject }) {
         <${Table} columns=${READERS} rows=${route.readings} empty="No node reports events of this route." />
         ${mesh.nodes.flatMap(({ name, outboxes }) => outboxes
           .filter((row) => row.route === subject)
-          .map((row) => note(`${count(row.batches)} batches still wait in the outbox of ${name}.`)))}
+          .map((row) => note(`${count(row.batches)} batches are still waiting in the outbox of ${name}.`)))}
       <//>
       ${route.owners.slice(0, 2).map((owner) => html`<${Credit} key=${owner} owner=${owner} route=${subject} />`)}
     </div>
