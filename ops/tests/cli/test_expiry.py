@@ -62,4 +62,4 @@ def test_a_tls_certificate_causes_a_warning_in_the_last_sixth_of_its_time(tmp_pa
     assert file.ends_ms - file.begins_ms == 2 * DAY_MS
     assert not list(file.problems("edge", file.ends_ms - DAY_MS // 2))
     (problem,) = file.problems("edge", file.ends_ms - DAY_MS // 4)
-    assert problem.text.startswith("edge: its TLS certificate ends at")
+    assert problem.text.startswith("edge: its TLS certificate expires at")
