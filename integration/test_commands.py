@@ -273,7 +273,7 @@ def test_a_retired_member_is_refused_and_a_voter_cannot_be_retired(mesh: Machine
     assert "is a voter" in voter.stderr
     nobody = mesh.meshfold("node", "retire", "nobody")
     assert nobody.returncode == 2
-    assert "names 0 members" in nobody.stderr
+    assert "matches 0 members" in nobody.stderr
 
 
 @pytest.mark.soak

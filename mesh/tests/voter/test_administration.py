@@ -109,7 +109,7 @@ async def test_nobody_learns_by_guessing_which_grants_there_are(mesh: LocalMesh,
         others = await issue(mesh, "hub", SECRET.text, "META_READ")
         async with Node.open(state_dir=member.path) as gate:
             for wanted in ("", others[:4], others, "none"):
-                with pytest.raises(WiringError, match="names 0 grants"):
+                with pytest.raises(WiringError, match="matches 0 grants"):
                     await gate.admin.query(GRANT_SHOW, ShowGrant(wanted), node="hub")
             said = []
             for wanted in (others, "00" * 32):
