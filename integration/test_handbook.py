@@ -31,7 +31,7 @@ CONTEXT = "--context node/context.json"
 #: The last number of each host's address. The new host `d` takes the address of `a`, and `e` that of `c`.
 ADDRESSES = {"a": 1, "b": 2, "c": 3, "d": 1, "e": 3, "edge": 9}
 REPLACES = {"d": "a", "e": "c"}
-SET_UP = ("Create the mesh", "Start the voters", "Say who may do what", "Run your application")
+SET_UP = ("Create the mesh", "Start the voters", "Define the permissions", "Run your application")
 COMMANDS_MAX = 25
 ALL_REPLICAS = "3 replicas survive"
 STORE_ONE = """
@@ -310,13 +310,13 @@ def recover_from_lost_hosts(plant: Plant) -> None:
     plant.follow("recovery.md", "A lost majority")
     plant.works("a")
 
-    plant.follow("backup.md", "Make a backup")
+    plant.follow("backup.md", "Create a backup")
     assert b"context.json" not in (plant.hosts["d"].folder / "plant.backup").read_bytes()
     plant.works("a")
     plant.run("a", "#", "scp root.key d:")
     plant.power_off("a")
     plant.plug("d")
-    plant.follow("backup.md", "Restore it")
+    plant.follow("backup.md", "Restore a backup")
     plant.works("d")
     plant.run("b", "$", "rm -r node")
     plant.plug("b")
