@@ -1,4 +1,4 @@
-"""Benchmarks: every figure is a ratio to a plain-Python reference measured just before and after it
+"""Benchmarks: every measurement is a ratio to a plain-Python reference measured just before and after it
 in the same run.
 """
 

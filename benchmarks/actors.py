@@ -1,4 +1,4 @@
-"""One process: what actors cost, in processor time of all threads.
+"""One process: what actors cost, in CPU time of all threads.
 
 Memory is measured in a process of its own.
 """
@@ -48,7 +48,7 @@ def _chain(kind: Addable, length: int, run: Run | None = None, port: str = "in")
 
 
 def _seconds(net: Network, items: int) -> float:
-    """Publish values one by one, and return the processor time until an observer has the last result."""
+    """Publish values one by one, and return the CPU time until an observer has the last result."""
     net.start()
     graph = net.graph
     first = net.route("in")

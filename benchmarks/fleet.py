@@ -177,7 +177,7 @@ async def _measure(folder: Path, count: int, seconds: float) -> list[Result]:
 
 
 def run_fleet(*, quick: bool, edges: int = 50) -> list[Result]:
-    """Return the figures. With `quick` there are two edges."""
+    """Return the measurements. With `quick` there are two edges."""
     with tempfile.TemporaryDirectory() as folder:
         os.environ["MESHFOLD_CONTEXTS"] = str(Path(folder, "contexts"))
         return asyncio.run(_measure(Path(folder), 2 if quick else edges, 2 if quick else 60))

@@ -1,4 +1,4 @@
-"""Processor time for each message from MQTT to PostgreSQL:
+"""CPU time for each message from MQTT to PostgreSQL:
 a gateway file beside a script on the same two libraries.
 
     python -m benchmarks.gateway [--messages N] [--rate PER_SECOND] [--json]

@@ -128,7 +128,7 @@ def _number_from(*arguments: str, env: dict[str, str] | None = None) -> float:
 
 
 def apart(module: str, what: str, count: int) -> float:
-    """Return a figure that a module measures in a process of its own."""
+    """Return a measurement that a module takes in a process of its own."""
     return _number_from("-m", module, what, str(count))
 
 
@@ -144,7 +144,7 @@ def memory_flat(quick: bool) -> float:
 
 
 def import_core(quick: bool) -> float:
-    """Milliseconds of processor time of `import meshfold.core` in a fresh process whose byte code is cached;
+    """Milliseconds of CPU time of `import meshfold.core` in a fresh process whose byte code is cached;
     the best of some.
     """
     code = (
@@ -205,7 +205,7 @@ GROWTH_MEASUREMENTS = (
     Measurement("an observer of 1,000 over one of 10", "times", 1.2, fan_out),
     Measurement("100,000 routes at rest", "MB", 150.0, routes_at_rest),
     Measurement("growth over 10 million events", "MB", 4.0, memory_flat),
-    Measurement("import meshfold.core, processor time", "ms", 100.0, import_core),
+    Measurement("import meshfold.core, CPU time", "ms", 100.0, import_core),
     Measurement("publish to an observer's thread, p50", "us", 10.0, thread_observer),
     Measurement("publish to an iterating thread, p50", "us", 10.0, thread_iterator),
 )

@@ -1,7 +1,7 @@
 """What a template of the standard library adds to the call that it wraps:
 `python -m benchmarks.library [NAME...] [--json]`.
 
-It needs the packages of `make test-library`. Figures are processor time of the process, the medians of rounds
+It needs the packages of `make test-library`. Measurements are CPU time of the process, the medians of rounds
 that take turns. A template adds the difference between publishing to it, and publishing to nobody and then
 making the call. Both read the same frames.
 """

@@ -1,7 +1,7 @@
 """The reference and the runner.
 
 The reference is a list of three lambdas applied to n floats.
-Machines differ and share their cores, so absolute figures drift by a factor of two where ratios hold.
+Machines differ and share their cores, so absolute measurements drift by a factor of two where ratios hold.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Measurement:
 class Result:
     """What a case gave: median, minimum and maximum of the rate, and the median ratio to the reference.
 
-    A figure that should stay small has no reference, and says what it should not exceed.
+    A measurement that should stay small has no reference, and says what it should not exceed.
     """
 
     case: str
@@ -81,7 +81,7 @@ class Result:
 
     @classmethod
     def at_most(cls, case: str, unit: str, values: list[float], wanted: float) -> Result:
-        """The result of a figure that should stay small."""
+        """The result of a measurement that should stay small."""
         middle, low, high = (round(pick(values), 3) for pick in (statistics.median, min, max))
         return cls(case, unit, middle, low, high, {}, len(values), wanted=wanted)
 
@@ -120,7 +120,7 @@ def run_cases(cases: Iterable[Case], *, quick: bool = False, runs: int = 5) -> l
 def run_measurements(
     measurements: Iterable[Measurement], *, quick: bool = False, runs: int = 3
 ) -> list[Result]:
-    """Measure each figure `runs` times, once with `quick`."""
+    """Take each measurement `runs` times, once with `quick`."""
     results: list[Result] = []
     for measurement in measurements:
         values = [measurement.run(quick) for _ in range(1 if quick else runs)]

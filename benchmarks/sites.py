@@ -189,7 +189,7 @@ async def _measure(folder: Path, *, quick: bool) -> list[Result]:
 
 
 def run_sites(*, quick: bool) -> tuple[list[Result], list[str]]:
-    """Return the figures, or a line that says why there are none.
+    """Return the measurements, or a line that says why there are none.
 
     With `quick` they say little, because nothing settles.
     """

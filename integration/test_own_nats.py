@@ -84,7 +84,7 @@ async def listen(url: str, messages: int) -> list[bytes]:
     return heard
 
 
-def test_on_an_open_server_the_inner_fence_holds_alone_and_doctor_says_so(
+def test_on_an_open_server_only_the_nodes_enforce_grants_and_doctor_says_so(
     tmp_path: Path, started: list[Any]
 ) -> None:
     server = Server(tmp_path / "server")

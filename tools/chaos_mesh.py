@@ -38,7 +38,7 @@ WAIT_S: Final = 180.0
 VOTER_APP: Final = "chaos_workloads:record_terms"
 
 # Nodes are forked from a process that has done their imports.
-# Otherwise these take most of the processor time of a run.
+# Otherwise these take most of the CPU time of a run.
 _FORKS: Final = multiprocessing.get_context("forkserver")
 _PRELOADED: Final = (
     "ops.cli.app",

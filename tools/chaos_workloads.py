@@ -55,7 +55,7 @@ class Workload(ABC):
     async def finish(self, *, only_voters_failed: bool) -> tuple[dict[str, Any], list[str]]:
         """End the load, after every fault was repaired.
 
-        Return figures, and a sentence for each check that failed.
+        Return measurements, and a sentence for each check that failed.
         """
 
 
@@ -145,7 +145,7 @@ class EventCounts:
             self._evidence.append(f"{time.strftime('%X')} {kind}: {' after '.join(texts)}")
 
     def report(self, attach_seq: Callable[[bytes, bytes], int]) -> dict[str, Any]:
-        """The figures.
+        """The measurements.
 
         `retained` are the first events of incarnations that were published before the reader attached.
         """
@@ -154,7 +154,7 @@ class EventCounts:
 
 
 async def count_numbers(node: Node, stop: asyncio.Event) -> None:
-    """Read the numbers, and write down the figures twice a second."""
+    """Read the numbers, and write down the measurements twice a second."""
     counts = EventCounts()
     with node.graph.observe(NUMBERS, counts.record):
         await node.read(NUMBERS).ready(WAIT_S)
@@ -224,7 +224,7 @@ class Events(Workload):
 
 
 def event_faults(reader: dict[str, Any], producer: dict[str, Any], lossless: bool) -> list[str]:
-    """What is wrong with the figures of a reader."""
+    """What is wrong with the measurements of a reader."""
     checks = {
         "events are unexplained": reader["unexplained"],
         "events came twice or out of order": reader["out_of_order"],

@@ -1,4 +1,4 @@
-"""Measure the processor time of `meshfold ui` and of the browser, with a view of a large mesh open.
+"""Measure the CPU time of `meshfold ui` and of the browser, with a view of a large mesh open.
 
 Prints one JSON document.
 """
@@ -73,8 +73,8 @@ async def fill(stack: contextlib.AsyncExitStack, mesh: LocalMesh, options: argpa
 
 
 async def sample(page: Page, console: psutil.Process, seconds: int) -> dict[str, float]:
-    """Return the shares of a core in percent, the updates per second, and the median age of the oldest figure
-    at the top of the page.
+    """Return the shares of a core in percent, the updates per second, and the median age of the oldest
+    measurement at the top of the page.
     """
     browser = [child for child in psutil.Process().children(recursive=True) if "chrom" in child.name()]
     await page.evaluate("ages.length = 0")
@@ -93,7 +93,7 @@ async def sample(page: Page, console: psutil.Process, seconds: int) -> dict[str,
 
 
 async def measure(folder: Path, options: argparse.Namespace) -> dict[str, dict[str, float]]:
-    """Return the figures of each view."""
+    """Return the measurements of each view."""
     os.environ["MESHFOLD_CONTEXTS"] = str(folder / "contexts")
     async with contextlib.AsyncExitStack() as stack:
         page = await (await stack.enter_async_context(chromium())).new_page()

@@ -198,7 +198,7 @@ def _row(event: Event[Any]) -> tuple[Any, ...]:
 def run(
     mode: str, folder: Path, events: int, kills: int, seed: int, say: Callable[[str], object]
 ) -> dict[str, Any]:
-    """Run one comparison, and return its figures."""
+    """Run one comparison, and return its measurements."""
     chance = random.Random(seed)
     began = time.monotonic()
     killed = 0

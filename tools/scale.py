@@ -45,7 +45,7 @@ SETTLE_S = 3.0
 
 
 def _cpu_s(pid: int) -> float:
-    """Processor time of a process, from its clock, as `clock_getcpuclockid` names it."""
+    """CPU time of a process, from its clock, as `clock_getcpuclockid` names it."""
     return time.clock_gettime(~pid << 3 | 2)
 
 

@@ -35,7 +35,7 @@ WAIT_MS = 90_000
 #: Seconds in which the chart fills.
 CHART_S = 12.0
 VANS = 200
-#: Seconds in which the figures of a new view become fresh.
+#: Seconds in which the measurements of a new view become fresh.
 SETTLE_S = 2.0
 
 

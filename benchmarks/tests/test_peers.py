@@ -1,4 +1,4 @@
-"""`python -m benchmarks --peers`: who is compared with what, and who is not there; figures with a limit."""
+"""`python -m benchmarks --peers`: who is compared with what, missing peers, and limits."""
 
 from __future__ import annotations
 

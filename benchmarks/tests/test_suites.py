@@ -23,4 +23,4 @@ def test_the_cases_of_the_benchmark_work(tmp_path: Path, monkeypatch: pytest.Mon
 def test_a_quick_run_prints_one_document() -> None:
     command = [sys.executable, "-m", "benchmarks", "local", "--quick", "--json"]
     document = json.loads(subprocess.check_output(command, cwd=ROOT))
-    assert "import meshfold.core, processor time" in [result["case"] for result in document["results"]]
+    assert "import meshfold.core, CPU time" in [result["case"] for result in document["results"]]

@@ -13,7 +13,7 @@ from benchmarks.workloads.chart import chart
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", WORKLOADS)
-def test_a_workload_gives_figures_that_can_be_drawn(
+def test_a_workload_gives_measurements_that_can_be_drawn(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path))

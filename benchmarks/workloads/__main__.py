@@ -52,7 +52,7 @@ def _line(row: Comparison) -> str:
 
 
 def main() -> None:
-    """Run the workloads that the command line names, and print the median of each figure."""
+    """Run the workloads that the command line names, and print the median of each measurement."""
     parser = argparse.ArgumentParser(
         "python -m benchmarks.workloads", description="Measure Meshfold beside peers."
     )

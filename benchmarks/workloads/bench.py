@@ -1,6 +1,6 @@
 """`Bench`: the processes of one measurement, and what they use.
 
-Each role has a process of its own, so that its processor time and its writes can be read from outside.
+Each role has a process of its own, so that its CPU time and its writes can be read from outside.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ PROFILES_VARIABLE: Final = "MESHFOLD_BENCHMARK_PROFILES"
 
 
 class Comparison(NamedTuple):
-    """A figure of Meshfold beside that of a peer. Lower is better."""
+    """A measurement of Meshfold beside that of a peer. Lower is better."""
 
     case: str
     unit: str
@@ -72,7 +72,7 @@ class Usage:
     broker_bytes: int = 0
 
     def us_each(self, count: int) -> float:
-        """Return the processor time of all processes for each of so many things, in microseconds."""
+        """Return the CPU time of all processes per item, in microseconds."""
         return sum(self.processor_s.values()) / count * 1e6
 
 

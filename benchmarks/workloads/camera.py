@@ -85,7 +85,7 @@ class Theirs(Viewer):
 
 
 def _stream(readers: int, frames: int, *, is_peer: bool) -> tuple[float, int]:
-    """Return the processor time for each frame in ms, and the most frames that a reader has lost."""
+    """Return the CPU time for each frame in ms, and the most frames that a reader has lost."""
     with Bench() as bench:
         names = [f"viewer-{number}" for number in range(readers)]
         if is_peer:

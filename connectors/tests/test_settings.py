@@ -34,7 +34,7 @@ from meshfold_connectors.modbus_tags import blocks_of, read_tags
             Modbus,
             "tcp://press",
             {"tags": [{"key": "a", "holding": 0, "type": "float32"}]},
-            "order of its bytes",
+            "byte order",
         ),
         (Modbus, "tcp://press", {"tags": [{"key": "a", "holding": 0}]}, "needs a type"),
         (Modbus, "tcp://press", {"tags": [{"key": "a", "coil": 0}] * 2}, "occurs twice"),

@@ -56,7 +56,7 @@ BATCHES = st.lists(
 
 
 @pytest.mark.parametrize("plan", PLANS, ids=lambda plan: plan.__name__)
-@pytest.mark.parametrize("ordered", [True, False], ids=["ordered", "disordered"])
+@pytest.mark.parametrize("ordered", [True, False], ids=["ordered", "out_of_order"])
 @settings(max_examples=25, deadline=None)
 @given(batches=BATCHES, keyed=st.booleans(), history=st.sampled_from([10_000, 2]))
 def test_a_run_gives_what_its_events_give_one_at_a_time(

@@ -143,7 +143,7 @@ def test_three_containers_give_the_sealed_routes_that_up_gives_on_one_machine(
     assert not [name for name in ("percent", "bytes_sent", "ctx_switches", "processes") if name in seen]
 
 
-def test_a_node_has_no_rights_in_its_container(containers: ContainerMesh) -> None:
+def test_a_node_has_no_privileges_in_its_container(containers: ContainerMesh) -> None:
     script = (
         "import json, os, pathlib\n"
         "status = dict(line.split(':',"

@@ -1,4 +1,4 @@
-"""The checks of `chaos.py` find each kind of wrong figure."""
+"""The checks of `chaos.py` find each kind of wrong measurement."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ QUICK_EVENTS: Final = 1000
 
 
 def _in_one_graph(query: Query, records: Sequence[Record], *, finish: bool) -> tuple[float, list[object]]:
-    """Return the processor time in seconds, and the results.
+    """Return the CPU time in seconds, and the results.
 
     :param finish: close the last windows
     """

@@ -57,9 +57,7 @@ class Tag(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
         if self.is_bit != (self.type is None):
             raise ValueError(f"a register needs a type ({', '.join(_FORMATS)}), and a bit has none")
         if self.count > 1 and self.order is None:
-            raise ValueError(
-                "it needs the order of its bytes from the device's manual: ABCD, CDAB, BADC or DCBA"
-            )
+            raise ValueError("set `order` to the byte order in the device's manual: ABCD, CDAB, BADC or DCBA")
         if (
             self.address + self.count > 65_536
             or not math.isfinite(self.scale + self.offset)

@@ -77,7 +77,7 @@ class Layer:
     def publish(self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
         """Publish like `Graph.publish`, through every hook.
 
-        Raises the errors of `Graph.publish` and of the hooks. A hook may also suppress the event.
+        Raises the same errors as `Graph.publish` and of the hooks. A hook may also suppress the event.
         """
 
         def last(value: Any, envelope: dict[str, Any]) -> Event[Any]:

@@ -37,7 +37,7 @@ from meshfold_mesh.protocol.store import DURABLE_ACKNOWLEDGE, AcknowledgeRequest
 from meshfold_mesh.rules.links import CARRYING
 
 
-async def test_a_named_reader_resumes_while_the_producer_is_away(mesh: LocalMesh) -> None:
+async def test_a_consumer_resumes_while_the_producer_is_away(mesh: LocalMesh) -> None:
     async with mesh.node("hub"):
         for numbers in (range(100), range(100, 200)):
             async with mesh.node("edge") as edge:

@@ -1,4 +1,4 @@
-"""The outer fence, row by row: what the server itself refuses to a login minted from grants (rows
+"""NATS permissions, row by row: what the server itself denies to a login minted from grants (rows
 HG19 to HG25).
 """
 

@@ -154,7 +154,7 @@ async def test_replicas_move_the_checkpoint_of_their_member_when_failover_is_add
     assert totals == [1, 3]
 
 
-async def test_replicas_gain_and_lose_rights_with_their_member_and_are_retired_with_it(
+async def test_replicas_gain_and_lose_permissions_with_their_member_and_are_retired_with_it(
     mesh: SimulatedMesh,
 ) -> None:
     _, office = await mesh.start("shop", "office")

@@ -160,7 +160,7 @@ def test_a_name_in_a_report_cannot_be_a_sentence() -> None:
                 REPORT.decode_response(msgspec.json.encode(lie), "hub")
 
 
-def test_a_report_may_have_unknown_fields_but_no_impossible_figures() -> None:
+def test_a_report_may_have_unknown_fields_but_no_impossible_measurements() -> None:
     fields = msgspec.to_builtins(well())
     assert REPORT.decode_response(msgspec.json.encode(fields | {"later": 1}), "hub") == well()
     for lie in ({"now_ms": 10**400}, {"echo_age_s": -1.0}, {"host": "x" * 10_000}):

@@ -66,7 +66,9 @@ def one_role(*lines: str) -> MeshRules:
         ("panel", Action.OWN, SETPOINT, False),
     ],
 )
-def test_a_node_has_the_rights_of_its_roles(node: str, action: Action, route: str, allowed: bool) -> None:
+def test_a_node_has_the_permissions_of_its_roles(
+    node: str, action: Action, route: str, allowed: bool
+) -> None:
     assert allows(parse_rules(PLANT), node, action, route) == allowed
 
 
@@ -90,7 +92,7 @@ def test_a_role_ends_at_its_date_and_another_one_goes_on() -> None:
     assert rules.store_bytes("n", 0) == 10**6
 
 
-def test_many_rights_are_divided_among_grants_that_can_be_signed_whatever_their_order() -> None:
+def test_many_permissions_are_divided_among_grants_that_can_be_signed_whatever_their_order() -> None:
     routes = [f'"{"o" * 40}/{"f" * 40}/s{number}"' for number in range(25)]
     granted = one_role(f"reads = [{', '.join(routes)}]", "reads_since = 2026-01-01").grants_of("n", 0)
     assert granted == one_role(f"reads = [{', '.join(routes[::-1])}]", "reads_since = 2026-01-01").grants_of(

@@ -189,7 +189,7 @@ async def test_edges_that_are_offline_most_of_the_time_lose_nothing(simulated_me
     for number in range(DAYS // TURN_DAYS):
         turn = [edges[(number * at_once + place) % EDGES] for place in range(at_once)]
         await fleet.take_turn(number, turn)
-        progress = f"day {TURN_DAYS * (number + 1)}, after {time.process_time():.0f} s of processor time"
+        progress = f"day {TURN_DAYS * (number + 1)}, after {time.process_time():.0f} s of CPU time"
         print(progress, flush=True)  # noqa: T201
     for start in range(0, EDGES, at_once):
         some = edges[start : start + at_once]

@@ -71,7 +71,7 @@ class AnyBroker:
         return Login(jwt=mint, sign=key.sign)
 
     def client(self, name: str, permissions: Permissions = OPEN, life_s: int = LIFE_S) -> NatsTransport:
-        """A client with these rights, not yet connected."""
+        """A client with these permissions, not yet connected."""
         login = self.login(name, permissions, life_s)
         return NatsTransport(self.url, name=name, login=login, inbox_prefix=f"_MF.{name}")
 

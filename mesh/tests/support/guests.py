@@ -1,4 +1,4 @@
-"""Members that join a running mesh with the rights that a test gives them."""
+"""Members that join a running mesh with the permissions that a test gives them."""
 
 from __future__ import annotations
 

@@ -163,7 +163,7 @@ class Simulation:
             heapq.heappush(self._path, (self._steps + self.delay_steps + late, order, to, message))
 
     def settle(self) -> None:
-        """Mend the path, and check that both ends come to the same digests."""
+        """Fix the path, and check that both ends come to the same digests."""
         self.loss = self.reordering = 0.0
         self.step(120)
         for sender, receiver in (self.ends, self.ends[::-1]):

@@ -1,4 +1,4 @@
-"""Rules for simulated tests that are not about rights."""
+"""Rules for simulated tests that are not about permissions."""
 
 from __future__ import annotations
 

@@ -189,7 +189,7 @@ async def test_a_client_whose_connection_the_server_ended_comes_back(broker: Nat
     await client.close()
 
 
-async def test_a_renewed_login_with_wider_rights_is_in_force_at_once(broker: NatsBroker) -> None:
+async def test_a_renewed_login_with_wider_permissions_is_in_force_at_once(broker: NatsBroker) -> None:
     key = Ed25519PrivateKey.generate()
     permissions = {"now": Permissions(pub=("a",), sub=("a", "_MF.w.>"))}
 

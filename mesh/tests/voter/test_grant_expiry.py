@@ -1,4 +1,4 @@
-"""When a grant expires and no other covers its rights, its keys are rotated,
+"""When a grant expires and no other covers its permissions, its keys are rotated,
 and its logins and consumers end.
 """
 
@@ -395,7 +395,7 @@ def grant_of(*capabilities: Capability) -> Grant:
     return issuer.issue_grant(issuer.certificate.grant_pub, capabilities, not_after_ms=1)
 
 
-def test_only_the_rights_and_keys_that_no_remaining_grant_gives_are_lost() -> None:
+def test_only_the_permissions_and_keys_that_no_remaining_grant_gives_are_lost() -> None:
     reading = grant_of(Capability(READING, BELOW_EDGE))
     narrower = grant_of(Capability(READING, LEVEL.address))
     metadata = grant_of(Capability(Action.META_READ, ">"))

@@ -1,4 +1,4 @@
-"""The outer fence moves with the inner one: who loses a grant is cut off at the server,
+"""NATS permissions follow the grants: a node that loses a grant is disconnected by the server,
 and what is no safe login is refused.
 """
 
@@ -136,7 +136,7 @@ async def test_who_lost_its_last_grant_goes_on_to_ask_over_the_connection_it_has
 def again(mesh: LocalMesh, folder: MemberFolder) -> Grant:
     """A further grant of the issuer for the guest.
 
-    With the same rights, it would count as a copy of the first.
+    With the same permissions, it would count as a copy of the first.
     """
     from meshfold.security import Capability
 

@@ -135,8 +135,8 @@ class GrantStore:
         """Verify and store a grant that a node presents as its own.
 
         :param holder: the tag of that node
-        :raises FrameRejected: as `add`. Also with reason `grant` if the grant belongs to another node, and
-            with reason `limit` if the node has presented too many new grants recently
+        :raises FrameRejected: in the same cases as `add`. Also with reason `grant` if the grant belongs to
+            another node, and with reason `limit` if the node has presented too many new grants recently
         """
         if grant.tag != holder:
             raise FrameRejected("grant", "the grant belongs to another node")

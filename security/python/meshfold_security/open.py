@@ -495,7 +495,9 @@ class Opener(ForkGuarded):
             return "known"
         verdict = self._keyring.epochs.classify(address.tokens, vector, header.hlc >> 16, now_ms)
         if verdict == "no":
-            raise FrameRejected("epoch", f"{address.short} does not use the key epochs {vector} at this time")
+            raise FrameRejected(
+                "epoch", f"the key epochs {vector} are not currently valid for {address.short}"
+            )
         return verdict
 
     def _sender(self, header: Header) -> Identity:

@@ -178,7 +178,7 @@ def _read_body(body: bytes) -> tuple[frozenset[bytes], Epochs, tuple[tuple[bytes
     reader = Reader(body)
     (count,) = reader.unpack(">I")
     if count > REVOKED_MAX:
-        raise FrameRejected("limit", f"a policy with more than {REVOKED_MAX} revocations")
+        raise FrameRejected("limit", f"the policy has more than {REVOKED_MAX} revocations")
     revoked = [reader.take(32) for _ in range(count)]
     (count,) = reader.unpack(">H")
     rotations = tuple(KeyRotation.read(reader) for _ in range(count))

@@ -1,6 +1,6 @@
 """Replay protection: every frame is accepted at most once, even across restarts.
 
-Each combination of form, route, sender, incarnation and generation has a sliding window of 1,024 frame
+Each combination of frame form, route, sender, incarnation and generation has a sliding window of 1,024 frame
 counters. Counters below the window count as seen. The number of windows is limited per sender and in total,
 and the least recently used window is evicted first.
 
@@ -61,13 +61,13 @@ class ReplayGuard:
 
     @property
     def guarded(self) -> bool:
-        """Whether the last stop was unclean, so that producers must report their counters first."""
+        """Whether producers must report their counters first, because the last shutdown was unclean."""
         return self._guarded
 
     def takes(self, sender: bytes, incarnation: bytes) -> bool:
         """Return whether frames of this incarnation are accepted now.
 
-        If not, it must report its counters first.
+        If they are not, the producer must first report its counters in a heartbeat.
         """
         return not self._guarded or (sender, incarnation) in self._proven
 

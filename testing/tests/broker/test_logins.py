@@ -1,4 +1,4 @@
-"""Both brokers accept the same logins, for the same time, with the same rights."""
+"""Both brokers accept the same logins, for the same time, with the same permissions."""
 
 from __future__ import annotations
 

@@ -95,7 +95,7 @@ async def test_a_refused_publish_reaches_nobody_and_is_told(broker: AnyBroker) -
     await reader.close()
 
 
-async def test_a_login_without_rights_can_do_nothing(broker: AnyBroker) -> None:
+async def test_a_login_without_permissions_can_do_nothing(broker: AnyBroker) -> None:
     client = await connected(broker, "nothing", Permissions(pub=(), sub=()))
     with pytest.raises(GrantDenied):
         await client.subscribe("secret.>", lambda message: None)

@@ -1,7 +1,7 @@
-"""The faults of Meshfold that the life test finds, and that are not mended yet.
+"""The faults of Meshfold that the life test finds, and that are not fixed yet.
 
 A test runs each entry, and fails unless the model reports its violation. Random seeds leave these actions
-out. To mend a fault, delete its entry: from then on its action is drawn like all others.
+out. To fix a fault, delete its entry: from then on its action is drawn like all others.
 """
 
 from __future__ import annotations

@@ -53,6 +53,6 @@ class Life:
         if self.known is not None:
             failure = KNOWN_FAILURES[self.known]
             lines.append(
-                f"  expected: {failure.violation}: {failure.says or '...'}. If it is mended, delete its entry"
+                f"  expected: {failure.violation}: {failure.says or '...'}. If it is fixed, delete its entry"
             )
         return "\n".join([*lines, f"  repeat it: {self.command}"])

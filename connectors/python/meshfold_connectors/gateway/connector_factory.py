@@ -51,7 +51,7 @@ class ConnectorFactory:
         """Return a connector.
 
         :raises WiringError: if a setting is unknown, missing or of another type
-        :raises MeshfoldError: as the connector or `require` does
+        :raises MeshfoldError: any error of the connector or of `require`
         """
         self.files = []
         parameters = inspect.signature(kind).parameters

@@ -93,14 +93,16 @@ class Effects:
     def open_file(self, path: str | os.PathLike[str]) -> BinaryIO:
         """Open a regular file to read it.
 
-        :raises EffectDenied: as `check_path`
+        :raises EffectDenied: in the same cases as `check_path`
         :raises OSError: if it cannot be opened, is of another kind,
             or a link has appeared in its path since the check
         """
         return open_to_read(self.check_path(path))
 
     def read_config(self, path: str | os.PathLike[str]) -> bytes:
-        """Return the contents of a file that is part of an actor's settings. Raises like `open_file`.
+        """Return the contents of a file that is part of an actor's settings.
+
+        Raises the same errors as `open_file`.
 
         A gateway restarts its actors when such a file changes, and saves the file together with the accepted
         version of its own configuration.
@@ -112,8 +114,8 @@ class Effects:
         """Return the handle of a folder, which gives access only to the files in it. Close it after use.
 
         :param make: create it and its parents if they are missing
-        :raises EffectDenied: as `check_path`, and if it has secrets in it
-        :raises OSError: as `open_file`
+        :raises EffectDenied: in the same cases as `check_path`, and if it has secrets in it
+        :raises OSError: in the same cases as `open_file`
         """
         return Folder(self._check_whole(path), make=make)
 

@@ -375,8 +375,9 @@ class Network(Closing):
 
         :param options: the same as for `add`. Options for where and how the actor runs are inherited unless
             you pass them. `config` is not inherited
-        :raises WiringError: as for `add`; if the new actor lacks a port that is in use; or if events are
-            queued and it has different inputs or a different `wait` rule. The old actor keeps running
+        :raises WiringError: in the same cases as `add`; if the new actor lacks a port that is in use;
+            or if events are queued and it has different inputs or a different `wait` rule. The old
+            actor keeps running
         :raises SchemaMismatch: if a port has another type than before
         """
         with self.edit():
@@ -527,7 +528,7 @@ class Network(Closing):
     def serve(self, *, timeout: Duration = TIMEOUT_S) -> None:
         """Start the network and block until SIGTERM, Ctrl-C or `close`, then drain and stop it.
 
-        Raises the errors of `start` and `close`.
+        Raises the same errors as `start` and `close`.
 
         :param timeout: see `close`. A second signal goes to the handler that was installed before this call
         :raises WiringError: if called outside the main thread, which is the only one that receives signals
@@ -593,7 +594,7 @@ class Network(Closing):
 
         :param expand: show the actors inside subgraphs, instead of one box for each subgraph
         :raises WiringError: for an unknown `kind`
-        :raises SchemaMismatch: as `actors` does
+        :raises SchemaMismatch: in the same cases as `actors`
         """
         from meshfold_core.actors.diagram.picture import picture_of
         from meshfold_core.actors.diagram.text import mermaid, text

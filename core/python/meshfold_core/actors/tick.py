@@ -62,7 +62,7 @@ class Tick(TickBase, Generic[S]):
         That may wait for another node, so the actor should run in a thread.
 
         :raises PayloadGone: if the payload is no longer there, or its route no longer retains the event
-        :raises WiringError: as `tick[port]` does, and for a lazy payload in a process.
+        :raises WiringError: in the same cases as `tick[port]`, and for a lazy payload in a process.
             See also `Payloads.open`
         """
         value: T = self._step.fetch(self.event(port))

@@ -93,7 +93,7 @@ class ArrowFile:
 
 
 def read_arrow_file(path: Path, route: Route[T]) -> tuple[list[Event[T]], list[Gap]]:
-    """Return the events and the gaps of a file. Raises like `History.load`."""
+    """Return the events and the gaps of a file. Raises the same errors as `History.load`."""
     try:
         file = path.open("rb")
     except OSError as error:

@@ -8,7 +8,7 @@ __all__ = ("DEPTH_MAX", "apply", "operation_of")
 
 #: How deeply operations may be nested.
 DEPTH_MAX: Final = 64
-#: Above so many levels, operations have the short form `[name, *args]`.
+#: Beyond this nesting depth, operations have the short form `[name, *args]`.
 #: Otherwise a manifest could exceed 128 levels of JSON.
 _LONG_LEVELS: Final = 32
 

@@ -601,7 +601,7 @@ class Pipeline(Generic[T, End]):
         23.0
 
         :param keys_max: the number of partition keys for which an aggregate keeps state; see `map`
-        :raises WiringError: as `scan`
+        :raises WiringError: in the same cases as `scan`
         """
         scan: Callable[..., Pipeline[Any]] = self.scan
         return scan(f, initial, keys_max=keys_max).sample(trigger=trigger)
@@ -1213,7 +1213,7 @@ class Pipeline(Generic[T, End]):
 
         :param name: the display name. The default is derived from the route
         :param options: as for `into`
-        :raises WiringError: as `into`
+        :raises WiringError: in the same cases as `into`
         """
         return self._publish(self._finish(name, f"{self._label} {self._source.text}", None, None), options)
 

@@ -60,7 +60,10 @@ class StateChanges:
         self.empty_actors: list[str] = []
 
     def restore(self, name: str, state: bytes) -> bool:
-        """Restore an operator, or return False if none has this name. Raises like `restore_state`."""
+        """Restore an operator, or return False if none has this name.
+
+        Raises the same errors as `restore_state`.
+        """
         info = named_operators(self._graph).get(name)
         if info is None:
             return False
@@ -71,7 +74,7 @@ class StateChanges:
     def capture(self, *, whole: bool, meanwhile: Callable[[], object] = int) -> dict[str, bytes | Increment]:
         """Return the state of each operator that has one, or what to append to it.
 
-        Raises like `capture_state`.
+        Raises the same errors as `capture_state`.
 
         :param whole: return no increments
         :param meanwhile: called at that moment, for each operator, while no actor can complete a tick

@@ -513,7 +513,7 @@ class Schema(Generic[T]):
     def encode_parts(self, value: T, where: Text) -> object:
         """Encode a value with tensors as buffers that the engine concatenates or takes ownership of.
 
-        Raises the errors of `encode`.
+        Raises the same errors as `encode`.
         """
         codec: Any = self.codec
         return self._guard(codec.encode_parts, value, where)

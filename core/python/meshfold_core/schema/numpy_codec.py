@@ -203,7 +203,7 @@ def _axes(shape: Any) -> tuple[int | None, ...]:
     if not fits:
         raise SchemaMismatch(
             f"{str(shape)[:80]} is not a valid shape",
-            fix="axes of at least 1; the first may be None",
+            fix="give each axis a length of at least 1; the first may be None",
             expected=f"up to {DIMENSIONS_MAX} axes",
             found=str(shape)[:80],
         )

@@ -126,8 +126,8 @@ class Shapes:
         """Merge routes by device time: `fan_in` in `timestamp` order. The counterpart of `scatter`.
 
         :param skew: how far a source may be behind the others before they stop waiting for it
-        :raises SchemaMismatch: as `fan_in`
-        :raises WiringError: as `fan_in`
+        :raises SchemaMismatch: in the same cases as `fan_in`
+        :raises WiringError: in the same cases as `fan_in`
         """
         skew = to_seconds(skew, "skew")
         return self.fan_in(

@@ -111,7 +111,7 @@ class WriteBinding(Generic[I, O]):
         :param observation_schema: the schema of reported values. The default is the same
         :param acknowledged: whether there is an acknowledgement route
         :param options: `reconcile`, `write_ids`, `fire_and_forget`, `report_within`
-        :raises WiringError: as `WriteBinding`
+        :raises WiringError: in the same cases as `WriteBinding`
         """
 
         def at(variant: str, of: Schema[Any], layer: str = "shadow") -> Route[Any]:

@@ -212,13 +212,13 @@ class Onnx(Actor):
             model.run(sample) if sample else (), self._layouts[1].values(), strict=False
         ):
             if not wanted.fits(Layout(result.dtype.name, result.shape)):
-                raise ValueError(f"its trial gave the shape {result.shape}")
+                raise ValueError(f"a test run of the model returned the shape {result.shape}")
             if (
                 self._sample is not None
                 and numpy.isnan(result).any()
                 and not numpy.isnan(self._sample[0]).any()
             ):
-                raise ValueError("its trial gave NaN")
+                raise ValueError("a test run of the model returned NaN")
 
 
 def _named(

@@ -27,7 +27,7 @@ Size: TypeAlias = Annotated[int, msgspec.Meta(ge=1)]
 #: How many cameras one actor records, and how many triggers a clip names as its parents.
 _KEYS_MAX: Final = 64
 _PARENTS_MAX: Final = 32
-#: A file that has had no frame for so long is completed, in seconds.
+#: Seconds without a frame after which a file is completed.
 _IDLE_S: Final = 10.0
 
 

@@ -1,7 +1,7 @@
 """The reader's side of credit-based flow control between nodes.
 
-`CreditSender` notifies producers of how much the local readers of a route accept. It sends nothing unless a
-local reader applies backpressure. In that case, a producer receives credit:
+`CreditSender` advertises to producers how much the local readers of a route can accept.
+It sends nothing unless a local reader applies backpressure. In that case, a producer receives credit:
 
 - when it is first seen;
 - when it has used half of its credit;

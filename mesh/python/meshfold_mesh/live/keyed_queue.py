@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 @dataclass(eq=False, slots=True)
 class WaitingEvent(Generic[T]):
-    """An event in its lane, with what its source needs to finish it."""
+    """A queued event, with the data that its source needs to mark it as processed."""
 
     event: Event[Any]
     ticket: T

@@ -197,7 +197,7 @@ class PolicySync:
 
         :param own: the policy for which this voter created the packet. It creates one every few seconds, and
             saves only the first
-        :raises FrameRejected: as `Keyring.install`
+        :raises FrameRejected: in the same cases as `Keyring.install`
         """
         self._sealing.keyring.install(packet, self._trust.voters_by_tag)
         if own is None or own.rank != self._own_rank:

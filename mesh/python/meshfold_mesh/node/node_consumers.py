@@ -142,7 +142,7 @@ class NodeConsumers:
         if self._lifecycle.replica is not None:
             raise WiringError(
                 "each replica would run the connector",
-                fix="give it a node of its own, or several with failover=True",
+                fix="run the connector on a node without replicas, or on several nodes with failover=True",
                 item="replicas",
             )
         with self._lock:

@@ -1,8 +1,8 @@
 """Runs the startup steps of a node that need the broker or a voter.
 
 A node that has joined before does not wait for these steps. It starts offline: its program runs and records
-events, while `start_in_background` retries the steps until they succeed. Other nodes wait for the steps in
-`start_within`.
+events, while `start_in_background` retries the steps until they succeed. A node that cannot start offline
+waits for the steps in `start_within` instead.
 """
 
 from __future__ import annotations

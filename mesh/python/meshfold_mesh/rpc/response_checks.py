@@ -1,6 +1,6 @@
 """Validates the responses to queries. Any member can respond with anything, so none is used unchecked.
 
-The call's response type has already fixed the structure. A response must also describe its own sender, and
+Decoding has already validated the structure of a response. A response must also describe its own sender, and
 may contain only routes that the sender's grants allow. `Requester.ask` checks every response.
 """
 

@@ -88,7 +88,7 @@ class ChannelExporter:
 
         Raises the same errors as `FrameCollector.collect`.
 
-        :param working: is called after each step
+        :param working: a progress callback, called after each step
         """
         channel = self._channel
         rules = self._rules

@@ -44,8 +44,8 @@ class _ManagedLink(NamedTuple):
 class LinkFleet:
     """The running links of this process. It is empty until `follow` receives a plan.
 
-    :param on_start: is called with each link when it starts
-    :param on_admitted: is called when the voters have a new plan
+    :param on_start: called with each link when it starts
+    :param on_admitted: called when the voters have a new plan
     """
 
     def __init__(

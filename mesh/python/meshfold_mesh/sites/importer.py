@@ -60,7 +60,7 @@ class ChannelImporter:
 
     @property
     def unchecked(self) -> list[tuple[int, bytes]]:
-        """Number and digest of the entries whose loss the voters might not notice."""
+        """The number and digest of each entry that the broker could lose without the voters noticing."""
         return list(self._channel.entries)
 
     def check(self, asked: list[tuple[int, bytes]], checked: CheckResponse) -> None:
@@ -93,7 +93,7 @@ class ChannelImporter:
 
         Raises the same errors as `DurableLog.declare` and `DurableLog.store_with_retries`.
 
-        :param working: is called after each step
+        :param working: a progress callback, called after each step
         """
         channel = self._channel
         rules = self._rules

@@ -94,8 +94,8 @@ def trusted_relays(plan: LinkPlan) -> set[str]:
 class RelayClient:
     """Stays connected until its scope closes, and passes the applications of unknown sites to the voters.
 
-    :param on_problem: is called when `problems` has changed
-    :param on_admitted: is called when the voters have admitted a site
+    :param on_problem: called when `problems` has changed
+    :param on_admitted: called when the voters have admitted a site
     """
 
     def __init__(

@@ -67,8 +67,8 @@ class RelayConnection:
     """Carries the messages of the ends that are attached to it.
 
     :param joiner: this end's card if it is the joining end, or None at the inviting end
-    :param on_problem: is called with the connection's problem, or with an empty string to clear it
-    :param stranger: is called with the `caller` name and the message of a joining end that is not attached
+    :param on_problem: called with the connection's problem, or with an empty string to clear it
+    :param stranger: called with the `caller` name and the message of a joining end that is not attached
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class RelayConnection:
     ) -> str:
         """Pass the messages of one link to `take` until a scope closes, and return the name for `send`.
 
-        :param wake: is called when `online` has changed
+        :param wake: called when `online` has changed
         :raises ConfigError: if an end is attached for this name already
         """
         name = caller(joiner)

@@ -33,8 +33,8 @@ class RunningEnd:
     """Runs one end until its scope closes. A journal error fails the scope.
 
     :param may_leave: see `Endpoint`, also for `refusal` and `quota_bytes`
-    :param on_rpc: is called with each RPC message from the peer
-    :param on_step: is called after each commit of the journal
+    :param on_rpc: called with each RPC message from the peer
+    :param on_step: called after each commit of the journal
     """
 
     def __init__(

@@ -101,7 +101,7 @@ def _read_creds(path: Path) -> tuple[str, str]:
     if match is None:
         raise ConfigError(
             f"{path} is not a creds file",
-            fix="it holds a user JWT and a seed, as `nsc` writes them",
+            fix="a creds file contains a user JWT and a seed, as `nsc` writes them",
             item=str(path),
         )
     return match["jwt"], match["seed"]

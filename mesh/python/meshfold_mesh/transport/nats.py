@@ -79,7 +79,7 @@ def check_url(url: str, schemes: tuple[str, ...] = SCHEMES) -> str:
 def check_urls(text: str) -> tuple[str, ...]:
     """Return the URLs of a comma-separated list.
 
-    :raises ConfigError: as `check_url`, for any of them
+    :raises ConfigError: in the same cases as `check_url`, for any of them
     """
     return tuple(check_url(part.strip()) for part in text.split(","))
 
@@ -360,7 +360,7 @@ class NatsTransport:
 
         :raises TransportClosed: if the transport was closed, or no server accepts the login; the old
             connection stays in use
-        :raises ConfigError: as `connect`
+        :raises ConfigError: in the same cases as `connect`
         """
         async with self._moving:
             await self._subscribed.wait()
@@ -466,7 +466,7 @@ class NatsTransport:
 
     @property
     def congested(self) -> bool:
-        """Whether so many bytes wait for the socket that callers of `send` should wait for `drained`."""
+        """Whether the send buffer is so full that callers of `send` should wait for `drained`."""
         unsent = self._connection.client.unsent_bytes() if self._connection is not None else 0
         return unsent + self._gated_bytes > UNSENT_BYTES
 
@@ -509,7 +509,7 @@ class NatsTransport:
         if size > connection.client.max_payload:
             raise TooLarge(
                 f"a message of {size} bytes on {subject}",
-                fix=f"the broker accepts at most {connection.client.max_payload}",
+                fix=f"the broker accepts at most {connection.client.max_payload} bytes",
                 size_bytes=size,
                 limit_bytes=connection.client.max_payload,
                 item=subject,

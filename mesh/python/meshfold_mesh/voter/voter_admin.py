@@ -109,7 +109,7 @@ class VoterAdmin:
     is rejected, and `NoQuorum` if it does not finish in time, in which case the voters may still finish it.
 
     :param wait_s: the timeout for one change, in seconds
-    :param progress: is called with a message whenever the change is waiting for something new
+    :param progress: called with a message whenever the change is waiting for something new
     """
 
     def __init__(

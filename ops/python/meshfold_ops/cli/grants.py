@@ -275,7 +275,7 @@ def parse_caveats(texts: list[str]) -> tuple[Caveat, ...]:
         except (KeyError, ValueError, FrameRejected):
             raise ConfigError(
                 f"{text!r} is not a caveat",
-                fix="events/s=N, bytes/s=N, open-bytes=N or since-ms=N",
+                fix="use events/s=N, bytes/s=N, open-bytes=N or since-ms=N",
                 item="--caveat",
             ) from None
     ordered = tuple(sorted(caveats, key=lambda caveat: caveat.kind))

@@ -106,7 +106,9 @@ def review(file: Path, modules: list[str] | None, config: Path | None) -> dict[s
 
 
 def findings_of(net: Network | None) -> dict[str, list[str]]:
-    """Return the `warnings` of a network, and the `effects` of its templates. Raises as `Network.actors`."""
+    """Return the `warnings` of a network, and the `effects` of its templates.
+    Raises the same errors as `Network.actors`.
+    """
     uses = {} if net is None else {info.name: info.use for info in net.actors()}
     placeholders = [f"{name} is a placeholder" for name, use in uses.items() if use == PLACEHOLDER]
     return {

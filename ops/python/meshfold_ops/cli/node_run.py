@@ -42,7 +42,7 @@ def run_in_foreground(
     :param wait_s: seconds to wait for the server, as `wait` of `Node.open`, also while it joins
     :param announces: whether commands on this machine find the mesh through this process
     :raises ConfigError: for invalid settings, an unusable folder or an invalid token
-    :raises MeshfoldError: as joining and entering the node do
+    :raises MeshfoldError: if the node cannot join or start
     """
     settings = load_settings(config, options=options)
     configure_logs(settings.log_level, settings.log_format)
@@ -136,7 +136,9 @@ async def _run(
 
 
 def find_node_folder(context: str | Path | None, config: Path | None, options: dict[str, Any]) -> Path:
-    """Return the state directory of the node that the arguments select. Raises the errors of `find_mesh`."""
+    """Return the state directory of the node that the arguments select.
+    Raises the same errors as `find_mesh`.
+    """
     mesh_context, settings = find_mesh(context, config, options)
     return _folder_of(mesh_context, _name_of(mesh_context, settings))
 

@@ -34,7 +34,7 @@ def run_on_mesh(
     publishing: bool,
     needs_keys: bool = True,
 ) -> T:
-    """Run `operation(node)` in the mesh of `context`. Raises as `Invocation.run` does."""
+    """Run `operation(node)` in the mesh of `context`. Raises the same errors as `Invocation.run`."""
     mesh_context, _ = find_mesh(context, None, options)
     with contextlib.ExitStack() as held:
         if publishing and mesh_context.member:

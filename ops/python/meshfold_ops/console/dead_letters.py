@@ -68,7 +68,10 @@ class _Count(Record, frozen=True):
 
 
 async def dead_letters_feed(node: Node, poller: MeshPoller) -> AsyncGenerator[_Listing]:
-    """Yield the tasks that have dead letters, each with its newest ones. Raises as `NodeAdmin.query`."""
+    """Yield the tasks that have dead letters, each with its newest ones.
+
+    Raises the same errors as `NodeAdmin.query`.
+    """
     #: Denied queries are not retried, because that would only fill the audit log of the node.
     denials: dict[_TaskRef, str] = {}
 
@@ -130,14 +133,14 @@ async def _find(node: Node, holder: _TaskRef) -> list[ListedTask]:
 
 
 async def dead_letter_feed(node: Node, subject: str) -> AsyncGenerator[_TaskDeadLetters]:
-    """Yield one dead letter with its value. Raises as `NodeAdmin.query`."""
+    """Yield one dead letter with its value. Raises the same errors as `NodeAdmin.query`."""
     choice = parse_subject(subject, _Choice)
     (task,) = await _find(node, choice.holder)
     yield await _held(node, task, task.progress.dead, choice.event or "")
 
 
 async def redrive(node: Node, subject: str) -> _Count:
-    """Redrive one dead letter, or all dead letters of a task. Raises the errors of `NodeAdmin.query`.
+    """Redrive one dead letter, or all dead letters of a task. Raises the same errors as `NodeAdmin.query`.
 
     :raises ConfigError: if no dead letter was redriven
     """

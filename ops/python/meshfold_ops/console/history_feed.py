@@ -66,7 +66,7 @@ class _Digest:
 
 
 async def history_feed(node: Node, subject: str) -> AsyncGenerator[_Progress]:
-    """Yield the progress, and then the history. Raises as `Node.history`."""
+    """Yield the progress, and then the history. Raises the same errors as `Node.history`."""
     span = parse_subject(subject, _Span)
     route = await stored_route(node, Address.parse(span.route))
     since_ns, until_ns = (None if ms is None else ms * 1_000_000 for ms in (span.since_ms, span.until_ms))

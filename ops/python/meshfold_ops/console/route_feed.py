@@ -56,9 +56,9 @@ class RouteFeed:
     async def __call__(self, text: str) -> AsyncGenerator[_Values]:
         """Yield the recent events, the latest value of each key, and the chart points since the last update.
 
-        :raises GrantDenied: as soon as no grant opens the route
+        :raises GrantDenied: as soon as no grant allows reading the route
         :raises ConfigError: if there is no such route
-        :raises MeshfoldError: as `Bridge.ready`, if the values have to come from the store
+        :raises MeshfoldError: in the same cases as `Bridge.ready`, if the values have to come from the store
         """
         route, options = await find_route(self._node, text)
         require = self._node.diagnostics.inspector.require

@@ -31,7 +31,7 @@ class _Revisions(Record, frozen=True):
 
 
 async def rules_feed(node: Node) -> AsyncGenerator[_Revisions]:
-    """Yield the revisions, and again after each `apply`. Raises as `NodeAdmin.query`."""
+    """Yield the revisions, and again after each `apply`. Raises the same errors as `NodeAdmin.query`."""
     shown: Revision | None = None
     document = _Revisions([])
     while True:

@@ -1,7 +1,8 @@
 """Schedules the queries of the poller.
 
-Each update sends a few queries for what pages currently show, and one for everything else, so the load does
-not grow with the mesh. If more queries are due, all intervals stretch by the same factor.
+A **part** is the data that one query returns. Each update queries a few of the parts that open pages display,
+and one of the other parts, so the load does not grow with the mesh. If more queries are due, all intervals
+stretch by the same factor.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ async def next_step() -> None:
 
 
 def interval_after(rows: int) -> float:
-    """Return the seconds to wait before querying a node again, after it computed this many rows."""
+    """Return the delay in seconds before the next query to a node whose response had `rows` rows."""
     return max(STEP_S, rows / ROWS_PER_S)
 
 

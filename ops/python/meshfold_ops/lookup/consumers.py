@@ -98,7 +98,7 @@ def consumer_of(task: ListedTask) -> ConsumerName:
 async def listed_tasks(node: Node, name: str = "") -> list[ListedTask]:
     """Return the tasks that the voters know, for the consumers called `name`, or for all if it is empty.
 
-    Raises the errors of `NodeAdmin.query`.
+    Raises the same errors as `NodeAdmin.query`.
     """
     tasks: list[ListedTask] = []
     after = ""
@@ -141,7 +141,9 @@ async def find_consumer(node: Node, name: str, of_node: str = "") -> list[Listed
 
 
 async def show_task(node: Node, task: ListedTask, event: str = "") -> RunningTask | None:
-    """Return a task with its newest dead letters, or with one and its value. None if it does not run.
+    """Return the details of a task, or None if it is not running.
+
+    The details include its newest dead letters, or a single requested dead letter with its value.
 
     :raises GrantDenied: if this node may not see them
     """
@@ -190,9 +192,9 @@ async def _running(node: Node, tasks: Sequence[ListedTask], silent: set[str]) ->
 async def consumer_rows(
     node: Node, tasks: Sequence[ListedTask], *, letters: bool = False, event: str = ""
 ) -> list[ConsumerRow]:
-    """Return a row for each task, with its newest numbers if it runs.
+    """Return a row for each task, with current metrics if the task is running.
 
-    With `letters` it raises as `show_task`.
+    If `letters` is set, this raises the same errors as `show_task`.
     """
     silent = set[str]()
     states = await (
@@ -243,7 +245,7 @@ async def change_letters(
 ) -> ChangedDeadLetters:
     """Redrive or discard the dead letters of one consumer: those with the given ids, or all for None.
 
-    Raises the errors of `NodeAdmin.query`.
+    Raises the same errors as `NodeAdmin.query`.
 
     :raises ConfigError: if a task is not running. The other tasks may have applied the change
     """
@@ -276,7 +278,7 @@ async def submit_command(
 ) -> list[CommandResult | None]:
     """Submit a consumer command to the voters. Return the result of each task, or None while it is pending.
 
-    :raises MeshfoldError: as `NodeAdmin.query`
+    :raises MeshfoldError: in the same cases as `NodeAdmin.query`
     """
     command = SubmitCommand(consumer_of(tasks[0]), secrets.token_hex(8), action, since_ns, event)
     await node.admin.query(CONSUMER_COMMAND, command)

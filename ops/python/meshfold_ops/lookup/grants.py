@@ -15,7 +15,10 @@ __all__ = ("revoke_grant",)
 
 
 async def revoke_grant(node: Node, grant_id: str) -> GrantRevocation:
-    """Revoke the grant whose id begins with `grant_id`. Raises as `NodeAdmin.change_policy`."""
+    """Revoke the grant whose id begins with `grant_id`.
+
+    Raises the same errors as `NodeAdmin.change_policy`.
+    """
     known = (await node.admin.query(GRANT_LIST, NOTHING)).grants
     matches = [grant.id for grant in known if grant.id.startswith(grant_id)]
     if len(matches) != 1:

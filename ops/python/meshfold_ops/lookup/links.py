@@ -38,7 +38,7 @@ class LinkListing(Record, frozen=True):
 async def list_links(node: Node) -> LinkListing:
     """Return all other sites.
 
-    Their links are `stopped` while no node runs them. Raises as `NodeAdmin.query`.
+    Their links are `stopped` while no node runs them. Raises the same errors as `NodeAdmin.query`.
     """
     known = await node.admin.query(LINK_SITES, NOTHING)
     summaries: dict[str, LinkSummary] = {}

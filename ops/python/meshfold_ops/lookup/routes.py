@@ -112,7 +112,10 @@ async def catalog_of(node: Node, only: Address | None = None) -> RouteCatalog:
 
 
 async def whole_catalog(node: Node) -> RouteCatalog:
-    """Return the routes that the nodes know, and those that only the store does. Raises as `catalog_of`."""
+    """Return the routes that the nodes know, and those that only the store does.
+
+    Raises the same errors as `catalog_of`.
+    """
     async with Subtasks() as subtasks:
         listing = subtasks.start(stored_routes(node, states=True))
         catalog = await catalog_of(node)
@@ -150,7 +153,7 @@ async def stored_route(node: Node, address: Address) -> Route[Any]:
     """Return a durable route with the schema that was stored last.
 
     :raises ConfigError: if it is not durable
-    :raises MeshfoldError: as `NodeAdmin.query`
+    :raises MeshfoldError: in the same cases as `NodeAdmin.query`
     """
     stored = await stored_state(node, address.text)
     if stored is None:
@@ -204,7 +207,10 @@ async def describe_route(node: Node, text: str) -> tuple[MeshRoute, tuple[str, .
 
 
 async def stored_state(node: Node, text: str) -> RouteState | None:
-    """Return what the voters know of a durable route; None for another route. Raises as `NodeAdmin.query`."""
+    """Return what the voters know of a durable route; None for another route.
+
+    Raises the same errors as `NodeAdmin.query`.
+    """
     return (await node.admin.query(DURABLE_STATE, RouteStateQuery(text), timeout=QUERY_TIMEOUT_S)).state
 
 
@@ -220,7 +226,7 @@ async def stored_if_known(node: Node, text: str) -> RouteState | None:
 async def find_route(node: Node, text: str) -> tuple[Route[Any], ReadArguments]:
     """Return a route, and the arguments with which `Node.read` gives its current values.
 
-    Raises as `describe_route`.
+    Raises the same errors as `describe_route`.
     """
     route, _ = await describe_route(node, text)
     stored = None if route.owners and route.published and route.live else await stored_if_known(node, text)

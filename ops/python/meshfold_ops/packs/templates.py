@@ -22,7 +22,7 @@ __all__ = ("check_declaration", "create_template", "describe")
 
 
 def create_template(pack: Pack, name: str) -> Blueprint | NetworkTemplate:
-    """Create a template from a pack. Raises the errors of `Packs.template`."""
+    """Create a template from a pack. Raises the same errors as `Packs.template`."""
     declared = pack.manifest.templates[name]
     data = pack.files[declared.file]
     if pack.manifest.kind == "network":

@@ -32,7 +32,7 @@ _JETSTREAM_SETTINGS: Final = {"sync_interval": 120 * 10**9, "sync_always": True,
 class Broker:
     """A NATS server for tests. Like the embedded server, it has JetStream if the mesh has a system account.
 
-    :param accounts: whose logins it accepts; with None, anybody may connect
+    :param accounts: the accounts that may log in, or None to disable authentication
     :param store: its disk
     :raises ValueError: if a JWT of `accounts` is malformed, or the operator has not signed it
     """

@@ -108,7 +108,7 @@ async def consumer_is_slow_to_start(plant: Plant, dice: Random) -> None:
 
 
 async def jobs_fail(plant: Plant, dice: Random) -> None:
-    """Jobs fail until some are dead letters. The operator mends the cause, and delivers them again."""
+    """Jobs fail until some are dead letters. The operator fixes the cause, and delivers them again."""
     service = plant.world.services[QUEUE]
     with plant.trouble("jobs fail"):
         service.down = True

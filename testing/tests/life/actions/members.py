@@ -103,7 +103,7 @@ async def site_is_taken_out_of_the_rules(plant: Plant, dice: Random) -> None:
 
 
 async def site_loses_its_route(plant: Plant, dice: Random) -> None:
-    """Another link gets the route, so the node that runs the links keeps its rights."""
+    """Another link gets the route, so the node that runs the links keeps its permissions."""
     links = link_rules(OTHER_SITE, OTHER_SITE, LIMITS.text)
     links += link_rules("oslo", "oslo", READINGS["first"].text)
     await _withdraw_the_readings(plant, links, None)

@@ -124,7 +124,7 @@ class WriteFile(Actor):
             repair(self._path())
 
     def stop(self) -> None:
-        """Remove the drafts of unfinished streams. Their next frame is a failure."""
+        """Remove the temporary files of unfinished streams. The next frame of such a stream fails."""
         while self._open:
             self._open.popitem()[1][0].close()
 

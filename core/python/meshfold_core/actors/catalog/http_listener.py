@@ -49,7 +49,7 @@ class LimitedListener(socket.socket):
         return connection, address
 
     def set_timeout(self, seconds: float, only: Endpoints | None = None) -> None:
-        """Shut down one connection, or all, after so many seconds from now."""
+        """Shut down one connection, or all, after the given number of seconds."""
         for connection, (endpoints, timer) in self._connections.items():
             if only in (None, endpoints):
                 timer.cancel()

@@ -33,11 +33,12 @@ class Program:
 
     :param settings: plain data and expressions
     :param inputs: the type of each input, if the parameters change those of the catalog
-    :param wait: with `zip` and `latest`, the value of a tick is the list of the values of all inputs
-    :param window: results wait for credit, and so many events of an input may wait with them
-    :param on_floats: an expression that does the same from one float port to another, and cannot fail.
+    :param wait: when a tick runs. With `zip` or `latest`, it receives a list with one value per input
+    :param window: if set, results wait for credit,
+        and at most this many events per input are queued meanwhile
+    :param on_floats: an equivalent expression for one float input and one float output, which cannot fail.
         The engine can evaluate it for many events at once
-    :param gathers: its first output has the values of its inputs, whose types decide its own
+    :param gathers: whether the first output carries the input values, and so takes its type from the inputs
     :param unwired: additional settings for the case that no input is connected
     """
 
@@ -59,10 +60,10 @@ class Program:
 
 @dataclass(frozen=True, slots=True)
 class Formula:
-    """A value for the output with a number.
+    """An expression whose result is emitted on the output with the index `output`.
 
     :param last: skip the formulas after this one if it applies
-    :param input: only for events of the input with this number
+    :param input: apply the formula only to events from the input with this index
     """
 
     output: int
@@ -74,7 +75,8 @@ class Formula:
 
 def formulas(*each: Formula | Expr, **options: Any) -> Program:
     """Return the program that applies formulas in order.
-    A plain expression is for the output at its position.
+
+    If the n-th argument is a plain expression, its result goes to the n-th output.
 
     :param options: additional fields of `Program`
     """
@@ -86,7 +88,7 @@ def formulas(*each: Formula | Expr, **options: Any) -> Program:
 
 
 def call(function: str, *args: object) -> Expr:
-    """Return the call of a function of expressions."""
+    """Return an expression that calls a built-in function of the expression language."""
     return Expr(apply(function, *map(form_of, args)))
 
 

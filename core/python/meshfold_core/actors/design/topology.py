@@ -75,7 +75,7 @@ class Topology:
         return full
 
     def connect(self, given: ConnectionSpec) -> None:
-        """Add a connection. Raises the errors of `Network.connect`."""
+        """Add a connection. Raises the same errors as `Network.connect`."""
         source = self.find(given.source, Out)
         sink = self.find(given.sink, In)
         if (source, sink) in self.connections:

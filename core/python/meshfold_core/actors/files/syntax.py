@@ -90,7 +90,7 @@ def parse(data: bytes | str, syntax: Syntax, name: str) -> dict[str, Any]:
     """
     if len(data) > FILE_BYTES_MAX:
         raise WiringError(
-            f"{name} has more than {FILE_BYTES_MAX} bytes", fix="is it the right file?", item=name
+            f"{name} has more than {FILE_BYTES_MAX} bytes", fix="check that this is the right file", item=name
         )
     try:
         text = data if isinstance(data, str) else data.decode("utf-8-sig")

@@ -68,7 +68,7 @@ class Backlog:
         return self._count
 
     def publish(self, slot: Slot, value: Any) -> None:
-        """Publish a value now, or keep it. Raises the errors of `Network.publish`."""
+        """Publish a value now, or keep it. Raises the same errors as `Network.publish`."""
         while True:
             if entered := self._open:
                 self._inside.append(None)

@@ -85,12 +85,12 @@ class Step(StepBase, ABC):
 
     @abstractmethod
     def send(self, tick: Tick[Any], result: tuple[int, bytes, str | None], timeout: float | None) -> None:
-        """Send (output, encoded value, key) now. Raises the errors of `Tick.send`."""
+        """Send (output, encoded value, key) now. Raises the same errors as `Tick.send`."""
 
     def open(
         self, tick: Tick[Any], port: Out[Any] | str, content_type: str | None, timeout: float
     ) -> StreamWriter:
-        """Begin a byte stream. Raises the errors of `Tick.open`."""
+        """Begin a byte stream. Raises the same errors as `Tick.open`."""
         name = f"{self.name}.{self._names(Out)[self.output(port)]}"
         raise WiringError(
             f"{name} cannot have a stream here",
@@ -99,7 +99,7 @@ class Step(StepBase, ABC):
         )
 
     def fetch(self, event: Event[Any]) -> Any:
-        """Return the value of an event. Raises the errors of `Tick.fetch`."""
+        """Return the value of an event. Raises the same errors as `Tick.fetch`."""
         if event.payload_size == 0 and event.payload is None:
             raise WiringError(
                 f"{self.name} cannot fetch a lazy payload in a process", fix="use a thread", item=self.name

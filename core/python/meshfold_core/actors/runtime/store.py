@@ -221,7 +221,7 @@ class Store:
     def write(self) -> dict[LocalStep, int]:
         """Write what was collected, and return how far each actor is on disk.
 
-        Raises the errors of `Keyspace.put`.
+        Raises the same errors as `Keyspace.put`.
         """
         self._failed = True
         if self._rows:

@@ -66,7 +66,7 @@ class StreamWriter:
     def close(self) -> None:
         """End the stream. Does nothing if it has ended.
 
-        :raises WouldBlock: as `write` does
+        :raises WouldBlock: in the same cases as `write`
         """
         self._send(self._end())
 

@@ -211,7 +211,9 @@ class MigrationToBroker(_Migration):
         ):
             self.is_needed = True
             self._has_seen_fence = True
-            raise NotLeader(f"the checkpoint of {self._name} is on a disk", group=self._name, leader=None)
+            raise NotLeader(
+                f"the checkpoint of {self._name} has moved to a local disk", group=self._name, leader=None
+            )
 
     def _is_on_disks(self, listed: Sequence[ListedTask]) -> bool:
         return not any(task.failover for task in listed) and bool(self._holders(listed))

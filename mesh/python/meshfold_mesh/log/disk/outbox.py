@@ -33,7 +33,7 @@ RECENT_BYTES_MAX: Final = 16 * 1024 * 1024
 RECEIPTS_SAVED_MAX: Final = 4096
 #: Progress of more rows is saved at once.
 UNSAVED_ROWS_MAX: Final = 40
-#: Unsent rows are a backlog if the oldest has waited so long.
+#: Unsent rows are a backlog if the oldest has waited this long.
 BACKLOG_MS: Final = 2000
 #: Seconds that re-encrypted rows wait for the disk.
 REPLACE_S: Final = 1.0

@@ -79,7 +79,9 @@ class ReplicaFolder:
                     claim.release()
                     raise
         raise ConfigError(
-            f"{REPLICAS_MAX} replicas use {replicas} already", fix="run fewer replicas", item="replicas"
+            f"{replicas} is already in use by {REPLICAS_MAX} replicas",
+            fix="run fewer replicas",
+            item="replicas",
         )
 
 

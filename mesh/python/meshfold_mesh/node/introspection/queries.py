@@ -139,7 +139,7 @@ class NodeQueries:
             wanted = bytes.fromhex(asked.trace) or None
         except ValueError:
             raise WiringError(
-                f"{asked.trace!r:.80} is not a trace id", fix="32 hex digits", item="trace"
+                f"{asked.trace!r:.80} is not a trace id", fix="give 32 hex digits", item="trace"
             ) from None
         span_records = recorder.kept()
         newest = find_trace(span_records, trace=wanted, event=asked.event, route=asked.route)

@@ -105,7 +105,7 @@ class RuleHandlers:
 
         All grants match the new rules on return.
 
-        :raises ConfigError: as `parse_rules`
+        :raises ConfigError: in the same cases as `parse_rules`
         :raises VersionConflict: if the text was planned, and the mesh has changed since
         """
         require_admin(self._book, sender, "apply rules")

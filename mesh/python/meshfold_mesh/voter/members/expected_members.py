@@ -25,7 +25,7 @@ RETURN_S: Final = 2 * HEARTBEAT_S
 
 
 class ExpectedMembers:
-    """The expected members, as one voter has them."""
+    """One voter's view of the members that are expected to be online."""
 
     def __init__(self, me: ThisNode, trust: MeshTrust, control: Control) -> None:
         self._me = me
@@ -46,7 +46,7 @@ class ExpectedMembers:
         return sorted(self._members(tags), key=lambda node: node.name)
 
     async def record(self) -> None:
-        """At the leader: write who has appeared, stopped or was retired.
+        """Record which members have appeared, stopped or been retired. Only the leader does this.
 
         :raises NotLeader, NoQuorum: if it could not be logged
         """

@@ -38,7 +38,7 @@ __all__ = ("MemberHandlers",)
 class MemberHandlers:
     """Serves queries about members on one voter.
 
-    :param revoking: held while a grant is revoked
+    :param revoking: the lock that serialises revocations
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class MemberHandlers:
         if identity.tag in self._trust.known_voters.replicas:
             raise ConfigError(
                 f"{identity.name} is a voter",
-                fix=f"first: meshfold voter remove {identity.name}",
+                fix=f"first run: meshfold voter remove {identity.name}",
                 item=identity.name,
             )
         store = self._control.policy_store
@@ -117,7 +117,7 @@ class MemberHandlers:
         if not row.retired:
             raise ConfigError(
                 f"{identity.name} is a member",
-                fix=f"first: meshfold node retire {identity.name}",
+                fix=f"first run: meshfold node retire {identity.name}",
                 item=identity.name,
             )
         await self._control.members.forget(identity)

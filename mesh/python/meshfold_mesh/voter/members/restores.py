@@ -30,7 +30,7 @@ SHOWN_MS: Final = 7 * 86_400_000
 
 
 class RestoreDetector:
-    """The restores of members, as one voter has them."""
+    """One voter's view of which members were restored."""
 
     def __init__(
         self, me: ThisNode, trust: MeshTrust, starts: IncarnationRegistry, audit: AuditLog, control: Control
@@ -47,7 +47,7 @@ class RestoreDetector:
         self._suspects: dict[bytes, tuple[bytes, int]] = {}
 
     async def record(self) -> None:
-        """At the leader: write the incarnations that have appeared.
+        """Record new incarnations in the control log. Only the leader does this.
 
         Call it periodically. Raises the same errors as `PolicyStore.lead`.
         """
@@ -91,7 +91,7 @@ class RestoreDetector:
         return now_ms - since_ms >= SETTLE_MS
 
     def problems(self) -> Iterator[Problem]:
-        """Yield a warning for each member that was restored in the last days."""
+        """Yield a warning for each member that was restored in the last seven days."""
         now_ms = self._me.clock.now_ms()
         for key, saved in self._control.log.state.snapshot(RESTORED).items():
             member = self._control.members.by_tag(bytes.fromhex(key.removeprefix(RESTORED)))

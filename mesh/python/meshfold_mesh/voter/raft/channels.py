@@ -74,7 +74,8 @@ class RaftChannels:
     def open(self, voter: Identity, message: Message) -> bytes | None:
         """Open a message that a voter sent on a channel. Return None if that channel is not known here.
 
-        :raises FrameRejected: as `Channel.open_request`, or if the channel is not that of the running voter
+        :raises FrameRejected: in the same cases as `Channel.open_request`,
+            or if the channel is not that of the running voter
         """
         now_ms = self._clock.mono_ms()
         if (channel := self._sealing.channels.of(message.data)) is None:

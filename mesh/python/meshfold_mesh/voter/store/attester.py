@@ -67,7 +67,7 @@ class Attester:
     async def sign_all(self) -> None:
         """Store attestations for all queued entries.
 
-        Raises the errors of `StoreStream`, in which case the remaining entries stay queued.
+        Raises the same errors as `StoreStream`, in which case the remaining entries stay queued.
         """
         for (address, tag), entries in list(self._unsigned.items()):
             while entries:

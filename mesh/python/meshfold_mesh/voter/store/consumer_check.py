@@ -52,7 +52,7 @@ class ConsumerCheck:
     async def run_if_due(self) -> None:
         """Check the consumers if that is due.
 
-        Call it periodically. Raises the errors of the control log and of `JetStream.request`.
+        Call it periodically. Raises the same errors as the control log and of `JetStream.request`.
         """
         term = self._catalog.leading_term()
         if term is None or self._catalog.head() is None:

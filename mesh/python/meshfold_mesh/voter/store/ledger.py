@@ -155,7 +155,7 @@ class Ledger:
     async def count(self, message: StreamMessage) -> None:
         """Count the next message of the stream, given only its headers.
 
-        Raises the errors of `StoreStream`, in which case the message is not counted.
+        Raises the same errors as `StoreStream`, in which case the message is not counted.
         """
         self._times.reach(message.seq - 1)
         if not await self._count(message):

@@ -99,7 +99,7 @@ class StreamMonitor:
         The check covers one route, or with None the next routes in the rotation.
 
         :raises NotLeader, NoQuorum: if this voter does not lead
-        :raises MeshfoldError: as `JetStream.request`
+        :raises MeshfoldError: in the same cases as `JetStream.request`
         """
         term = await self._catalog.lead()
         async with self._lock:

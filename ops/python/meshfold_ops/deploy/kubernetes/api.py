@@ -38,7 +38,7 @@ def read_secret(name: str) -> dict[str, bytes]:
 def update_secret(name: str, entries: Mapping[str, bytes | None]) -> None:
     """Set entries of a Secret atomically, and keep the others. None deletes an entry.
 
-    The Secret is created if it does not exist. Raises as `read_secret`.
+    The Secret is created if it does not exist. Raises the same errors as `read_secret`.
     """
     data = {key: None if raw is None else b64encode(raw).decode() for key, raw in entries.items()}
     if not _request("PATCH", f"secrets/{name}", {"data": data}, missing_ok=True):
@@ -50,21 +50,24 @@ def update_secret(name: str, entries: Mapping[str, bytes | None]) -> None:
 
 
 def make_immutable(name: str) -> None:
-    """Mark a Secret as immutable. Idempotent. Raises the errors of `read_secret`."""
+    """Mark a Secret as immutable. Idempotent. Raises the same errors as `read_secret`."""
     _request("PATCH", f"secrets/{name}", {"immutable": True})
 
 
 def active_pods(selector: str) -> dict[str, str]:
     """Return the id of each pending or running pod that matches a label selector, by name.
 
-    Raises as `read_secret`.
+    Raises the same errors as `read_secret`.
     """
     # A pending pod may have joined already, and wait for the image of its app.
     return _list("pods", labelSelector=selector, fieldSelector="status.phase!=Succeeded,status.phase!=Failed")
 
 
 def volume_claims(selector: str) -> dict[str, str]:
-    """Return the id of each volume claim that matches a label selector, by name. Raises as `read_secret`."""
+    """Return the id of each volume claim that matches a label selector, by name.
+
+    Raises the same errors as `read_secret`.
+    """
     return _list("persistentvolumeclaims", labelSelector=selector)
 
 

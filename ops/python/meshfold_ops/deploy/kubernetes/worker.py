@@ -19,7 +19,7 @@ __all__ = ("join_worker",)
 def join_worker(folder: Path, token_file: Path) -> None:
     """Return when a node has joined in a folder. Idempotent.
 
-    :raises MeshfoldError: as joining does; the caller tries again
+    :raises MeshfoldError: if joining fails. The caller retries
     """
     if MemberFolder.exists(folder):
         return
