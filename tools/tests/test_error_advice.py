@@ -199,7 +199,7 @@ def test_every_name_in_a_message_exists() -> None:
         ("use Node.connect()", "use Node.open()"),
         ("use mf.topic()", "use mf.route()"),
         ("use meshfold.testing.pretend", "use meshfold.testing.simulate"),
-        ("pass `disorder=`", "pass `out_of_orderness=`"),
+        ("pass `unsortedness=`", "pass `out_of_orderness=`"),
     ],
 )
 def test_advice_with_an_unknown_name_is_reported(wrong: str, right: str) -> None:
