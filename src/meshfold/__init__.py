@@ -10,7 +10,7 @@ The rest of the public API is in `meshfold.core` (errors in `meshfold.core.error
 from __future__ import annotations
 
 # Importing `typing` would take most of the time before the command line handles Ctrl-C.
-TYPE_CHECKING = False
+TYPE_CHECKING: bool = False  # without the annotation, Jedi ignores the imports below
 if TYPE_CHECKING:
     from meshfold_core.actors.actor import Actor, actor
     from meshfold_core.actors.catalog import template

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import threading
 import time
 from collections import Counter
@@ -504,3 +505,19 @@ async def test_with_failover_what_a_handler_has_published_survives_its_node(mesh
     mesh.kill("first")
     await mesh.advance(10)
     assert [event.value for event in await edge.history(notices)] == [b"\0"]
+
+
+async def test_the_default_backoff_doubles_up_to_its_limit(mesh: SimulatedMesh) -> None:
+    mesh.allow_failures("down")
+    edge, office = await mesh.start("edge", "office")
+    await stored(edge, range(1), keys=1)
+    times: list[float] = []
+
+    @office.on(COUNTS)
+    async def save(number: int) -> None:
+        times.append(asyncio.get_running_loop().time())
+        raise ConnectionError("down")
+
+    await mesh.until(lambda: len(times) > 10, "2m")
+    delays = [later - earlier for earlier, later in itertools.pairwise(times[:11])]
+    assert delays == pytest.approx([*(0.1 * 2**retry for retry in range(9)), 30], abs=0.04)
