@@ -110,7 +110,7 @@ nav:
       - reference/connectors.md
       - reference/links.md
       - reference/metrics.md
-      - reference/state-folder.md
+      - reference/state-directory.md
       - reference/actors.md
       - reference/expressions.md
       - reference/templates.md

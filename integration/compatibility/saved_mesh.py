@@ -47,7 +47,7 @@ def broker_of(mesh: SimulatedMesh) -> BrokerProgram:
 
 def archive_of(*meshes: SimulatedMesh) -> bytes:
     """Return an archive with a folder for each mesh:
-    the state folders of its nodes, its root key and its streams.
+    the state directories of its nodes, its root key and its streams.
     """
 
     def anonymous(entry: tarfile.TarInfo) -> tarfile.TarInfo:

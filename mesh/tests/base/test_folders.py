@@ -1,4 +1,4 @@
-"""Whose a state folder has to be: what another local user prepared is refused."""
+"""Whose a state directory has to be: what another local user prepared is refused."""
 
 from __future__ import annotations
 

@@ -254,7 +254,9 @@ async def test_a_revocation_that_ends_before_the_producer_notices_keeps_the_orde
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     owns = iter([True, False])
-    monkeypatch.setattr("meshfold_mesh.voter.store.owners.Owners.owned", lambda *_: next(owns, True))
+    monkeypatch.setattr(
+        "meshfold_mesh.voter.store.owners.OwnershipHistory.owned", lambda *_: next(owns, True)
+    )
     monkeypatch.setattr("meshfold_mesh.voter.store.held_entries.REGRANTED_NS", int(WAIT_S * 1e9))
     async with mesh.node("hub"), mesh.node("operator") as operator:
         owning = await grant(mesh, operator, "spare", Action.OWN)

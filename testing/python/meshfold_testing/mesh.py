@@ -311,7 +311,7 @@ class SimulatedMesh:
         return self._program(who).error
 
     def folder(self, who: Who) -> Path:
-        """Return the state folder of a node.
+        """Return the state directory of a node.
 
         To take or restore a disk image, copy the folder while the node is stopped.
         """

@@ -1,4 +1,4 @@
-"""Validates the path and ownership of state folders, and locks them for one process."""
+"""Validates the path and ownership of state directories, and locks them for one process."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from meshfold_mesh.base.forks import register_after_fork
 
 __all__ = ("FolderLock", "check_links", "is_trusted", "lock_folder", "state_folder", "user_folder")
 
-#: A folder with one of these files is a state folder.
+#: A folder with one of these files is a state directory.
 STATE_FILES: Final = frozenset(
     {"lock", "context.json", "authority", "member.json", "join.body", "identity", "root.key", VERSION_FILE}
 )
@@ -30,7 +30,7 @@ CONTEXTS: Final = "contexts"
 
 
 def state_folder(path: Path) -> Path:
-    """Return the absolute path of a state folder, which must be new, be empty, or already contain state.
+    """Return the absolute path of a state directory, which must be new, be empty, or already contain state.
 
     The folder and its entries must belong to this user or to root. World write permission is removed.
 
@@ -70,7 +70,7 @@ def state_folder(path: Path) -> Path:
 
 
 def check_links(folder: Path) -> None:
-    """Check that no symbolic link points outside a state folder.
+    """Check that no symbolic link points outside a state directory.
 
     Meshfold chooses the file names in the folder, and would write through such a link.
 
@@ -84,7 +84,7 @@ def check_links(folder: Path) -> None:
                 waiting.append(path)
             elif entry.is_symlink() and path.parent != folder / CONTEXTS and resolves_outside(path, folder):
                 raise ConfigError(
-                    f"{path} is a symbolic link that leads out of the state folder",
+                    f"{path} is a symbolic link that leads out of the state directory",
                     fix="remove it. To use another disk, mount it there, or move the whole folder",
                     item=str(path),
                 )

@@ -1,6 +1,6 @@
 """Context files, with which commands on this machine find a running mesh.
 
-A node writes a context file (mode 0600) to its state folder, and links to it from the contexts folder.
+A node writes a context file (mode 0600) to its state directory, and links to it from the contexts folder.
 Commands use the newest one whose process is still running. The file names the folder of the mesh's authority;
 anyone who can read that folder is an operator.
 """
@@ -29,7 +29,8 @@ _log = get_logger("meshfold.mesh")
 
 
 def contexts_dir() -> Path | None:
-    """Return the folder of links to context files: `$MESHFOLD_CONTEXTS`, or one in the user's state folder.
+    """Return the folder of links to context files:
+    `$MESHFOLD_CONTEXTS`, or one in the user's state directory.
 
     Return None for a user without a home directory, whose commands then need `--context`.
     """

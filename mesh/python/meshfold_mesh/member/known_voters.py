@@ -88,7 +88,7 @@ class KnownVoters:
         )
 
     def load(self, context: Context) -> None:
-        """Load what the nodes of a state folder have saved.
+        """Load what the nodes of a state directory have saved.
 
         :raises ConfigError: if a file cannot be read or is damaged
         """

@@ -55,7 +55,9 @@ class SavedContacts:
                 self._files.writer.put(self._files.folder / FILE, msgspec.json.encode(self.rows))
 
     def nearby(self) -> list[Identity]:
-        """Return the nodes of this state folder and their contacts, to query while no voter is available."""
+        """Return the nodes of this state directory and their contacts,
+        to query while no voter is available.
+        """
         identities = list[Identity]()
         for folder in (self._me.context.state_dir, *self._me.context.state_dir.glob("nodes/*")):
             own = [path.read_bytes() for path in folder.glob("identity")]

@@ -1,4 +1,4 @@
-"""The files of one end of a link, in `links/SITE` of a state folder.
+"""The files of one end of a link, in `links/SITE` of a state directory.
 
 The folder contains no secrets and needs no backup: the voters hold the link's configuration, and a lost
 journal is refilled.
@@ -66,7 +66,7 @@ class LinkSettings(msgspec.Struct, frozen=True):
 class LinkFolder:
     """The folder of this site's end of a link.
 
-    :param state_dir: the state folder of the mesh, or of the link's node if that node has joined
+    :param state_dir: the state directory of the mesh, or of the link's node if that node has joined
     :raises WiringError: if `site` is not a valid name
     :raises NewerFormat: if a newer version has written the folder
     """
@@ -79,7 +79,7 @@ class LinkFolder:
 
     @classmethod
     def all(cls, state_dir: Path) -> list[LinkFolder]:
-        """Return the links of a state folder, by name."""
+        """Return the links of a state directory, by name."""
         return [cls(state_dir, path.parent.name) for path in sorted(state_dir.glob(f"links/*/{FILE}"))]
 
     def exists(self) -> bool:

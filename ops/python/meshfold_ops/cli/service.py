@@ -118,7 +118,7 @@ def _check_options(name: str, user: str | None, nats_name: str | None, *, two_to
 
 
 def _install(units: list[Unit], folder: Path) -> None:
-    """Install and start the units. The first is that of the node, and gets the state folder."""
+    """Install and start the units. The first is that of the node, and gets the state directory."""
     from meshfold_ops.deploy import host, systemd
 
     accounts = [host.ensure_user(unit.user) for unit in units]

@@ -21,8 +21,8 @@ __all__ = ("RETENTION_HINT", "cause_lines", "event_line", "silent_in", "why")
 #: If more consecutive causes than this are of the same kind, only the first and the last are printed.
 SAME_MAX: Final = 5
 RETENTION_HINT: Final = (
-    "a producer loses all causes when it restarts or fails over. By default it retains those of its last 8"
-    " events; to retain more, call graph.flow.retain(route, history=1000)"
+    "a node retains causes only while it runs, and by default only those of its last 8"
+    " events on a route; to retain more, call graph.flow.retain(route, history=1000)"
 )
 
 

@@ -1,4 +1,4 @@
-"""Restores the backup of a voter into a new state folder."""
+"""Restores the backup of a voter into a new state directory."""
 
 from __future__ import annotations
 

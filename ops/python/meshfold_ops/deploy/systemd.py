@@ -116,12 +116,12 @@ def home_of(user: str) -> Path:
 
 
 def folder_of(user: str) -> Path:
-    """Return the state folder of the node that a user runs."""
+    """Return the state directory of the node that a user runs."""
     return home_of(user) / "node"
 
 
 def node_unit(name: str, user: str, folder: Path, options: Sequence[str], token: bytes | None) -> Unit:
-    """Return the unit that runs the node of an absolute state folder.
+    """Return the unit that runs the node of an absolute state directory.
 
     :param options: further options of `meshfold node run`
     :param token: with which the node joins if it has not yet

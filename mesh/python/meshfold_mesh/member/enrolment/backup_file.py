@@ -37,7 +37,7 @@ class Backup(msgspec.Struct, frozen=True):
 
     #: Unix time, by the clock of its voter
     created_ms: int
-    #: by their paths in the state folder
+    #: by their paths in the state directory
     files: dict[str, bytes]
 
     def __repr__(self) -> str:
@@ -45,7 +45,7 @@ class Backup(msgspec.Struct, frozen=True):
 
 
 def create_backup(folder: Path, now_ms: int) -> bytes:
-    """Return a backup of the voter in a state folder. This call blocks.
+    """Return a backup of the voter in a state directory. This call blocks.
 
     The voter may be running, because the backup is crash-consistent.
 

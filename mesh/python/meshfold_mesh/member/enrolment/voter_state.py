@@ -45,12 +45,12 @@ class VoterState(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 def saved_files(state_dir: Path) -> list[Path]:
-    """The files in which the nodes of a state folder have saved their voter lists."""
+    """The files in which the nodes of a state directory have saved their voter lists."""
     return [*state_dir.glob(VOTER_LIST_FILE), *state_dir.glob(f"nodes/*/{VOTER_LIST_FILE}")]
 
 
 def ever_changed(state_dir: Path) -> bool:
-    """Whether the mesh of a state folder has a voter list.
+    """Whether the mesh of a state directory has a voter list.
 
     Without one, all its voters run from the folder where it was created.
     """

@@ -31,7 +31,7 @@ class VoterPod:
     :param secret: name of the release's Secret, which only the controller writes.
         The chart's plan is in `SECRET-plan`
     :param name: name of the pod, which ends with its ordinal
-    :param folder: the state folder of its node
+    :param folder: the state directory of its node
     """
 
     def __init__(self, secret: str, name: str, folder: Path) -> None:
