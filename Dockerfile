@@ -46,14 +46,14 @@ RUN /opt/meshfold/bin/pip install --no-cache-dir --disable-pip-version-check --n
     && rm -f zstandard/*cffi* \
     && find . \( -name '*.py[ix]' -o -name '*.px[di]' -o -name '*.h' -o -name '*.cc' -o -path './meshfold_*/*.md' \) -delete \
     && /opt/meshfold/bin/python -X no_debug_ranges -m compileall -q \
-        -x '/(cffi|markdown_it|meshfold_testing|pycparser|pydantic/v1|pygments/(formatters|lexers|styles)|pymodbus/server|rich/_unicode_data)/|/psutil/_ps(aix|bsd|osx|sunos|windows)' \
+        -x '/(cffi|markdown_it|meshfold_library|meshfold_testing|pycparser|pydantic/v1|pygments/(formatters|lexers|styles)|pymodbus/server|rich/_unicode_data|semconv/_incubating|websockets/legacy)/|/psutil/_ps(aix|bsd|osx|sunos|windows)' \
         "$PWD" \
     && /opt/meshfold/bin/python /tmp/dist/sbom.py /tmp/dist/Cargo.lock /opt/meshfold/bin/nats-server >/opt/meshfold/sbom.cdx.json
 
 # Remove debug information. The result is one tree, because COPY does not keep the mode of the folder that it is given.
 FROM ${BUILDER} AS files
 COPY --from=environment /opt/meshfold /files/opt/meshfold
-# Any user can create the state folder. `meshfold init --server-config` can write the configuration of a NATS server to /broker.
+# Any user can create the state directory. `meshfold init --server-config` can write the configuration of a NATS server to /broker.
 RUN cd /files/opt/meshfold \
     && find bin/nats-server lib \( -name nats-server -o -name '*.so' \) -exec strip {} + \
     && mkdir -p -m 1777 /files/var/lib/meshfold /files/broker
