@@ -111,7 +111,7 @@ def measure(*, quick: bool) -> list[Comparison]:
         sensor.call("store_singly", events, keys)
         with bench.measuring("reader") as reading:
             reader.call("read", events)
-        with bench.measuring("singleton") as working:
+        with bench.measuring("pipeline") as working:
             reader.call("work", filled + events)
     theirs = _peer(events).us_each(events)
     working_us = working.us_each(events) - start.us_each(events)

@@ -343,7 +343,7 @@ def follow_limits(node: Node) -> list[tuple[str | None, int]]:
     seen: list[tuple[str | None, int]] = []
 
     @node.on(LATEST_LIMITS)
-    async def obey(event: Event[int]) -> None:
+    async def apply(event: Event[int]) -> None:
         seen.append((event.key, event.value))
 
     return seen

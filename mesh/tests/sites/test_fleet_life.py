@@ -64,7 +64,7 @@ class Fleet:
     async def start_engine(self, edge: SimulatedMesh) -> None:
         async def engine(node: mf.Node, stop: asyncio.Event) -> None:
             @node.on(LIMIT.at_site(self.centre.name))
-            async def obey(limit: int) -> None:
+            async def apply(limit: int) -> None:
                 self.ledger.limits[edge.name] = limit
 
         await edge.start(engine)

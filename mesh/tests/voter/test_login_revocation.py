@@ -249,7 +249,7 @@ async def test_a_bearers_login_is_refused_by_the_server_and_by_whoever_is_sent_o
             assert (folder.path / "login.jwt").read_text() == kept
         check_login(kept, time.time())
         assert login_faults(kept) == []
-        assert [fault.split()[0] for fault in login_faults(endless)] == ["has"]
+        assert [fault.split()[0] for fault in login_faults(endless)] == ["never"]
         assert len(login_faults(bearer)) == 1
         for jwt, ok in ((kept, True), (bearer, False), (endless, False)):
             assert login_check(found_with(tuple(login_faults(jwt)))).ok is ok

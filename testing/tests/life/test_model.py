@@ -92,7 +92,7 @@ def expire(history: History, **counts: int) -> None:
     lose(history, TABLE, **counts)
 
 
-def bury(history: History) -> None:
+def dead_letter_a_job(history: History) -> None:
     lose(history, QUEUE)
     history.dead_letters.append(DeadLetter(15, QUEUE, 1, "lease expired"))
 
@@ -165,7 +165,7 @@ SPOILERS: dict[str, Callable[[History], object]] = {
     "handled late: table": lambda history: change(history, TABLE, 1, at=74),
     "backlog too slow: table": lambda history: slow_down(history, 25),
     "starved by a backlog: table": lambda history: slow_down(history, 27, "office lost the server"),
-    "healthy dead letter: queue": bury,
+    "healthy dead letter: queue": dead_letter_a_job,
     "given up early: table": lambda history: give_up(history, RETRIES),
     "not handled: table, after a redrive": lambda history: give_up(
         history, RETRIES + 1, Command(16, TABLE, "redrive")
@@ -232,7 +232,7 @@ def test_a_spoilt_history_has_its_violation(name: str) -> None:
 def test_a_counted_expiry_a_failed_job_and_a_repeated_delivery_are_right() -> None:
     history = valid_history()
     expire(history, expired=1)
-    bury(history)
+    dead_letter_a_job(history)
     history.failed.append(Failed(11, QUEUE, 1))
     history.handled.append(history.handled[-1]._replace(at=50))
     assert judge(history) == []
