@@ -1,5 +1,5 @@
 //! The host of a graph: an object that does its waiting in place of the operating system. See
-//! `meshfold_core.ports.GraphHost`. A graph on a real machine has none.
+//! `meshfold_core.ports.graph_host.GraphHost`. A graph on a real machine has none.
 
 use std::sync::{Condvar, LazyLock, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

@@ -304,12 +304,16 @@ def test_a_folder_is_refused_with_other_founders(tmp_path: Path, monkeypatch: py
 async def test_a_leader_that_the_server_reports_gone_is_given_up_without_a_timeout(
     voters: Voters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def leaders() -> set[str | None]:
+        return {voters.control(name).log.status().leader for name in NAMES}
+
+    # Without timeouts there is no election, so they are disabled only once all voters follow one leader.
+    await until(lambda: len(leaders()) == 1 and None not in leaders())
     monkeypatch.setattr(
         "meshfold_consensus.adaptive_timeout.AdaptiveTimeout.election_ticks", property(lambda pace: 100_000)
     )
     leader = await voters.leader()
     first, second = (voters.control(name).log for name in NAMES if name != leader)
-    await until(lambda: first.status().leader == second.status().leader == leader)
     wire: Any = voters.control(leader).log._wire
     await wire._scope.close()
     await until(lambda: leader not in (first.status().leader, second.status().leader))
