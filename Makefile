@@ -7,6 +7,7 @@
 .SILENT:
 MAKEFLAGS += --no-print-directory
 
+HOME ?= /root
 export PATH := $(PATH):$(HOME)/.cargo/bin:$(HOME)/.local/bin
 export UV_SYSTEM_CERTS := 1
 export UV := $(shell PATH="$(PATH)"; uv --version >/dev/null 2>&1 && echo uv || echo $(CURDIR)/target/uv/bin/uv)

@@ -12,7 +12,7 @@ use crate::errors::error;
 use crate::event::Event;
 use crate::route::RouteBase;
 
-/// (name, members, waiting, leased, (deliveries, redeliveries, acks, nacks, dead_letters)).
+/// (name, members, waiting, leased, (deliveries, redeliveries, acks, nacks, dead letters)).
 type GroupRow = (String, Vec<String>, usize, usize, [u64; 5]);
 
 /// The start of the guard that delays a job. The rest is a wall time in ns.
