@@ -120,7 +120,7 @@ class Durable(Workload):
     async def start(self) -> None:
         """Start the two nodes, and read both routes."""
         for name in self.killable:
-            await self.mesh.add_node(name, f"chaos_durable:{name}")
+            await self.mesh.add_node(name, f"tools.chaos_durable:{name}")
         for name in ("relay", "driver"):
             await self.mesh.grant(self.driver, name, REPLAY)
         self._owning = await self.mesh.grant(self.driver, "source", Capability(Action.OWN, NUMBERS.address))

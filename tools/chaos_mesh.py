@@ -35,7 +35,7 @@ from tools.chaos_network import Network
 
 #: How long anything may take before the run fails.
 WAIT_S: Final = 180.0
-VOTER_APP: Final = "chaos_workloads:record_terms"
+VOTER_APP: Final = "tools.chaos_workloads:record_terms"
 
 # Nodes are forked from a process that has done their imports.
 # Otherwise these take most of the CPU time of a run.

@@ -178,9 +178,9 @@ class Events(Workload):
 
     async def start(self) -> None:
         """Start the three nodes."""
-        await self.mesh.add_node("producer", "chaos_workloads:produce")
+        await self.mesh.add_node("producer", "tools.chaos_workloads:produce")
         for name in ("reader", "witness"):
-            await self.mesh.add_node(name, "chaos_workloads:count_numbers")
+            await self.mesh.add_node(name, "tools.chaos_workloads:count_numbers")
             await until((self.mesh.folder / f"{name}.json").exists, f"{name} reads")
         (self.mesh.folder / "produce").touch()
 
