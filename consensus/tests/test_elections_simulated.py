@@ -99,9 +99,9 @@ class Voter:
             return
         if self.saved is not None and not self.table.knows(NAME):
             self.table.inherit(NAME, *self.saved)
-        found = self.table.campaign(NAME, candidate, self.clock())
-        if not isinstance(found, Vacant):
-            self.world.send(lambda: answer(found))
+        outcome = self.table.campaign(NAME, candidate, self.clock())
+        if not isinstance(outcome, Vacant):
+            self.world.send(lambda: answer(outcome))
             return
         table = self.table
 

@@ -358,9 +358,9 @@ async def test_leases_outlive_a_change_of_leader_and_never_overlap(group: Group)
             while True:
                 for node in list(elections):
                     with contextlib.suppress(NotLeader, NoQuorum):
-                        found = await elections[node].campaign("line-7", LeaseHolder(claim, claim, claim))
-                        if not isinstance(found, Busy):
-                            return found
+                        outcome = await elections[node].campaign("line-7", LeaseHolder(claim, claim, claim))
+                        if not isinstance(outcome, Busy):
+                            return outcome
                 await asyncio.sleep(0)
 
     first = await campaign("a")

@@ -27,8 +27,8 @@ from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.stores import EventLog, Keyspace, Memory, SnapshotStore
 LEVEL = route("tank-2", "water", "level", schema=Schema.int())
-folder, sync, create = (pathlib.Path(one)
-    for one in (sys.argv[1], os.environ["FAIL_SYNC"], os.environ["FAIL_CREATE"]))
+folder, sync, create = (pathlib.Path(name)
+    for name in (sys.argv[1], os.environ["FAIL_SYNC"], os.environ["FAIL_CREATE"]))
 graph = Graph()
 def event(value):
     return graph.publish(LEVEL, value)

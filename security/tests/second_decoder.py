@@ -535,7 +535,7 @@ def enrolment(case: dict[str, Any]) -> dict[str, Any]:
     need(len(inner) == 176 + 32, "short")
     body = inner[:176]
     mac = inner[176:]
-    signed_data = b"".join(bytes([len(one.encode())]) + one.encode() for one in case["names"])
+    signed_data = b"".join(bytes([len(part.encode())]) + part.encode() for part in case["names"])
     head = (
         b"MF1 enrol request" + cluster + bytes.fromhex(case["authority"]) + bytes.fromhex(case["enrol_pub"])
     )

@@ -499,10 +499,10 @@ def test_an_epoch_that_is_not_in_force_any_more_can_still_be_shredded(
         epochs = epochs.with_rotation(outside(1, epoch, now), now)
         now += 3_600_000
     epochs = epochs.with_rotation(outside(2, 1, now), now)
-    assert [one.epoch for one in epochs.rotations] == [3, 1]
+    assert [rotation.epoch for rotation in epochs.rotations] == [3, 1]
     for epoch in (2, 1):
         epochs = epochs.with_shredded(outside(1, epoch, NOW_MS))
-    assert {one.epoch for one in epochs.rotations if one.shredded} == {1, 2}
+    assert {rotation.epoch for rotation in epochs.rotations if rotation.shredded} == {1, 2}
     line = [vector[-1] for _, vector in epochs.timeline(outside(1, 1, 0).path)]
     assert line == [1, 2, 3]
     # Shredding goes on for as long as anybody wants:
@@ -510,7 +510,7 @@ def test_an_epoch_that_is_not_in_force_any_more_can_still_be_shredded(
     for epoch in range(10, 200):
         epochs = epochs.with_shredded(outside(3, epoch, NOW_MS))
     assert epochs.rotations[0].epoch == 199 and epochs.size_bytes <= 8192
-    assert [one.epoch for one in epochs.rotations if not one.shredded] == [3, 1]
+    assert [rotation.epoch for rotation in epochs.rotations if not rotation.shredded] == [3, 1]
 
 
 def test_a_key_of_an_epoch_that_the_policy_names_no_more_is_erased(mesh: Mesh) -> None:
@@ -520,6 +520,6 @@ def test_a_key_of_an_epoch_that_the_policy_names_no_more_is_erased(mesh: Mesh) -
     shreddable(mesh, OTHER, 3)
     mesh.clock.ms += 1_000_000
     shreddable(mesh, SECRET, 1)
-    assert [one.epoch for one in mesh.epochs.rotations if one.path == OTHER.tokens] == [3]
+    assert [rotation.epoch for rotation in mesh.epochs.rotations if rotation.path == OTHER.tokens] == [3]
     for party in (mesh.edge, mesh.hub):
         assert {vector[-1] for _, path, vector in party.keyring.held() if path == OTHER.tokens} == {3}

@@ -157,8 +157,8 @@ def our_policy(case: dict[str, Any]) -> dict[str, Any]:
         "log_index": record.log_index,
         "revoked": sorted(item.hex() for item in record.revoked),
         "raises": [
-            [".".join(one.path), list(one.vector), one.activate_ms, one.policy_epoch]
-            for one in record.epochs.rotations
+            [".".join(rotation.path), list(rotation.vector), rotation.activate_ms, rotation.policy_epoch]
+            for rotation in record.epochs.rotations
         ],
     }
 
@@ -220,7 +220,10 @@ def our_channel(case: dict[str, Any]) -> dict[str, Any]:
     if case["message"] == "answer":
         return {"body": initiator.open_response(data, request).hex()}
     requests = (*map(bytes.fromhex, case["before"]), data)
-    bodies = [responder.open_request(case["kind"], one, case["subject"], case["now_ms"]) for one in requests]
+    bodies = [
+        responder.open_request(case["kind"], sealed_request, case["subject"], case["now_ms"])
+        for sealed_request in requests
+    ]
     return {"body": bodies[-1].hex()}
 
 

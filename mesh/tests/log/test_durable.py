@@ -183,7 +183,7 @@ async def test_a_log_reader_merges_routes_drops_duplicates_and_resumes(mesh: Loc
             ("blobs", 3, 0, 0, True),
         ]
         async with log.follow([BLOBS]) as log_reader:
-            assert [(one.producer, one.first_seq) async for one in log_reader.backlog()] == [
+            assert [(batch.producer, batch.first_seq) async for batch in log_reader.backlog()] == [
                 (origin.producer, 3)
             ]
 

@@ -62,7 +62,7 @@ def test_72_hours_of_outages_loss_reordering_and_crashes_deliver_all_once_and_in
         assert (sim.a.stored, sim.b.stored) == (sim.b.published, sim.a.published)
         for end in sim.ends:
             totals = end.journal.totals
-            original = sum(len(one.frames) for bundles in end.published.values() for one in bundles)
+            original = sum(len(bundle.frames) for bundles in end.published.values() for bundle in bundles)
             assert totals.repair_bytes and not totals.resets
             assert totals.frame_bytes == original
             assert totals.sent_bytes - totals.repair_bytes < 1.1 * original

@@ -168,7 +168,7 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
 
     async def has_only_snapshots() -> bool:
         async with parts_of(edge).store.routes.log.follow([state]) as log_reader:
-            return {one.schema_id async for one in log_reader.backlog()} == {SNAPSHOT_SCHEMA}
+            return {batch.schema_id async for batch in log_reader.backlog()} == {SNAPSHOT_SCHEMA}
 
     monkeypatch.setattr(FrameCollector, "aclose", record_and_close)
     rules = LinkRules(RULES.routes, interval_s=0.2, retention_bytes=2**24, newest_first=(">",))
@@ -286,8 +286,8 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
         def flips(data: bytes) -> list[bytes]:
             return [data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :] for at in range(0, len(data), 3)]
 
-        forged = [Bundle(1, one, real.frames) for one in flips(real.voucher)]
-        forged += [Bundle(1, real.voucher, one) for one in flips(real.frames)]
+        forged = [Bundle(1, flipped, real.frames) for flipped in flips(real.voucher)]
+        forged += [Bundle(1, real.voucher, flipped) for flipped in flips(real.frames)]
         async with bergen.node("link-1") as link:
             log = parts_of(link).store.routes.log
             mirror = mirror_of(COUNTS.addr, "oslo")
