@@ -79,4 +79,6 @@ def _draw_layout(seed: int, actions: Sequence[Action]) -> Layout:
         on_disk=frozenset(part for part in MOVABLE if dice.random() < ON_DISK),
         actor_runs="inline" if dice.random() < 0.5 else "thread",
     )
-    return Layout(tuple(sorted(set(parts))), voters=3 if has_voters else 1, release=release)
+    return Layout(
+        tuple(sorted(set(parts))), voters=3 if has_voters else 1, release=release, has_neighbours=True
+    )

@@ -67,8 +67,10 @@ class Stuck(Exception):
 
 
 class Plant:
-    def __init__(self, mesh: SimulatedMesh, layout: Layout) -> None:
+    def __init__(self, mesh: SimulatedMesh, layout: Layout, rules: Callable[..., str] = plant_rules) -> None:
         self.mesh = mesh
+        #: like `plant_rules`, with the roles of the neighbours
+        self.rules = rules
         self.world = World(layout, random.Random(f"world {mesh.seed}"), lambda: mesh.elapsed_s)
         self.history = self.world.history
         self.history.consumers = tuple(part for part in layout.parts if part != CONTROL)
@@ -182,7 +184,7 @@ class Plant:
             else:
                 self._barred_writers.add(name)
             await self.mesh.apply(
-                plant_rules(worker for worker in self.workers if worker not in self._barred_writers)
+                self.rules(worker for worker in self.workers if worker not in self._barred_writers)
             )
             if not allowed:
                 self.record_permission(name, "write", held=False)

@@ -10,10 +10,11 @@ from testing.tests.life.records import LINE
 from testing.tests.life.world import AT_WORKERS, CONTROL
 
 
-def plant_rules(writers: Iterable[str] = ("worker-*",)) -> str:
+def plant_rules(writers: Iterable[str] = ("worker-*",), roles: str = "", nodes: str = "") -> str:
     """Return the text of `rules.toml`.
 
     :param writers: the workers that may write the setpoint
+    :param roles, nodes: further tables of `[roles]`, and lines of `[nodes]`
     """
     return f"""
 [roles.gateway]
@@ -40,7 +41,10 @@ publishes = ["{LINE}/kiln/limit"]
 [roles.visitor]
 reads = ["*/kiln/reading"]
 
+{roles}
+
 [nodes]
+{nodes}
 gateway = ["gw-*", "script-*"]
 pipeline = ["{FIRST_GATEWAY}"]
 worker = ["worker-*"]

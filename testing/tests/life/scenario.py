@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from random import Random
@@ -13,9 +14,12 @@ from meshfold_core.concurrency.tasks import all_of, first_of
 from testing.tests.life.actions.table import Action
 from testing.tests.life.line_pc import installed_connectors
 from testing.tests.life.model.history import Crash
+from testing.tests.life.model.isolation import is_waiting
 from testing.tests.life.model.judge import judge
 from testing.tests.life.model.recovery import REPETITIONS, growing
 from testing.tests.life.model.violation import Violation
+from testing.tests.life.neighbours.neighbour import Neighbour
+from testing.tests.life.neighbours.table import NEIGHBOURS
 from testing.tests.life.plan import Plan
 from testing.tests.life.plant import Plant, Stuck, voters_of
 from testing.tests.life.rules import plant_rules
@@ -50,13 +54,26 @@ def live(plan: Plan) -> Outcome:
             seed=plan.seed,
             voters=voters_of(layout),
             grace=layout.grace,
-            rules=plant_rules(),
+            rules=_rules(plan)(),
         )
+
+
+def _neighbours(plan: Plan) -> tuple[type[Neighbour], ...]:
+    return NEIGHBOURS if plan.layout.has_neighbours else ()
+
+
+def _rules(plan: Plan) -> Callable[..., str]:
+    kinds = _neighbours(plan)
+    return partial(
+        plant_rules,
+        roles="\n".join(kind.roles for kind in kinds),
+        nodes="\n".join(kind.nodes for kind in kinds),
+    )
 
 
 async def _live(plan: Plan, begun_s: float, mesh: SimulatedMesh) -> Outcome:
     mesh.allow_failures(OWN_ERROR)
-    plant = Plant(mesh, plan.layout)
+    plant = Plant(mesh, plan.layout, _rules(plan))
     ended_early: list[Violation] = []
     try:
         await first_of(_play(plan, plant), plant.supervise())
@@ -85,6 +102,9 @@ async def _live(plan: Plan, begun_s: float, mesh: SimulatedMesh) -> Outcome:
 
 async def _play(plan: Plan, plant: Plant) -> None:
     await plant.build()
+    neighbours = [kind(plant) for kind in _neighbours(plan)]
+    for neighbour in neighbours:
+        await neighbour.start()
     for number, actions in enumerate(plan.rounds):
         await all_of(
             _act(plant, action, Random(f"{plan.seed} {number} {action.name}"), len(actions) > 1)
@@ -92,6 +112,8 @@ async def _play(plan: Plan, plant: Plant) -> None:
         )
         await plant.resolve_dead_letters()
         await plant.recover()
+    await all_of(neighbour.finish() for neighbour in neighbours)
+    await _await_expectations(plant)
     for sensor in plant.history.sensors.values():
         sensor.end = min(sensor.end, plant.mesh.elapsed_s)
     await plant.catch_up()
@@ -104,6 +126,12 @@ async def _play(plan: Plan, plant: Plant) -> None:
             break
     await plant.recover()
     await plant.consumers.audit(is_idle=True)
+
+
+async def _await_expectations(plant: Plant) -> None:
+    while is_waiting(plant.history):
+        await plant.mesh.advance(QUIET_S)
+        plant.history.now = plant.mesh.elapsed_s
 
 
 async def _act(plant: Plant, action: Action, dice: Random, overlaps: bool) -> None:

@@ -75,6 +75,7 @@ class Layout:
     workers: int = 2
     grace: str = "1h"
     release: Release = Release()
+    has_neighbours: bool = False
 
 
 def only(

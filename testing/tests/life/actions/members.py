@@ -16,7 +16,7 @@ from testing.tests.life.model.history import Period, RouteWithdrawn
 from testing.tests.life.model.violation import REVOKE_S
 from testing.tests.life.plant import HEAD_OFFICE, OFFICE, OTHER_SITE, Plant
 from testing.tests.life.records import LIMITS, READINGS
-from testing.tests.life.rules import link_rules, plant_rules
+from testing.tests.life.rules import link_rules
 from testing.tests.life.worker import WRITE_S
 
 
@@ -89,13 +89,13 @@ async def _withdraw_the_readings(plant: Plant, links: str, shows: str | None) ->
     mesh = plant.mesh
     before = await _rotations(plant)
     with plant.trouble("a site loses a right", shows=shows):
-        await mesh.apply(plant_rules() + links)
+        await mesh.apply(plant.rules() + links)
         plant.record_permission(HEAD_OFFICE, "read", held=False)
         after = await _rotations(plant)
         plant.history.withdrawals.append(RouteWithdrawn(mesh.elapsed_s, OTHER_SITE, before, after))
         await until_it_shows(plant)
         plant.record_permission(HEAD_OFFICE, "read", held=True)
-        await mesh.apply(plant_rules())
+        await mesh.apply(plant.rules())
 
 
 async def site_is_taken_out_of_the_rules(plant: Plant, dice: Random) -> None:

@@ -245,6 +245,35 @@ class Crash(NamedTuple):
 
 
 @dataclass
+class Expectation:
+    """A result that an honest party must get within some seconds, despite a bad neighbour."""
+
+    at: float
+    party: str
+    what: str
+    expected: object
+    within_s: float
+    met_at: float | None = None
+    result: object = None
+
+
+class Cost(NamedTuple):
+    """Work or state that a bad neighbour has caused, as a count."""
+
+    name: str
+    amount: int
+    bound: int
+    detail: str = ""
+
+
+class Breach(NamedTuple):
+    """Something that a bad neighbour has achieved, and must not."""
+
+    neighbour: str
+    detail: str
+
+
+@dataclass
 class History:
     #: the time up to which it was recorded
     now: float = 0.0
@@ -286,6 +315,9 @@ class History:
     statuses: list[StatusSeen] = field(default_factory=list)
     audits: list[Audit] = field(default_factory=list)
     crashes: list[Crash] = field(default_factory=list)
+    expectations: list[Expectation] = field(default_factory=list)
+    costs: list[Cost] = field(default_factory=list)
+    breaches: list[Breach] = field(default_factory=list)
     #: by what was repeated: the sizes of files, tables and lists after each repetition
     sizes: dict[str, list[dict[str, int]]] = field(default_factory=dict)
 

@@ -1,10 +1,11 @@
-"""The model: judges a `History` by six properties. It imports nothing of Meshfold, and knows no action."""
+"""The model: judges a `History` by seven properties. It imports nothing of Meshfold, and knows no action."""
 
 from __future__ import annotations
 
 from testing.tests.life.model.audits import check_audits
 from testing.tests.life.model.delivery import check_delivery
 from testing.tests.life.model.history import History
+from testing.tests.life.model.isolation import check_isolation
 from testing.tests.life.model.permissions import check_permissions
 from testing.tests.life.model.recovery import check_recovery
 from testing.tests.life.model.results import check_results
@@ -20,6 +21,7 @@ CHECKS = (
     check_status,
     check_recovery,
     check_audits,
+    check_isolation,
 )
 
 

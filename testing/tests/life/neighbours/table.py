@@ -1,0 +1,9 @@
+"""The bad neighbours of the plant."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from testing.tests.life.neighbours.neighbour import Neighbour
+
+NEIGHBOURS: Final[tuple[type[Neighbour], ...]] = ()
