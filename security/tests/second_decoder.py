@@ -440,7 +440,10 @@ def policy(case: dict[str, Any]) -> dict[str, Any]:
     revoked = [inside.take(32).hex() for _ in range(inside.numbers(">I")[0])]
     raises = [raised(inside) for _ in range(inside.numbers(">H")[0])]
     decided = [inside.take(16).hex() for _ in range(inside.numbers(">H")[0])]
+    grace_ms, count = inside.numbers(">IH")
+    budgets = [(inside.text(), inside.text(), inside.numbers(">QQ")) for _ in range(count)]
     inside.end()
+    need(15_000 <= grace_ms <= 30 * 86_400_000 and budgets == sorted(set(budgets)), "format")
     need(revoked == sorted(set(revoked)) and decided == sorted(set(decided)), "format")
     need(cluster == bytes.fromhex(case["cluster"]), "cluster")
     pubs = {tag: bytes.fromhex(pub) for tag, pub in case["voters"].items()}

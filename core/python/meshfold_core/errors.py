@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 __all__ = (
+    "BudgetExceeded",
     "CallFailed",
     "ClockSkew",
     "ConfigError",
@@ -130,6 +131,12 @@ class WouldBlock(CoreError):
 
     code = "core.would_block"
     retryable = True
+
+
+class BudgetExceeded(WouldBlock):
+    """A party has used up its share of a resource, and may retry later. Fields: `party`, `budget`."""
+
+    code = "core.budget_exceeded"
 
 
 class QueueFull(CoreError):

@@ -1,4 +1,4 @@
-"""The policy record (PR1): revocations, key epochs and decisions about clones.
+"""The policy record (PR1): revocations, key epochs, decisions about clones, and raised budgets.
 
 A record is valid only if a majority of the voters has signed it. Its layout, with sizes in bytes:
 
@@ -7,10 +7,12 @@ A record is valid only if a majority of the voters has signed it. Its layout, wi
     head:   magic 'PR' | version 1 | suite 1 | cluster 16 | voters_hash 32 | log_index 8 | policy_epoch 4
             | digest 32 (SHA-256 of body)
     body:   n_revoked 4 | n x 32 | n_rotations 2 | rotations (`KeyRotation`) | n_decided 2
-            | n x (tag 8, incarnation 8) | grace_ms 4 (only if it is not the default)
+            | n x (tag 8, incarnation 8) | grace_ms 4 | n_budgets 2
+            | n x (parties and name, each with a length byte | amount 8 | until_ms 8)
 
-Revocations and decided clones are sorted and unique, so a policy has exactly one encoding. `voters_hash`
-identifies the voters whose majority is required, and a record from a former set of voters is rejected.
+Revocations, decided clones and budgets are sorted and unique, so a policy has exactly one encoding.
+`voters_hash` identifies the voters whose majority is required, and a record from a former set of voters is
+rejected.
 """
 
 from __future__ import annotations
@@ -18,8 +20,8 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
-from typing import Final
+from dataclasses import dataclass, field, replace
+from typing import Final, NamedTuple
 
 from meshfold_core.errors import FrameRejected
 from meshfold_security.codec import Reader
@@ -29,7 +31,7 @@ from meshfold_security.grant_store import Policy
 from meshfold_security.identity import Identity
 from meshfold_security.keys import NodeKeys, verify
 
-__all__ = ("PolicyRecord", "voters_hash")
+__all__ = ("PolicyRecord", "RaisedBudget", "voters_hash")
 
 DOMAIN: Final = b"MF1 policy"
 RECORD_BYTES_MAX: Final = 900 * 1024
@@ -48,6 +50,24 @@ def voters_hash(voters: Iterable[Identity]) -> bytes:
     return hashlib.sha256(b"MF1 voters\0" + b"".join(sorted(voter.node_pub for voter in voters))).digest()
 
 
+class RaisedBudget(NamedTuple):
+    """A budget that the rules set above its default."""
+
+    #: the name of a member or `@SITE`, where `*` matches any characters
+    parties: str
+    name: str
+    amount: int
+    #: when it expires, as Unix time in milliseconds
+    until_ms: int = 2**63 - 1
+
+    def encode(self) -> bytes:
+        """Return its bytes in the policy record."""
+        texts = (self.parties.encode(), self.name.encode())
+        return b"".join(bytes([len(text)]) + text for text in texts) + struct.pack(
+            ">QQ", self.amount, self.until_ms
+        )
+
+
 @dataclass(frozen=True)
 class PolicyRecord:
     """A version of the policy. A record with a higher (policy_epoch, log_index) replaces one with a lower."""
@@ -64,6 +84,7 @@ class PolicyRecord:
     signatures: tuple[tuple[bytes, bytes], ...] = ()
     #: how long routes keep working without a voter
     grace_ms: int = GRACE_MS
+    budgets: tuple[RaisedBudget, ...] = ()
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -82,7 +103,8 @@ class PolicyRecord:
         out += struct.pack(">H", len(rotations)) + b"".join(rotation.encode() for rotation in rotations)
         decided = sorted(self.decided)
         out += struct.pack(">H", len(decided)) + b"".join(tag + inc for tag, inc in decided)
-        return out if self.grace_ms == GRACE_MS else out + struct.pack(">I", self.grace_ms)
+        out += struct.pack(">IH", self.grace_ms, len(self.budgets))
+        return out + b"".join(budget.encode() for budget in sorted(self.budgets))
 
     def head(self) -> bytes:
         """Return the part of the record that the voters sign."""
@@ -148,8 +170,7 @@ class PolicyRecord:
         reader.end()
         if hashlib.sha256(body).digest() != digest:
             raise FrameRejected("format", "the body of the policy record does not match its head")
-        revoked, epochs, decided, grace_ms = _read_body(body)
-        return cls(cluster, voters, index, epoch, revoked, epochs, decided, suite, signatures, grace_ms)
+        return _with_body(cls(cluster, voters, index, epoch, suite=suite, signatures=signatures), body)
 
     def verify(self, cluster: bytes, voters: Mapping[bytes, Identity]) -> None:
         """Check the mesh, the set of voters, and that a majority of them signed the record.
@@ -174,7 +195,7 @@ class PolicyRecord:
             )
 
 
-def _read_body(body: bytes) -> tuple[frozenset[bytes], Epochs, tuple[tuple[bytes, bytes], ...], int]:
+def _with_body(record: PolicyRecord, body: bytes) -> PolicyRecord:
     reader = Reader(body)
     (count,) = reader.unpack(">I")
     if count > REVOKED_MAX:
@@ -184,12 +205,18 @@ def _read_body(body: bytes) -> tuple[frozenset[bytes], Epochs, tuple[tuple[bytes
     rotations = tuple(KeyRotation.read(reader) for _ in range(count))
     (count,) = reader.unpack(">H")
     decided = [(reader.take(8), reader.take(8)) for _ in range(count)]
-    grace_ms = GRACE_MS
-    if reader.at < len(body):
-        (grace_ms,) = reader.unpack(">I")
-        if grace_ms == GRACE_MS or not GRACE_MS_MIN <= grace_ms <= GRACE_MS_MAX:
-            raise FrameRejected("format", f"a policy that states a grace period of {grace_ms} ms")
+    grace_ms, count = reader.unpack(">IH")
+    if not GRACE_MS_MIN <= grace_ms <= GRACE_MS_MAX:
+        raise FrameRejected("format", f"a policy that states a grace period of {grace_ms} ms")
+    budgets = [RaisedBudget(reader.text(), reader.text(), *reader.unpack(">QQ")) for _ in range(count)]
     reader.end()
-    if revoked != sorted(set(revoked)) or decided != sorted(set(decided)):
+    if revoked != sorted(set(revoked)) or decided != sorted(set(decided)) or budgets != sorted(set(budgets)):
         raise FrameRejected("format", "the entries of the policy are repeated or not sorted")
-    return frozenset(revoked), Epochs(rotations), tuple(decided), grace_ms
+    return replace(
+        record,
+        revoked=frozenset(revoked),
+        epochs=Epochs(rotations),
+        decided=tuple(decided),
+        grace_ms=grace_ms,
+        budgets=tuple(budgets),
+    )

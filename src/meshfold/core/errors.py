@@ -5,6 +5,7 @@ attributes. Its message says what happened, where, and what to do next.
 """
 
 from meshfold_core.errors import (
+    BudgetExceeded,
     CallFailed,
     ClockSkew,
     ConfigError,
@@ -47,6 +48,7 @@ from meshfold_core.errors import (
 )
 
 __all__ = (
+    "BudgetExceeded",
     "CallFailed",
     "ClockSkew",
     "ConfigError",

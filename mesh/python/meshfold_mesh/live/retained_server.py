@@ -130,7 +130,7 @@ class RetainedServer:
         """Charge an event to the rate limit of the sender's grant. Return whether the limit allows it now."""
         now_ns = self._me.clock.mono_ns()
         try:
-            self._trust.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
+            self._trust.grant_rates.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
         except FrameRejected:
             return False
         return True

@@ -7,6 +7,7 @@ from typing import Final
 from meshfold_core.graph import Graph
 from meshfold_core.model.clocks import SystemClock
 from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment import Enrolment
 from meshfold_security import (
@@ -18,7 +19,7 @@ __all__ = ("ThisNode",)
 
 
 class ThisNode:
-    """The node that a component belongs to: its name, keys, grants, graph and clock.
+    """The node that a component belongs to: its name, keys, grants, graph, clock and budgets.
 
     Components refer to it as `me`. The identity, the grants and the two records are replaced while the node
     runs, so always read them from here and never keep a copy.
@@ -37,6 +38,7 @@ class ThisNode:
         self.clock: Final = HybridClock(SystemClock())
         #: wall clock at the start, ms
         self.started_ms: Final = self.clock.now_ms()
+        self.budgets: Final = Budgets(name, self.clock)
         self.keys: Final = enrolment.keys
         #: where it keeps its enrolment, and what it needs for a restart
         self.store: Final = enrolment.store

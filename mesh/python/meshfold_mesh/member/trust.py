@@ -64,11 +64,12 @@ class MeshTrust:
         #: by the tag of a voter: whether its last heartbeat named this node as a clone
         self.sees_us_twice: dict[bytes, bool] = {}
         self.wildcard_routes = WildcardRoutes(me)
-        self.budgets = GrantRateLimiter()
+        self.grant_rates = GrantRateLimiter()
         self.claims = RouteClaims(self.book, me.clock.mono_ns)
         self.policy = PolicyTracker(
             cluster, lambda: self.known_voters.by_tag, me.store.restart_state.save_policy
         )
+        me.budgets.follow(lambda: self.policy.record.budgets)
         for grant in enrolment.grants:
             try:
                 self.book.add(grant, me.clock.now_ms())
@@ -163,7 +164,9 @@ class MeshTrust:
         if not self._me.is_ours(sender):
             decision = self.book.require(sender.tag, Action.WRITE_REQUEST, route.addr)
             if decision.limits:
-                self.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=self._me.clock.mono_ns())
+                self.grant_rates.spend(
+                    decision, events=1, size_bytes=size_bytes, now_ns=self._me.clock.mono_ns()
+                )
 
     def add_grants(self, holder: Identity, grants: Iterable[bytes]) -> None:
         """Add the grants that another node presents. Invalid ones are rejected and counted."""

@@ -66,6 +66,7 @@ _LISTED_KINDS: Final = frozenset(
         ProblemKind.CONTROL_LOG,
         ProblemKind.BRIDGE,
         ProblemKind.BACKLOG,
+        ProblemKind.BUDGET,
     )
 )
 

@@ -38,6 +38,8 @@ class ProblemKind(StrEnum):
     CONTROL_LOG = "control_log"
     BRIDGE = "bridge"
     BACKLOG = "backlog"
+    #: a party has exceeded a budget
+    BUDGET = "budget"
 
     # These kinds are derived from the metrics in a report.
     GRANTS = "grants"

@@ -95,7 +95,7 @@ def parse_link(document: Document, name: str, value: object) -> LinkTable:
     with document.at(place):
         check_site(name)
     table = document.table(
-        place, value, ("sites", "serves", "origins", *_ROUTE_KEYS, *_FLAG_KEYS, *_TEXT_KEYS)
+        place, value, ("sites", "serves", "origins", "budgets", *_ROUTE_KEYS, *_FLAG_KEYS, *_TEXT_KEYS)
     )
 
     def text(at: Place, given: object, read: Callable[[str], Any]) -> Any:

@@ -12,6 +12,8 @@ from meshfold_core.errors import ConfigError
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.durations import parse_duration
 from meshfold_mesh.base.sizes import parse_size
+from meshfold_mesh.protocol.limits import LINK_LIMITS, ROLE_LIMITS
+from meshfold_mesh.rules.budget_parser import parse_budgets
 from meshfold_mesh.rules.checks import CHECKED_VERBS, check_can, check_cannot, may_be_one_node
 from meshfold_mesh.rules.document import Document, choices
 from meshfold_mesh.rules.lines import Place
@@ -19,6 +21,7 @@ from meshfold_mesh.rules.link_parser import parse_link
 from meshfold_mesh.rules.reserved_names import reject_reserved_name
 from meshfold_mesh.rules.roles import MeshRules, Permission, Role
 from meshfold_mesh.rules.verbs import VERBS
+from meshfold_security.policy_record import RaisedBudget
 
 __all__ = ("RULES_BYTES_MAX", "parse_rules")
 
@@ -27,8 +30,10 @@ RULES_BYTES_MAX: Final = 64 * 1024
 #: The maximum bytes of subjects that a node's roles may add to its login. A NATS server rejects a much longer
 #: login.
 LOGIN_BYTES_MAX: Final = 28 * 1024
+#: The maximum raised budgets, counted for each name of a node or site. Every policy record contains them.
+BUDGETS_MAX: Final = 256
 DORMANT_S_MAX: Final = 100 * 366 * 86_400.0
-_ROLE_KEYS: Final = (*VERBS, "admin", "reads_since", "until", "store", "dormant_after")
+_ROLE_KEYS: Final = (*VERBS, "admin", "reads_since", "until", "store", "dormant_after", "budgets")
 
 
 def parse_rules(text: str, source: str = "rules.toml") -> MeshRules:
@@ -67,7 +72,25 @@ class _Parser(Document):
         notes = [f"no node has the role {role.name}" for role in rules.roles if not role.nodes]
         for place, check in self.items(("checks",), document.get("checks", [])):
             notes += self._check(rules, place, check)
-        return replace(rules, notes=tuple(dict.fromkeys(notes)))
+        return replace(rules, notes=tuple(dict.fromkeys(notes)), budgets=self._budgets(rules, links))
+
+    def _budgets(self, rules: MeshRules, links: dict[str, Any]) -> tuple[RaisedBudget, ...]:
+        raised: set[RaisedBudget] = set()
+        for role in rules.roles:
+            expiry = () if role.until_ms is None else (role.until_ms,)
+            raised.update(
+                RaisedBudget(node, *budget, *expiry) for node in role.nodes for budget in role.budgets
+            )
+        for link in rules.links:
+            budgets = parse_budgets(self, ("links", link.name), links[link.name], LINK_LIMITS)
+            raised.update(RaisedBudget(f"@{site}", *budget) for site in link.sites for budget in budgets)
+        if len(raised) > BUDGETS_MAX:
+            raise self.error(
+                ("nodes",),
+                f"the rules raise {len(raised)} budgets of nodes and sites, and the maximum is {BUDGETS_MAX}",
+                "use * to match many nodes with one name",
+            )
+        return tuple(sorted(raised))
 
     def _role(self, name: str, value: object, nodes: object) -> Role:
         place = ("roles", name)
@@ -93,6 +116,7 @@ class _Parser(Document):
             until_ms=self._time_ms((*place, "until"), table.get("until")),
             store_bytes=self._size_bytes((*place, "store"), table.get("store")),
             dormant_after_ms=self._duration_ms((*place, "dormant_after"), table.get("dormant_after")),
+            budgets=parse_budgets(self, place, table, ROLE_LIMITS),
         )
 
     def _permission(self, place: Place, permission: Permission) -> Permission:

@@ -19,11 +19,23 @@ from meshfold_mesh.rules.verbs import ADMIN, SELF, Verb, capabilities_of
 from meshfold_security.capability import Capability, covers
 from meshfold_security.caveat import Caveat, CaveatKind
 from meshfold_security.grant import CAPS_MAX
+from meshfold_security.policy_record import RaisedBudget
 
-__all__ = ("NO_RULES", "GrantedPermissions", "MeshRules", "Permission", "Role", "date_text")
+__all__ = ("NO_RULES", "GrantedPermissions", "MeshRules", "Permission", "Role", "date_text", "matches_party")
 
 #: The maximum bytes of patterns in one grant. The rest of its 4096 bytes is for the delegation chain.
 PATTERN_BYTES_MAX: Final = 2048
+
+
+def matches_party(pattern: str, name: str) -> bool:
+    """Return whether a name with wildcards matches the name of a member, or `@SITE`.
+
+    A link node matches only a pattern that begins with `link-`, because the end of a blind link must get no
+    keys. Likewise, a site matches only a pattern that begins with `@`.
+    """
+    return fnmatchcase(name, pattern) and all(
+        name.startswith(prefix) == pattern.startswith(prefix) for prefix in (LINK_PREFIX, "@")
+    )
 
 
 class Permission(NamedTuple):
@@ -62,15 +74,12 @@ class Role:
     until_ms: int | None = None
     store_bytes: int | None = None
     dormant_after_ms: int | None = None
+    #: the name and the amount of each raised budget
+    budgets: tuple[tuple[str, int], ...] = ()
 
     def has(self, node: str) -> bool:
-        """Return whether a node has this role.
-
-        A link's role requires a name that begins with `link-`, because the end of a blind link must get no
-        keys.
-        """
-        is_link = node.startswith(LINK_PREFIX)
-        return any(fnmatchcase(node, name) and is_link == name.startswith(LINK_PREFIX) for name in self.nodes)
+        """Return whether a node has this role."""
+        return any(matches_party(name, node) for name in self.nodes)
 
     def holds_at(self, now_ms: int) -> bool:
         """Return whether the role has not expired at `now_ms`."""
@@ -104,6 +113,8 @@ class Role:
                 yield f"reads {target} since {date_text(self.reads_since_ms)}{until}"
         if self.store_bytes is not None:
             yield f"store {self.store_bytes / 10**6:g}MB{until}"
+        for name, amount in self.budgets:
+            yield f"budget {name} {amount}{until}"
         if self.dormant_after_ms is not None:
             yield f"dormant after {duration_text(self.dormant_after_ms)}"
 
@@ -117,6 +128,8 @@ class MeshRules:
     #: warnings about things that are valid but may be unintended
     notes: tuple[str, ...] = ()
     links: tuple[LinkTable, ...] = ()
+    #: the raised budgets of all roles and links, sorted
+    budgets: tuple[RaisedBudget, ...] = ()
 
     def link(self, name: str) -> LinkTable | None:
         """The table of `[links]` with a name."""

@@ -75,7 +75,7 @@ class CrossingCalls:
         address = Address.parse(text)
         decision = trust.book.require(sender.tag, Action.WRITE_REQUEST, address)
         if decision.limits:
-            trust.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=self._clock.mono_ns())
+            trust.grant_rates.spend(decision, events=1, size_bytes=size_bytes, now_ns=self._clock.mono_ns())
         return address
 
     def _left_s(self, left_s: float, deadline_ms: int) -> float:

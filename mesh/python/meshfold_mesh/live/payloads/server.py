@@ -133,7 +133,7 @@ class PayloadServer:
         part = data[: min(limit for limit in (VALUE_BYTES_MAX, *limits) if limit is not None)]
         now_ns = self._me.clock.mono_ns()
         try:
-            self._trust.budgets.spend(decision, events=0, size_bytes=len(part), now_ns=now_ns)
+            self._trust.grant_rates.spend(decision, events=0, size_bytes=len(part), now_ns=now_ns)
         except FrameRejected as error:
             raise WouldBlock(error.detail, route=route.text) from None
         return part

@@ -62,7 +62,7 @@ class GrantFilter:
             decision = self._book.decide(self._sender.tag, Action.PAYLOAD_OPEN, address)
             size_bytes = event.payload_size
             now_ns = self._me.clock.mono_ns()
-            self._trust.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
+            self._trust.grant_rates.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
         return True
 
     def require_any(self, action: Action) -> None:

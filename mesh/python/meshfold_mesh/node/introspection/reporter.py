@@ -270,6 +270,7 @@ class Reporter:
             *self._control_log_problems(),
             *self._member_problems(),
             *self._bridge_problems(authorizer),
+            *self._me.budgets.problems(),
             *further,
         ]
         forgotten = Counter[tuple[str, Severity]]()

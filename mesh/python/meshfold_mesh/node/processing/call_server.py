@@ -8,6 +8,7 @@ Invariants:
 - A declined call has not run. A function never starts after its deadline, and an `async def` function is
   cancelled at the deadline.
 - The number of queued calls is bounded, and no caller can occupy more than half of the queue.
+- Callers are served in round-robin order. A member and its replicas are one caller.
 """
 
 from __future__ import annotations
@@ -16,8 +17,10 @@ import asyncio
 import contextlib
 import inspect
 from collections import Counter
-from typing import Any, Final, Literal, Self
+from functools import partial
+from typing import Any, Literal, Self
 
+from meshfold_core.concurrency.fair_semaphore import FairSemaphore
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.logs import get_logger
 from meshfold_mesh.base.polling import poll_until
@@ -28,6 +31,7 @@ from meshfold_mesh.live.handler_spec import HandlerSpec
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.invocations import InvocationOutcome, InvocationRequest
+from meshfold_mesh.protocol.limits import CALL_BYTES, OPEN_CALLS
 from meshfold_mesh.protocol.raised_errors import RaisedError
 from meshfold_mesh.rpc.call_route import CallRoute
 from meshfold_mesh.rpc.call_values import ValueReader, serving_for, typed_value
@@ -37,9 +41,6 @@ from meshfold_security import Identity
 
 __all__ = ("CallServer",)
 
-#: Limits on the queued and running calls, and on the total size of their requests.
-OPEN_CALLS_MAX: Final = 4096
-OPEN_BYTES_MAX: Final = 64 * 1024 * 1024
 
 _log = get_logger("meshfold.mesh")
 
@@ -70,11 +71,10 @@ class CallServer(Bridge):
         self._announcing = announcing
         self._requests = ValueReader(call.request)
         self._threads = CallThreads(spec.name, spec.function)
-        self._places = asyncio.Semaphore(spec.concurrency)
-        #: The deadline of each open call, and the load by caller. A call counts with its size, but at least
-        #: with its equal share of the limit.
+        self._slots = FairSemaphore(spec.concurrency)
+        self._budget = me.budgets.create(OPEN_CALLS, call.text)
+        #: the deadline of each open call
         self._open: dict[asyncio.Timeout, None] = {}
-        self._loads: Counter[bytes] = Counter()
         self._tally: Counter[str] = Counter()
         #: the classes of the errors that were logged
         self._logged: set[type] = set()
@@ -108,39 +108,36 @@ class CallServer(Bridge):
         """
         size_bytes = len(invocation.request.data)
         self._trust.admit_request(caller, self.route, size_bytes)
-        load = max(size_bytes, OPEN_BYTES_MAX // OPEN_CALLS_MAX)
-        loads = self._loads
+        party = self._me.budgets.party_of(caller.name)
+        load = 1 + size_bytes // CALL_BYTES
         if self._me.clock.now_ms() >= invocation.deadline_ms:
             return self._decline("late")
-        if loads.total() + load > OPEN_BYTES_MAX or loads[caller.tag] + load > OPEN_BYTES_MAX // 2:
+        if not self._budget.try_charge(party, load):
             return self._decline("busy")
-        request = self._requests.read(invocation.request)
-        loads[caller.tag] += load
         try:
-            return await self._run_in_time(request, invocation)
+            return await self._run_in_time(party, invocation)
         finally:
-            loads[caller.tag] -= load
-            if not loads[caller.tag]:
-                del loads[caller.tag]
+            self._budget.release(party, load)
 
     def _decline(self, state: Literal["not_served", "busy", "late"]) -> InvocationOutcome:
         self._tally["declined"] += 1
         return InvocationOutcome(state, self._me.clock.now_ms())
 
-    async def _run_in_time(self, request: object, invocation: InvocationRequest) -> InvocationOutcome:
+    async def _run_in_time(self, party: str, invocation: InvocationRequest) -> InvocationOutcome:
+        request = self._requests.read(invocation.request)
         end_s = self._loop.time() + invocation.left_s
         deadline = asyncio.timeout_at(end_s)
         has_begun = False
         try:
             async with deadline:
                 self._open[deadline] = None
-                await self._places.acquire()
+                await self._slots.acquire(party)
                 if not self.is_serving or self._me.clock.now_ms() >= invocation.deadline_ms:
-                    self._places.release()
+                    self._slots.release(party)
                     return self._decline("late" if self.is_serving else "not_served")
                 has_begun = True
                 with serving_for(end_s - self._loop.time()):
-                    return await self._outcome(request, invocation.traceparent or None)
+                    return await self._outcome(party, request, invocation.traceparent or None)
         except TimeoutError:
             if not has_begun:
                 return self._decline("late" if self.is_serving else "not_served")
@@ -149,11 +146,11 @@ class CallServer(Bridge):
         finally:
             self._open.pop(deadline, None)
 
-    async def _outcome(self, request: object, parent: str | None) -> InvocationOutcome:
+    async def _outcome(self, party: str, request: object, parent: str | None) -> InvocationOutcome:
         call = self._call
         try:
             with app_span(self._recorder, "serve", call.request.text, call.text, parent):
-                answer = typed_value(call.response, await self._run(request), "the answer")
+                answer = typed_value(call.response, await self._run(party, request), "the answer")
         except Exception as error:  # noqa: BLE001 - the caller raises it
             return self._failed(error)
         except asyncio.CancelledError as error:
@@ -165,7 +162,7 @@ class CallServer(Bridge):
         self._tally["handled"] += 1
         return InvocationOutcome("answered", self._me.clock.now_ms(), answer)
 
-    async def _run(self, request: object) -> object:
+    async def _run(self, party: str, request: object) -> object:
         """Call the function, and release its slot when it has finished.
 
         A thread cannot be cancelled, so the slot may be released after the deadline.
@@ -182,12 +179,12 @@ class CallServer(Bridge):
             return result
         finally:
             if in_thread is None or in_thread.done():
-                self._places.release()
+                self._slots.release(party)
             else:
-                in_thread.add_done_callback(self._thread_ended)
+                in_thread.add_done_callback(partial(self._thread_ended, party))
 
-    def _thread_ended(self, ended: asyncio.Future[object]) -> None:
-        self._places.release()
+    def _thread_ended(self, party: str, ended: asyncio.Future[object]) -> None:
+        self._slots.release(party)
         if (error := ended.exception()) is not None:
             self._log_once(error)
 

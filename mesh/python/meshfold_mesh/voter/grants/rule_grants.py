@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from meshfold_core.concurrency.tasks import all_of
@@ -124,7 +125,15 @@ class RuleGrants:
             state = self._state()
             await self._issue(await self.differences(control.rules.current))
             await self._revoke()
+            await self._publish_budgets()
             self._followed = state
+
+    async def _publish_budgets(self) -> None:
+        store = self._control.policy_store
+        budgets = self._control.rules.current.budgets
+        if store.record.budgets != budgets:
+            await store.change(lambda record: replace(record, budgets=budgets))
+            await store.publish()
 
     def _state(self) -> tuple[int, int, int]:
         rules = self._control.rules
