@@ -1,4 +1,4 @@
-//! The Noise handshake and session of a tunnel. The session's keys stay in Rust memory.
+//! Noise handshakes, and the session of a tunnel. The session's keys stay in Rust memory.
 
 use meshfold_security::{Handshake, Session};
 use pyo3::exceptions::PyValueError;
@@ -8,15 +8,28 @@ fn out_of_turn() -> PyErr {
     PyValueError::new_err("the handshake does not allow this step")
 }
 
-/// One side of a Noise IK handshake.
+/// One side of a Noise handshake.
 #[pyclass(module = "meshfold_native")]
 pub(crate) struct NoiseHandshake(Option<Handshake>);
 
 #[pymethods]
 impl NoiseHandshake {
     #[new]
-    fn new(prologue: &[u8], private: [u8; 32], theirs: Option<[u8; 32]>) -> PyResult<Self> {
-        let handshake = Handshake::new(prologue, &private, theirs.as_ref());
+    #[pyo3(signature = (prologue, entropy, private, theirs, psk=None))]
+    fn new(
+        prologue: &[u8],
+        entropy: [u8; 32],
+        private: Option<[u8; 32]>,
+        theirs: Option<[u8; 32]>,
+        psk: Option<[u8; 32]>,
+    ) -> PyResult<Self> {
+        let handshake = Handshake::new(
+            prologue,
+            entropy,
+            private.as_ref(),
+            theirs.as_ref(),
+            psk.as_ref(),
+        );
         Ok(Self(Some(handshake.ok_or_else(out_of_turn)?)))
     }
 
@@ -41,6 +54,12 @@ impl NoiseHandshake {
     fn finish(&mut self) -> PyResult<NoiseSession> {
         let session = self.0.take().and_then(Handshake::finish);
         session.map(NoiseSession).ok_or_else(out_of_turn)
+    }
+
+    /// End the handshake, and return the initiator's key, the responder's key and the handshake hash.
+    fn split(&mut self) -> PyResult<(Vec<u8>, Vec<u8>, Vec<u8>)> {
+        let keys = self.0.take().and_then(Handshake::split);
+        keys.map(Into::into).ok_or_else(out_of_turn)
     }
 }
 

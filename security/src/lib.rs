@@ -3,7 +3,7 @@
 //!
 //! Python (`meshfold_security`) decides which key a frame needs, who may send it, and what is refused. This crate has
 //! the primitives and the layout of MF1 (see `docs/reference/wire.md`). It needs no clock and no randomness, because nonces are
-//! counters. Only the handshake between sites, which is Noise, draws random keys.
+//! counters. The caller supplies the random bytes of a Noise handshake.
 
 #![forbid(unsafe_code)]
 

@@ -1,10 +1,14 @@
-//! The Noise handshake of a tunnel between two sites, and the session that it leads to. `snow` does the work.
+//! Noise handshakes for channels, joining and tunnels, and the session of a tunnel. `snow` does the work.
 
 use std::fmt;
 
+use snow::params::{CipherChoice, DHChoice, HashChoice};
+use snow::resolvers::{CryptoResolver, DefaultResolver};
+use snow::types::{Cipher, Dh, Hash, Random};
 use snow::{Builder, HandshakeState, StatelessTransportState};
 
-const PROTOCOL: &str = "Noise_IK_25519_ChaChaPoly_SHA256";
+const IK: &str = "Noise_IK_25519_ChaChaPoly_SHA256";
+const NK_PSK0: &str = "Noise_NKpsk0_25519_ChaChaPoly_SHA256";
 /// Bytes that a handshake message has beyond its payload, at most: two keys and two tags.
 const HANDSHAKE_BYTES: usize = 96;
 const TAG_BYTES: usize = 16;
@@ -13,11 +17,25 @@ const TAG_BYTES: usize = 16;
 pub struct Handshake(HandshakeState);
 
 impl Handshake {
-    /// Begin with a private X25519 key. The side that knows the other's public key writes first.
-    pub fn new(prologue: &[u8], private: &[u8; 32], theirs: Option<&[u8; 32]>) -> Option<Self> {
-        let builder = Builder::new(PROTOCOL.parse().ok()?);
-        let builder = builder.prologue(prologue).ok()?;
-        let builder = builder.local_private_key(private).ok()?;
+    /// Begin a handshake: `NKpsk0` with a pre-shared key, and otherwise `IK`. The side that knows the other's public
+    /// key writes first. `entropy` becomes the ephemeral key, so it must be random and used only once.
+    pub fn new(
+        prologue: &[u8],
+        entropy: [u8; 32],
+        private: Option<&[u8; 32]>,
+        theirs: Option<&[u8; 32]>,
+        psk: Option<&[u8; 32]>,
+    ) -> Option<Self> {
+        let protocol = if psk.is_some() { NK_PSK0 } else { IK };
+        let resolver = Box::new(Entropy(Some(entropy)));
+        let mut builder = Builder::with_resolver(protocol.parse().ok()?, resolver);
+        builder = builder.prologue(prologue).ok()?;
+        if let Some(private) = private {
+            builder = builder.local_private_key(private).ok()?;
+        }
+        if let Some(psk) = psk {
+            builder = builder.psk(0, psk).ok()?;
+        }
         let state = match theirs {
             Some(public) => builder.remote_public_key(public).ok()?.build_initiator(),
             None => builder.build_responder(),
@@ -45,6 +63,45 @@ impl Handshake {
     /// Return the session, after both messages.
     pub fn finish(self) -> Option<Session> {
         self.0.into_stateless_transport_mode().ok().map(Session)
+    }
+
+    /// Return the initiator's key, the responder's key and the handshake hash, after both messages. This is for
+    /// messages that a `Session` cannot carry: those with associated data, or of more than 64 KiB.
+    pub fn split(mut self) -> Option<[Vec<u8>; 3]> {
+        self.0.is_handshake_finished().then(|| {
+            let (initiator, responder) = self.0.dangerously_get_raw_split();
+            let hash = self.0.get_handshake_hash();
+            [initiator.to_vec(), responder.to_vec(), hash.to_vec()]
+        })
+    }
+}
+
+/// The default primitives of `snow`, with the caller's random bytes for one ephemeral key.
+struct Entropy(Option<[u8; 32]>);
+
+impl Random for Entropy {
+    fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), snow::Error> {
+        let bytes = self.0.take().filter(|bytes| bytes.len() == out.len());
+        out.copy_from_slice(&bytes.ok_or(snow::Error::Rng)?);
+        Ok(())
+    }
+}
+
+impl CryptoResolver for Entropy {
+    fn resolve_rng(&self) -> Option<Box<dyn Random>> {
+        Some(Box::new(Self(self.0)))
+    }
+
+    fn resolve_dh(&self, choice: &DHChoice) -> Option<Box<dyn Dh>> {
+        DefaultResolver.resolve_dh(choice)
+    }
+
+    fn resolve_hash(&self, choice: &HashChoice) -> Option<Box<dyn Hash>> {
+        DefaultResolver.resolve_hash(choice)
+    }
+
+    fn resolve_cipher(&self, choice: &CipherChoice) -> Option<Box<dyn Cipher>> {
+        DefaultResolver.resolve_cipher(choice)
     }
 }
 

@@ -25,7 +25,7 @@ from meshfold_security import KeyRotation, PolicyRecord, StartRecord, WrapRecord
 from meshfold_security.channel_table import ChannelTable
 from meshfold_security.epochs import Epochs
 from meshfold_security.grant import KeySigner
-from meshfold_security.join import JoinToken, new_body, seal_request
+from meshfold_security.join import JoinAttempt, JoinToken, new_body
 from meshfold_security.seal import SIG_DOMAIN, signed_bytes
 from security.tests.parties import CLUSTER, LIFE_MS, NOW_MS, OTHER, SECRET, Mesh, Party, channel_sides
 from security.tests.voter_lists import VoterLists
@@ -578,7 +578,7 @@ def enrolment_cases() -> list[Case]:
         "nats://x",
     )
     keys = mesh.edge.keys
-    raw = seal_request(new_body(keys, token), token)
+    raw = JoinAttempt(new_body(keys, token), token).request
     context: Any = {
         "cluster": CLUSTER.hex(),
         "authority": token.authority.hex(),
@@ -594,15 +594,15 @@ def enrolment_cases() -> list[Case]:
         "login_pub": keys.login_pub.hex(),
     }
     stranger = new_body(mesh.hub.keys, token)
-    forged = seal_request(stranger[:32] + keys.wrap_pub + stranger[64:], token)
+    forged = JoinAttempt(stranger[:32] + keys.wrap_pub + stranger[64:], token).request
     from msgspec.structs import replace as altered
 
-    guess = seal_request(new_body(keys, token), altered(token, name="hub"))
+    guess = JoinAttempt(new_body(keys, token), altered(token, name="hub")).request
     return [
         case("a join request", raw, holds, **context),
-        case("box", flip(raw, 60), "unwrap", **context),
-        case("cut", raw[:-1], "unwrap", **context),
-        case("another name in the token", guess, "tag", **context),
+        case("payload", flip(raw, 60), "tag", **context),
+        case("cut", raw[:-1], "tag", **context),
+        case("another name in the token", guess, "altered", **context),
         case("keys signed by another", forged, "sig", **context),
     ]
 

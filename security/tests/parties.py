@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import os
 from typing import Any
+from unittest import mock
 
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from meshfold.core import Address
@@ -27,6 +29,7 @@ from meshfold_security import (
     Sealer,
     channel,
 )
+from meshfold_security.channel_handshake import ChannelOffer, accept_channel
 
 __all__ = ("CLUSTER", "LIFE_MS", "NOW_MS", "OTHER", "SECRET", "Mesh", "Party", "StillClock", "channel_sides")
 
@@ -105,15 +108,39 @@ class Party:
 
 def channel_sides(of: dict[str, Any]) -> list[channel.Channel]:
     """Return asker and answerer of the channel that `Mesh.channel` describes. It begins at 0 ms."""
-    shares = [channel.KeyShare(0), channel.KeyShare(0)]
-    parties = list[channel.Party]()
-    for share, side in zip(shares, (of["asker"], of["answerer"]), strict=True):
-        share._private = X25519PrivateKey.from_private_bytes(bytes.fromhex(side["share_private"]))
-        share.public = share._private.public_key().public_bytes_raw()
-        parties.append(
-            channel.Party(bytes.fromhex(side["node_pub"]), bytes.fromhex(side["incarnation"]), share.public)
+    cluster = bytes.fromhex(of["cluster"])
+    asker, answerer = (
+        {key: bytes.fromhex(text) for key, text in of[side].items()} for side in ("asker", "answerer")
+    )
+    asker_keys, answerer_keys = _channel_keys(asker), _channel_keys(answerer)
+    with mock.patch("os.urandom", side_effect=[asker["ephemeral_private"], answerer["ephemeral_private"]]):
+        offer = ChannelOffer(
+            asker_keys,
+            cluster,
+            asker["incarnation"],
+            node_pub=answerer["node_pub"],
+            wrap_pub=answerer_keys.wrap_pub,
+            now_ms=0,
         )
-    return [share.agree(bytes.fromhex(of["cluster"]), of["suite"], *parties) for share in shares]
+        accepted = accept_channel(
+            answerer_keys,
+            cluster,
+            answerer["incarnation"],
+            offer.message,
+            initiator=channel.Party(asker["node_pub"], asker["incarnation"]),
+            wrap_pub=asker_keys.wrap_pub,
+            suite=of["suite"],
+            now_ms=0,
+        )
+    assert accepted is not None
+    return [offer.finish(accepted[1], answerer["incarnation"]), accepted[0]]
+
+
+def _channel_keys(side: dict[str, bytes]) -> NodeKeys:
+    unused = Ed25519PrivateKey.generate()
+    keys = NodeKeys(unused, X25519PrivateKey.from_private_bytes(side["wrap_private"]), unused)
+    keys.node_pub = side["node_pub"]
+    return keys
 
 
 class Mesh:
@@ -160,11 +187,11 @@ class Mesh:
         """Return what a channel from the edge to the hub is derived from, as in the test vectors."""
         found: dict[str, Any] = {"cluster": CLUSTER.hex(), "suite": suite}
         for side, party in (("asker", self.edge), ("answerer", self.hub)):
-            share = X25519PrivateKey.generate().private_bytes_raw()
             found[side] = {
                 "node_pub": party.keys.node_pub.hex(),
                 "incarnation": os.urandom(8).hex(),
-                "share_private": share.hex(),
+                "wrap_private": party.keys.wrap_privates[0].private_bytes_raw().hex(),
+                "ephemeral_private": os.urandom(32).hex(),
             }
         return found
 

@@ -8,7 +8,6 @@ reason for a refusal.
 from __future__ import annotations
 
 import hashlib
-import hmac
 import re
 import struct
 from collections.abc import Callable
@@ -18,7 +17,7 @@ import zstandard
 from cryptography.exceptions import InvalidSignature, InvalidTag
 from cryptography.hazmat.primitives import hpke
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
@@ -527,6 +526,49 @@ def wrap(case: dict[str, Any]) -> dict[str, Any]:
     return {"wrap_pub": pub.hex(), "counter": counter}
 
 
+class Noise:
+    """The symmetric state of a handshake, from section 5.2 of the Noise specification."""
+
+    def __init__(self, pattern: str, prologue: bytes, responder: X25519PrivateKey) -> None:
+        name = f"Noise_{pattern}_25519_ChaChaPoly_SHA256".encode()
+        self.hash = self.chain = self.key = name if len(name) == 32 else sha(name)
+        self.mix_hash(prologue)
+        self.mix_hash(public_of(responder))
+
+    def derive(self, material: bytes) -> list[bytes]:
+        raw = HKDF(SHA256(), 96, self.chain, b"").derive(material)
+        return [raw[:32], raw[32:64], raw[64:]]
+
+    def mix_hash(self, data: bytes) -> None:
+        self.hash = sha(self.hash + data)
+
+    def mix_key(self, material: bytes) -> None:
+        self.chain, self.key, _ = self.derive(material)
+
+    def agree(self, ours: X25519PrivateKey, theirs: X25519PrivateKey) -> None:
+        self.mix_key(ours.exchange(theirs.public_key()))
+
+    def encrypt(self, plain: bytes) -> None:
+        self.mix_hash(ChaCha20Poly1305(self.key).encrypt(bytes(12), plain, self.hash))
+
+
+def public_of(private: X25519PrivateKey) -> bytes:
+    return private.public_key().public_bytes_raw()
+
+
+def join_payload(message: bytes, cluster: bytes, secret: bytes, static: X25519PrivateKey) -> bytes:
+    noise = Noise("NKpsk0", b"MF1 enrol request" + cluster, static)
+    noise.chain, hashed, _ = noise.derive(hkdf(secret, b"MF1 enrol psk", cluster))
+    noise.mix_hash(hashed)
+    noise.mix_hash(message[:32])
+    noise.mix_key(message[:32])
+    try:
+        noise.mix_key(static.exchange(X25519PublicKey.from_public_bytes(message[:32])))
+        return ChaCha20Poly1305(noise.key).decrypt(bytes(12), message[32:], noise.hash)
+    except (InvalidTag, ValueError):
+        raise Refused("tag") from None
+
+
 def enrolment(case: dict[str, Any]) -> dict[str, Any]:
     """Decode a join request, as the issuer of the token."""
     raw = bytes.fromhex(case["input"])
@@ -534,17 +576,13 @@ def enrolment(case: dict[str, Any]) -> dict[str, Any]:
     cluster = bytes.fromhex(case["cluster"])
     need(len(raw) > 16, "short")
     need(raw[:16] == sha(b"MF1 token id\0" + secret)[:16], "member")
-    inner = unwrap(case, raw[16:], b"MF1 enrol request" + cluster + raw[:16], "unwrap")
-    need(len(inner) == 176 + 32, "short")
-    body = inner[:176]
-    mac = inner[176:]
-    signed_data = b"".join(bytes([len(part.encode())]) + part.encode() for part in case["names"])
-    head = (
-        b"MF1 enrol request" + cluster + bytes.fromhex(case["authority"]) + bytes.fromhex(case["enrol_pub"])
-    )
-    told = head + raw[:16] + struct.pack(">Q", case["expires_ms"]) + signed_data + body
-    key = hkdf(secret, b"MF1 enrol request", cluster)
-    need(hmac.compare_digest(mac, hmac.digest(key, len(told).to_bytes(4, "big") + told, "sha256")), "tag")
+    static = X25519PrivateKey.from_private_bytes(bytes.fromhex(case["wrap_private"]))
+    payload = join_payload(raw[16:], cluster, secret, static)
+    need(len(payload) == 32 + 176, "short")
+    body = payload[32:]
+    names = b"".join(bytes([len(part.encode())]) + part.encode() for part in case["names"])
+    head = cluster + bytes.fromhex(case["authority"] + case["enrol_pub"]) + raw[:16]
+    need(payload[:32] == sha(head + struct.pack(">QB", case["expires_ms"], 0) + names), "altered")
     need(int.from_bytes(body[32:64], "little") < P and X25519_ok(body[32:64]), "key")
     check_ed(body[64:96])
     signed(body[:32], b"MF1 enrol request", cluster + raw[:16] + body[:112], body[112:])
@@ -552,14 +590,24 @@ def enrolment(case: dict[str, Any]) -> dict[str, Any]:
 
 
 def channel_keys(case: dict[str, Any]) -> bytes:
-    sides = case["asker"], case["answerer"]
-    shares = [X25519PrivateKey.from_private_bytes(bytes.fromhex(side["share_private"])) for side in sides]
-    info = b"MC1 keys" + bytes([case["suite"]])
-    for side, share in zip(sides, shares, strict=True):
-        info += bytes.fromhex(side["node_pub"] + side["incarnation"]) + share.public_key().public_bytes_raw()
-    return HKDF(SHA256(), 80, bytes.fromhex(case["cluster"]), info).derive(
-        shares[0].exchange(shares[1].public_key())
+    asker, answerer = case["asker"], case["answerer"]
+    static, ephemeral, their_static, their_ephemeral = (
+        X25519PrivateKey.from_private_bytes(bytes.fromhex(side[key]))
+        for side in (asker, answerer)
+        for key in ("wrap_private", "ephemeral_private")
     )
+    parties = case["cluster"] + asker["node_pub"] + asker["incarnation"] + answerer["node_pub"]
+    noise = Noise("IK", b"MC1 channel" + bytes.fromhex(parties), their_static)
+    noise.mix_hash(public_of(ephemeral))
+    noise.agree(ephemeral, their_static)
+    noise.encrypt(public_of(static))
+    noise.agree(static, their_static)
+    noise.encrypt(b"")
+    noise.mix_hash(public_of(their_ephemeral))
+    noise.agree(ephemeral, their_ephemeral)
+    noise.agree(static, their_ephemeral)
+    noise.encrypt(bytes.fromhex(answerer["incarnation"]) + bytes([case["suite"]]))
+    return b"".join(noise.derive(b"")[:2]) + noise.hash[:16]
 
 
 def channel(case: dict[str, Any]) -> dict[str, Any]:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from meshfold.core.errors import FrameRejected
 from meshfold_security import CLOCK_MS_MAX, NodeKeys
-from meshfold_security.channel import Channel, KeyShare, Party
+from meshfold_security.channel import Channel, Party
+from meshfold_security.channel_handshake import ChannelOffer, accept_channel
 from meshfold_security.channel_table import ACCEPT_MS, CHANNELS_EACH_MAX, ROTATE_MS, ChannelTable, open_reset
 from meshfold_security.hash_chain import LINKS_MAX, HashChain, steps_between
 from meshfold_security.replay import WINDOW
@@ -18,17 +21,29 @@ ASKER = NodeKeys.generate()
 ANSWERER = NodeKeys.generate()
 
 
-def pair(suite: int = 1, side: int = 0, **believed: bytes) -> tuple[Channel, Channel]:
-    """Both sides of a channel. The answerer may believe something else about one party."""
-    key_share = KeyShare(0)
-    other_share = KeyShare(0)
-    parties = [
-        Party(ASKER.node_pub, b"1" * 8, key_share.public),
-        Party(ANSWERER.node_pub, b"2" * 8, other_share.public),
-    ]
-    initiator = key_share.agree(CLUSTER, suite, *parties)
-    parties[side] = parties[side]._replace(**believed)
-    return initiator, other_share.agree(CLUSTER, suite, *parties)
+def new_offer(responder: NodeKeys = ANSWERER) -> ChannelOffer:
+    return ChannelOffer(
+        ASKER, CLUSTER, b"1" * 8, node_pub=responder.node_pub, wrap_pub=responder.wrap_pub, now_ms=0
+    )
+
+
+def accept(message: bytes, **changes: Any) -> Any:
+    arguments: dict[str, Any] = {
+        "keys": ANSWERER,
+        "cluster": CLUSTER,
+        "incarnation": b"2" * 8,
+        "initiator": Party(ASKER.node_pub, b"1" * 8),
+        "wrap_pub": ASKER.wrap_pub,
+        "suite": 1,
+    }
+    return accept_channel(message=message, now_ms=0, **arguments | changes)
+
+
+def pair(suite: int = 1) -> tuple[Channel, Channel]:
+    """Both sides of a channel."""
+    offer = new_offer()
+    responder, reply = accept(offer.message, suite=suite)
+    return offer.finish(reply, b"2" * 8), responder
 
 
 def outcome(channel: Channel, request: bytes, subject: str = "s", now_ms: int = 1) -> bytes | str:
@@ -63,19 +78,36 @@ def test_only_the_unchanged_request_opens_and_only_its_own_answer(suite: int) ->
             initiator.open_response(wrong, request)
 
 
-@pytest.mark.parametrize("side", [0, 1])
-@pytest.mark.parametrize("believed", [{"incarnation": b"3" * 8}, {"node_pub": b"x" * 32}])
-def test_the_keys_are_bound_to_both_identities_and_incarnations(
-    side: int, believed: dict[str, bytes]
-) -> None:
-    initiator, responder = pair(1, side, **believed)
-    assert outcome(responder, initiator.seal_request(7, b"", "s", 0)) == "tag"
+def test_the_keys_are_bound_to_both_identities_and_incarnations() -> None:
+    offer = new_offer()
+    for changes in (
+        {"initiator": Party(ASKER.node_pub, b"3" * 8)},
+        {"initiator": Party(b"x" * 32, b"1" * 8)},
+        {"cluster": b"x" * 16},
+        {"keys": NodeKeys.generate()},
+    ):
+        with pytest.raises(FrameRejected):
+            accept(offer.message, **changes)
+    assert accept(offer.message, wrap_pub=ANSWERER.wrap_pub) is None
+    for reply in (accept(new_offer().message)[1], accept(offer.message, incarnation=b"3" * 8)[1]):
+        with pytest.raises(FrameRejected):
+            offer.finish(reply, b"2" * 8)
 
 
-@pytest.mark.parametrize("share", [bytes(32), b"short"])
-def test_a_weak_share_is_refused(share: bytes) -> None:
-    with pytest.raises(FrameRejected, match="X25519"):
-        pair(1, 0, share=share)
+@pytest.mark.parametrize("size", [0, 5, 32, 57, 96, 70_000])
+def test_a_malformed_handshake_is_rejected(size: int) -> None:
+    with pytest.raises(FrameRejected):
+        accept(bytes(size))
+    with pytest.raises(FrameRejected):
+        new_offer().finish(bytes(size), b"2" * 8)
+
+
+def test_a_handshake_in_flight_survives_the_rotation_of_the_wrapping_key() -> None:
+    keys = NodeKeys.generate()
+    offer = new_offer(keys)
+    keys.rotate_wrap()
+    responder, reply = accept(offer.message, keys=keys)
+    assert offer.finish(reply, b"2" * 8).id == responder.id
 
 
 @given(st.lists(st.sampled_from([0, 1, 2, WINDOW - 1, WINDOW, WINDOW + 1, 2**62])))

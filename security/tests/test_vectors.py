@@ -203,6 +203,8 @@ def our_enrolment(case: dict[str, Any]) -> dict[str, Any]:
     found = open_request(
         data, token, X25519PrivateKey.from_private_bytes(bytes.fromhex(case["wrap_private"]))
     )
+    if found.is_altered:
+        raise Refused("altered")
     return {
         "node_pub": found.node_pub.hex(),
         "wrap_pub": found.wrap_pub.hex(),
@@ -219,6 +221,8 @@ def our_channel(case: dict[str, Any]) -> dict[str, Any]:
     initiator, responder = channel_sides(case)
     if case["message"] == "answer":
         return {"body": initiator.open_response(data, request).hex()}
+    if len(data) >= 48 and data[24:40] != responder.id:
+        raise FrameRejected("tag", "a request on an unknown channel")
     requests = (*map(bytes.fromhex, case["before"]), data)
     bodies = [
         responder.open_request(case["kind"], sealed_request, case["subject"], case["now_ms"])

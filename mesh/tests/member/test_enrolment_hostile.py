@@ -24,17 +24,13 @@ from meshfold_mesh.member.enrolment import AuthorityFolder, MemberFolder
 from meshfold_mesh.member.enrolment.join_client import join_over
 from meshfold_security import NodeKeys
 from meshfold_security.join import (
-    REQUEST_DOMAIN,
     UNKNOWN_TOKEN_RESPONSE,
+    JoinAttempt,
     JoinRequest,
     JoinToken,
-    _mac,
-    _transcript,
     new_body,
-    seal_rejection,
-    seal_response,
+    open_request,
 )
-from meshfold_security.key_tree import wrap
 
 #: How often the node asks, and what the broker does at each ask.
 ASKS = 10
@@ -113,15 +109,13 @@ class OwnedWire:
         return data[:16] + self._sealed(new_body(self._keys, guess), guess)
 
     def _with_own_secret(self, data: bytes) -> bytes:
-        """Keys of its own, MACed as if the victim's token had the secret of its own one."""
+        """Keys of its own, encrypted as if the victim's token had the secret of its own one."""
         mixed = msgspec.structs.replace(self._victim, secret=self._own.secret)
         return data[:16] + self._sealed(new_body(self._keys, mixed), mixed)
 
     def _sealed(self, body: bytes, token: JoinToken) -> bytes:
-        """As `seal_request`, but bound to the victim's token id, so that the issuer can open it."""
-        mac = _mac(token.key(b"request"), _transcript(token, body))
-        info = REQUEST_DOMAIN + self._victim.cluster + self._victim.id
-        return bytes(wrap(body + mac, token.enrol_pub, info))
+        """The Noise message of a request, without the id of the token."""
+        return JoinAttempt(body, token).request[16:]
 
     def _noise(self, data: bytes) -> bytes:
         return data[:16] + self._chance.randbytes(self._chance.randrange(0, 400))
@@ -143,19 +137,18 @@ class OwnedWire:
         flipped[self._chance.randrange(len(flipped))] ^= 1 << self._chance.randrange(8)
         return bytes(flipped)
 
+    def _imitated(self) -> JoinRequest:
+        """A request with the victim's keys, as another authority would have received it."""
+        private = self._rogue.enrol_private
+        token = msgspec.structs.replace(self._victim, enrol_pub=private.public_key().public_bytes_raw())
+        body = new_body(NodeKeys.load(self._folder_of_victim), token)
+        return open_request(JoinAttempt(body, token).request, token, private)
+
     def _as_issuer(self) -> bytes:
-        """Another authority's answer, sealed to the key of the node:
-        its public keys are no secret to a member.
-        """
-        node = NodeKeys.load(self._folder_of_victim)
-        body = new_body(node, self._victim)
-        request = JoinRequest(node.node_pub, node.wrap_pub, node.login_pub, body)
-        guess = msgspec.structs.replace(self._victim, secret=self._chance.randbytes(32))
-        return seal_response(self._chance.randbytes(200), guess, request, self._rogue)
+        return self._imitated().grant(self._chance.randbytes(200), self._rogue)
 
     def _refusal(self) -> bytes:
-        guess = msgspec.structs.replace(self._victim, secret=self._chance.randbytes(32))
-        return seal_rejection("used", "go away", guess, self._chance.randbytes(176))
+        return self._imitated().reject("used", "go away")
 
     @property
     def _folder_of_victim(self) -> Path:

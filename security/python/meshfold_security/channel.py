@@ -1,8 +1,7 @@
 """Secure channels (MC1) for requests and responses between two node incarnations.
 
 A channel avoids a signature and a key exchange for every message. Only the first request and its response are
-signed HPKE boxes, and each carries an ephemeral X25519 key. From these keys, both sides derive one key for
-each direction, bound to the mesh, both identities and both incarnations.
+signed HPKE boxes. They carry the handshake that establishes one key for each direction (`channel_handshake`).
 
 Message layouts, with sizes in bytes:
 
@@ -20,18 +19,14 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
-from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
-
 from meshfold_core.errors import FrameRejected
 from meshfold_native import SectionKey
 from meshfold_security.fork import ForkGuarded
 from meshfold_security.freshness import CLOCK_MS_MAX
-from meshfold_security.keys import check_x25519_public, tag_of
+from meshfold_security.keys import tag_of
 from meshfold_security.replay import WINDOW
 
-__all__ = ("REQUEST", "REQUEST_HEADER", "Channel", "KeyShare", "Party")
+__all__ = ("REQUEST", "REQUEST_HEADER", "Channel", "Party")
 
 REQUEST: Final = b"MC\x01"
 RESPONSE: Final = b"MA\x01"
@@ -45,40 +40,6 @@ class Party(NamedTuple):
 
     node_pub: bytes
     incarnation: bytes
-    #: its public X25519 key for this channel
-    share: bytes
-
-
-class KeyShare:
-    """An X25519 key for one channel.
-
-    :param mono_ms: the monotonic clock; the age of the channel counts from here
-    """
-
-    def __init__(self, mono_ms: int) -> None:
-        self._private = X25519PrivateKey.generate()
-        self._made_ms = mono_ms
-        self.public = self._private.public_key().public_bytes_raw()
-
-    def agree(self, cluster: bytes, suite: int, initiator: Party, responder: Party) -> Channel:
-        """Derive the channel's keys. This erases the private key, so it can be called only once.
-
-        One of the parties must have this share. The other party's share must come from a message that it
-        signed.
-
-        :raises FrameRejected: with reason `key` if the other share is unusable
-        """
-        is_initiator = initiator.share == self.public
-        ours, theirs = (initiator, responder) if is_initiator else (responder, initiator)
-        check_x25519_public(theirs.share)
-        secret = self._private.exchange(X25519PublicKey.from_public_bytes(theirs.share))
-        del self._private
-        info = b"".join((b"MC1 keys", bytes([suite]), *initiator, *responder))
-        raw = HKDF(SHA256(), 80, cluster, info).derive(secret)
-        requests = SectionKey(suite, raw[:32])
-        responses = SectionKey(suite, raw[32:64])
-        keys = (requests, responses) if is_initiator else (responses, requests)
-        return Channel(raw[64:], keys, ours, theirs, self._made_ms)
 
 
 class Channel(ForkGuarded):

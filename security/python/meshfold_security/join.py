@@ -1,33 +1,29 @@
 """The enrolment protocol, by which a new node joins a mesh with a token.
 
 A join token admits one node. A fleet token admits a fixed number of nodes, each under its own name. The
-operator delivers the token out of band. It contains a secret that is never transmitted: requests and
-responses are authenticated with it (HMAC-SHA256) and encrypted with HPKE. A broker that reads, delays,
-replays or forges messages learns no key and cannot join.
+operator delivers the token out of band. Request and response are the two messages of
+`Noise_NKpsk0_25519_ChaChaPoly_SHA256`: the token has the responder's static key, and a secret from which the
+pre-shared key is derived. A broker that reads, delays, replays or forges messages learns no key and cannot
+join.
 
 This module only encodes and decodes messages. Their layouts, with sizes in bytes:
 
-    request:  token_id 16 | HPKE to the issuer's enrol key of (body | HMAC under k_request over the
-              request's transcript)
+    request:  token_id 16 | Noise message 1, with the payload: SHA-256 of the token's claims 32 | body
     body:     node_pub 32 | wrap_pub 32 | login_pub 32 | nonce 16 | signature 64 by node_pub
-    response: kind 1 | ...
+    response: Noise message 2, without a payload 48 | result, encrypted with the responder's key
+    result:   1 (granted) | signature 64 by the issuer | document
+              2 (rejected) | code and message (length byte each)
 
-The rest of a response depends on its kind:
-
-- 1, granted: HPKE to wrap_pub of (document | signature 64 by the issuer | HMAC under k_answer over both
-  transcripts).
-- 2, rejected: code and message (length byte each) | HMAC under k_answer over the token's id, the body, the
-  code and the message.
-- 3, unknown: the issuer has no token with this id. This response cannot be authenticated.
+The result is not a Noise payload, because a document can exceed 64 KiB. An issuer that does not know the
+token sends `UNKNOWN_TOKEN_RESPONSE`, which cannot be authenticated.
 """
 
 from __future__ import annotations
 
 import base64
 import hashlib
-import hmac
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 import msgspec
@@ -36,22 +32,19 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from meshfold_core.errors import ConfigError, FrameRejected
+from meshfold_native import NoiseHandshake, SectionKey
 from meshfold_security.codec import Reader
 from meshfold_security.issuer import Issuer
-from meshfold_security.key_tree import unwrap, wrap
 from meshfold_security.keys import NodeKeys, check_ed25519_public, check_x25519_public, verify
 
 __all__ = (
     "UNKNOWN_TOKEN_RESPONSE",
+    "JoinAttempt",
     "JoinRequest",
     "JoinToken",
     "check_response_signature",
     "new_body",
     "open_request",
-    "open_response",
-    "seal_rejection",
-    "seal_request",
-    "seal_response",
 )
 
 PREFIX: Final = "mfj1_"
@@ -63,11 +56,13 @@ RESPONSE_DOMAIN: Final = b"MF1 enrol answer"
 #: Length of the part after the dash in the names of a fleet's nodes.
 FLEET_SUFFIX_CHARS: Final = 8
 BODY_BYTES: Final = 32 * 3 + 16 + 64
-MAC_BYTES: Final = 32
-GRANTED: Final = 1
-REFUSED: Final = 2
-UNKNOWN: Final = 3
-UNKNOWN_TOKEN_RESPONSE: Final = bytes([UNKNOWN, 0])
+DIGEST_BYTES: Final = 32
+#: The length of the second Noise message.
+REPLY_BYTES: Final = 48
+CHACHA20_POLY1305: Final = 2
+GRANTED: Final = b"\x01"
+REJECTED: Final = b"\x02"
+UNKNOWN_TOKEN_RESPONSE: Final = b"\x03\x00"
 
 
 class JoinToken(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -145,39 +140,25 @@ class JoinToken(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
             ) from None
         return token
 
-    def key(self, purpose: bytes) -> bytes:
-        """Derive a key for one purpose from the secret of the token."""
-        return HKDF(SHA256(), 32, self.cluster, b"MF1 enrol " + purpose).derive(self.secret)
-
     def __repr__(self) -> str:
         return f"JoinToken({self.mesh}, {self.name}, REDACTED)"
 
 
-@dataclass(frozen=True, slots=True)
-class JoinRequest:
-    """A join request whose sender has proved that it has the token."""
-
-    node_pub: bytes
-    wrap_pub: bytes
-    login_pub: bytes
-    body: bytes
-
-
-def _transcript(token: JoinToken, body: bytes) -> bytes:
-    """Return everything that the request states.
-
-    Each part has a fixed length or is preceded by its length.
-    """
+def _claims(token: JoinToken) -> bytes:
+    """Hash all that a token states. Each part has a fixed length or is preceded by its length."""
     names = [token.mesh, token.name, *token.roles]
-    signed_data = b"".join(bytes([len(name.encode())]) + name.encode() for name in names)
-    kind = b"fleet" if token.fleet else b""
-    fixed = token.cluster + token.authority + token.enrol_pub + token.id + token.expires_ms.to_bytes(8, "big")
-    return REQUEST_DOMAIN + fixed + signed_data + kind + body
+    texts = b"".join(bytes([len(name.encode())]) + name.encode() for name in names)
+    fixed = token.cluster + token.authority + token.enrol_pub + token.id + token.expires_ms.to_bytes(8)
+    return hashlib.sha256(fixed + bytes([token.fleet]) + texts).digest()
 
 
-def _mac(key: bytes, *parts: bytes) -> bytes:
-    lengths = b"".join(len(part).to_bytes(4, "big") for part in parts)
-    return hmac.digest(key, lengths + b"".join(parts), "sha256")
+def _handshake(token: JoinToken, private: bytes | None, theirs: bytes | None) -> NoiseHandshake:
+    psk = HKDF(SHA256(), 32, token.cluster, b"MF1 enrol psk").derive(token.secret)
+    return NoiseHandshake(REQUEST_DOMAIN + token.cluster, os.urandom(32), private, theirs, psk)
+
+
+def _result_key(handshake: NoiseHandshake) -> SectionKey:
+    return SectionKey(CHACHA20_POLY1305, handshake.split()[1])
 
 
 def new_body(keys: NodeKeys, token: JoinToken) -> bytes:
@@ -186,82 +167,92 @@ def new_body(keys: NodeKeys, token: JoinToken) -> bytes:
     return body + keys.sign(REQUEST_DOMAIN, token.cluster + token.id + body)
 
 
-def seal_request(body: bytes, token: JoinToken) -> bytes:
-    """Authenticate a request with the token and encrypt it for the issuer."""
-    mac = _mac(token.key(b"request"), _transcript(token, body))
-    info = REQUEST_DOMAIN + token.cluster + token.id
-    return token.id + wrap(body + mac, token.enrol_pub, info)
+class JoinAttempt:
+    """One handshake, on the side of the new node. A retry needs a new attempt with the same body."""
+
+    def __init__(self, body: bytes, token: JoinToken) -> None:
+        self._name = token.name
+        self._handshake = _handshake(token, None, token.enrol_pub)
+        #: the message for the issuer
+        self.request = token.id + self._handshake.write(_claims(token) + body)
+
+    def open_response(self, data: bytes) -> tuple[bytes, bytes]:
+        """Decrypt the response. Returns the document, and its signature for `check_response_signature`.
+
+        :raises ConfigError: if the issuer rejected the request; its field `reason` is the issuer's code
+        :raises FrameRejected: if the bytes are not the response of the token's issuer to this attempt
+        """
+        if data == UNKNOWN_TOKEN_RESPONSE:
+            raise FrameRejected("member", "an unauthenticated response says that this token is unknown")
+        if len(data) > RESPONSE_BYTES_MAX:
+            raise FrameRejected("size", f"a join response of {len(data)} bytes")
+        result = None
+        if self._handshake.read(data[:REPLY_BYTES]) is not None:
+            result = _result_key(self._handshake).open(0, data[REPLY_BYTES:], b"")
+        if result is None:
+            raise FrameRejected("tag", "the join response is not from the token's issuer")
+        reader = Reader(result)
+        if reader.take(1) == GRANTED:
+            signature = reader.take(64)
+            return result[reader.at :], signature
+        code = reader.text()
+        raise ConfigError(
+            f"the mesh rejected the join request of {self._name}: {reader.text()}", item="token", reason=code
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class JoinRequest:
+    """A join request whose sender has proved that it has the token's secret. It can be answered once."""
+
+    node_pub: bytes
+    wrap_pub: bytes
+    login_pub: bytes
+    body: bytes
+    #: whether the sender's token states something else than the one that was issued
+    is_altered: bool
+    _claims: bytes
+    _handshake: NoiseHandshake = field(repr=False)
+
+    def grant(self, document: bytes, issuer: Issuer) -> bytes:
+        """Return the response that admits the node, with a signed document."""
+        return self._respond(
+            GRANTED + issuer.sign(RESPONSE_DOMAIN, self._claims + self.body + document) + document
+        )
+
+    def reject(self, code: str, text: str) -> bytes:
+        """Return the response that rejects the node."""
+        parts = [part.encode()[:255] for part in (code, text)]
+        return self._respond(REJECTED + b"".join(bytes([len(part)]) + part for part in parts))
+
+    def _respond(self, result: bytes) -> bytes:
+        reply = self._handshake.write(b"")
+        return reply + _result_key(self._handshake).seal(0, result, b"")
 
 
 def open_request(data: bytes, token: JoinToken, enrol_private: X25519PrivateKey) -> JoinRequest:
     """Decrypt and check a request, on the issuer's side.
 
     :param token: the token as it was issued
-    :raises FrameRejected: with reason `short`, `unwrap`, `tag` (the sender's token differs from `token`),
-        `key` or `sig`
+    :raises FrameRejected: with reason `tag`, `short`, `key` or `sig`
     """
-    inner = unwrap(data[16:], [enrol_private], REQUEST_DOMAIN + token.cluster + token.id, "the join request")
-    if len(inner) != BODY_BYTES + MAC_BYTES:
+    handshake = _handshake(token, enrol_private.private_bytes_raw(), None)
+    payload = handshake.read(data[16:])
+    if payload is None:
+        raise FrameRejected("tag", "the join request cannot be decrypted")
+    if len(payload) != DIGEST_BYTES + BODY_BYTES:
         raise FrameRejected("short", "the join request has a wrong length")
-    body = inner[:BODY_BYTES]
-    mac = inner[BODY_BYTES:]
-    if not hmac.compare_digest(mac, _mac(token.key(b"request"), _transcript(token, body))):
-        raise FrameRejected("tag", "the token was changed, or is not the one that was issued", body=body)
+    body = payload[DIGEST_BYTES:]
     node_pub = body[:32]
     wrap_pub = body[32:64]
     login_pub = body[64:96]
     check_x25519_public(wrap_pub)
     check_ed25519_public(login_pub)
     verify(node_pub, REQUEST_DOMAIN, token.cluster + token.id + body[:112], body[112:])
-    return JoinRequest(node_pub, wrap_pub, login_pub, body)
-
-
-def seal_response(document: bytes, token: JoinToken, request: JoinRequest, issuer: Issuer) -> bytes:
-    """Sign the document that admits the node, and encrypt it with the key from the request."""
-    signature = issuer.sign(RESPONSE_DOMAIN, _transcript(token, request.body) + document)
-    mac = _mac(token.key(b"answer"), _transcript(token, request.body), document, signature)
-    info = RESPONSE_DOMAIN + token.cluster + token.id
-    return bytes([GRANTED]) + wrap(document + signature + mac, request.wrap_pub, info)
-
-
-def seal_rejection(code: str, text: str, token: JoinToken, body: bytes) -> bytes:
-    """Create a rejection that is authenticated with the token, so that it cannot be forged."""
-    parts = [part.encode()[:255] for part in (code, text)]
-    signed_data = b"".join(bytes([len(part)]) + part for part in parts)
-    return (
-        bytes([REFUSED]) + signed_data + _mac(token.key(b"answer"), b"refused", token.id + body, signed_data)
+    claims = _claims(token)
+    return JoinRequest(
+        node_pub, wrap_pub, login_pub, body, payload[:DIGEST_BYTES] != claims, claims, handshake
     )
-
-
-def open_response(data: bytes, token: JoinToken, keys: NodeKeys, body: bytes) -> tuple[bytes, bytes]:
-    """Decrypt a response, on the side of the new node. Returns the document and the issuer's signature of it.
-
-    Check the signature with `check_response_signature`.
-
-    :param body: the body of the request
-    :raises ConfigError: if the issuer rejected the request; its field `reason` is the issuer's code
-    :raises FrameRejected: if the bytes are not a response from the token's issuer
-    """
-    if not 1 < len(data) <= RESPONSE_BYTES_MAX:
-        raise FrameRejected("short" if len(data) < 2 else "size", f"a join response of {len(data)} bytes")
-    if data[0] == REFUSED:
-        raise _refusal(data, token, body)
-    if data == UNKNOWN_TOKEN_RESPONSE:
-        raise FrameRejected("member", "an unauthenticated response says that this token is unknown")
-    if data[0] != GRANTED:
-        raise FrameRejected("kind", f"a join response of the unknown kind {data[0]}")
-    info = RESPONSE_DOMAIN + token.cluster + token.id
-    inner = unwrap(data[1:], keys.wrap_privates[:1], info, "the join response")
-    if len(inner) < 64 + MAC_BYTES:
-        raise FrameRejected("short", "the join response is too short")
-    document = inner[: -64 - MAC_BYTES]
-    signature = inner[-64 - MAC_BYTES : -MAC_BYTES]
-    mac = inner[-MAC_BYTES:]
-    if not hmac.compare_digest(
-        mac, _mac(token.key(b"answer"), _transcript(token, body), document, signature)
-    ):
-        raise FrameRejected("tag", "the join response is not from the token's issuer")
-    return document, signature
 
 
 def check_response_signature(
@@ -273,18 +264,4 @@ def check_response_signature(
 
     :raises FrameRejected: with reason `sig`
     """
-    verify(issuer_pub, RESPONSE_DOMAIN, _transcript(token, body) + document, signature)
-
-
-def _refusal(data: bytes, token: JoinToken, body: bytes) -> Exception:
-    reader = Reader(data[1:])
-    code = reader.text()
-    text = reader.text()
-    signed_data = data[1 : 1 + reader.at]
-    mac = reader.take(MAC_BYTES)
-    reader.end()
-    if not hmac.compare_digest(mac, _mac(token.key(b"answer"), b"refused", token.id + body, signed_data)):
-        return FrameRejected("tag", "the rejection is not from the token's issuer")
-    return ConfigError(
-        f"the mesh rejected the join request of {token.name}: {text}", item="token", reason=code
-    )
+    verify(issuer_pub, RESPONSE_DOMAIN, _claims(token) + body + document, signature)

@@ -102,7 +102,7 @@ class LinkKey(ForkGuarded):
     def handshake(self, theirs: bytes | None) -> NoiseHandshake:
         """Begin a handshake with the end that has this public key. None waits for a hello."""
         self.check_fork()
-        return NoiseHandshake(PROLOGUE, self._static, theirs)
+        return NoiseHandshake(PROLOGUE, os.urandom(32), self._static, theirs)
 
     def sign_statement(self, statement: bytes) -> bytes:
         """Return the signature of a statement."""

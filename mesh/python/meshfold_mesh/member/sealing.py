@@ -14,6 +14,8 @@ from meshfold_security import (
     Opener,
     Sealer,
 )
+from meshfold_security.channel import Party
+from meshfold_security.channel_handshake import ChannelOffer, accept_channel
 from meshfold_security.channel_table import ChannelTable
 from meshfold_security.reseal import DraftKeyring
 
@@ -74,3 +76,41 @@ class Sealing:
         opened = self.opener.open_box(message.sealed, subject, any_time=True)
         self._me.clock.witness(opened.header.hlc)
         return opened
+
+    def offer_channel(self, recipient: Identity) -> ChannelOffer:
+        """Begin the handshake of a channel to a node, with its newest known wrapping key."""
+        me = self._me
+        recipient = self._trust.directory.lookup(recipient.tag) or recipient
+        return ChannelOffer(
+            me.keys,
+            me.context.cluster,
+            me.graph.incarnation,
+            node_pub=recipient.node_pub,
+            wrap_pub=recipient.wrap_pub,
+            now_ms=me.clock.mono_ms(),
+        )
+
+    def accept_channel(self, box: OpenedControl, handshake: bytes) -> bytes:
+        """Accept the channel that a box offers, and return the reply to its handshake.
+
+        The reply is empty if the sender has replaced its wrapping key since. Its next request offers again.
+
+        :raises FrameRejected: with reason `key` if the handshake is invalid
+        """
+        me = self._me
+        sender = self._trust.directory.lookup(box.sender.tag) or box.sender
+        accepted = accept_channel(
+            me.keys,
+            me.context.cluster,
+            me.graph.incarnation,
+            handshake,
+            initiator=Party(sender.node_pub, box.header.incarnation),
+            wrap_pub=sender.wrap_pub,
+            suite=box.header.suite,
+            now_ms=me.clock.mono_ms(),
+        )
+        if accepted is None:
+            return b""
+        channel, reply = accepted
+        self.channels.add_incoming(channel)
+        return reply

@@ -155,8 +155,8 @@ class Query(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
     #: record of the sender's newest wrapping key, for which the response is encrypted; empty if it is the key
     #: in its identity
     wrap: bytes = b""
-    #: the sender's key for a new secure channel; empty if it wants none
-    share: bytes = b""
+    #: the first Noise message of a new secure channel; empty if the sender wants none
+    handshake: bytes = b""
 
 
 class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
@@ -184,7 +184,7 @@ class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
     #: as in `Query`
     nonce: bytes = b""
     wrap: bytes = b""
-    share: bytes = b""
+    handshake: bytes = b""
 
 
 class ResponseMessage(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -198,8 +198,8 @@ class ResponseMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     nonce: bytes = b""
     #: the sender's grants, if the response describes routes
     grants: list[bytes] = []
-    #: the sender's key for the secure channel that the request asked for
-    share: bytes = b""
+    #: the second Noise message of the secure channel that the request asked for
+    handshake: bytes = b""
 
     @classmethod
     def refusing(cls, error: MeshfoldError) -> ResponseMessage:

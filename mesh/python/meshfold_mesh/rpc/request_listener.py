@@ -35,8 +35,8 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.records import Query, ResponseMessage, Write, decode, embed, encode
 from meshfold_mesh.protocol.writes import WriteOutcome
 from meshfold_mesh.rpc.requester import reply_subject
-from meshfold_security import Identity, OpenedControl
-from meshfold_security.channel import REQUEST, KeyShare, Party
+from meshfold_security import Identity
+from meshfold_security.channel import REQUEST
 from meshfold_security.frame import ADDRESS_TAG, SENDER_TAG
 from meshfold_security.open import RESTARTED
 
@@ -144,14 +144,14 @@ class RequestListener(Generic[Request]):
 
     def _take_from_box(self, message: Message) -> None:
         sealing = self._sealing
-        share = b""
+        handshake = b""
         opened = sealing.open_message(message.data, message.subject)
         if opened.header.kind != self._kind:
             raise FrameRejected("kind", f"not a {self._record.__name__.lower()}")
         request = self._decode(opened.sender, opened.body)
 
         def seal(answer: ResponseMessage) -> bytes:
-            body = encode(structs.replace(answer, share=share))
+            body = encode(structs.replace(answer, handshake=handshake))
             return sealing.seal_message(FrameKind.ANSWER, opened.sender, body, reply_subject(opened.header))
 
         if opened.stale and not sealing.nonce.proves(request.nonce, self._me.clock.mono_ms()):
@@ -163,8 +163,8 @@ class RequestListener(Generic[Request]):
                 ResponseMessage(nonce=sealing.nonce.current(self._me.clock.mono_ms())), message.reply, seal
             )
             return
-        if request.share:
-            share = self._accept_channel(opened, request.share)
+        if request.handshake:
+            handshake = sealing.accept_channel(opened, request.handshake)
         self._begin(opened.sender, request, message.reply, seal)
 
     def _decode(self, sender: Identity, body: bytes) -> Request:
@@ -174,17 +174,6 @@ class RequestListener(Generic[Request]):
             # response for an older one.
             self._trust.directory.take_wrap(sender.tag, request.wrap)
         return request
-
-    def _accept_channel(self, opened: OpenedControl, theirs: bytes) -> bytes:
-        """Set up the channel that a box requests, and return this node's key for it."""
-        me = self._me
-        share = KeyShare(self._me.clock.mono_ms())
-        asker = Party(opened.sender.node_pub, opened.header.incarnation, theirs)
-        answerer = Party(me.identity.node_pub, me.graph.incarnation, share.public)
-        self._sealing.channels.add_incoming(
-            share.agree(me.context.cluster, opened.header.suite, asker, answerer)
-        )
-        return share.public
 
     def _check_limits(self, sender: bytes) -> None:
         """Check that one more request from this sender may be handled.

@@ -32,7 +32,8 @@ from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
 from meshfold_mesh.protocol.records import Query, ResponseMessage, Write, decode, embed, encode
 from meshfold_mesh.rpc.response_checks import check_response
 from meshfold_security import Header, Identity
-from meshfold_security.channel import Channel, KeyShare, Party
+from meshfold_security.channel import Channel
+from meshfold_security.channel_handshake import ChannelOffer
 from meshfold_security.channel_table import RESET, open_reset
 from meshfold_security.wrap_record import WRAP_MAGIC
 
@@ -189,20 +190,23 @@ class Requester:
         now_ms = self._me.clock.mono_ms()
         offered_ms = self._offered_ms.get(recipient.tag)
         if offered_ms is not None and now_ms - offered_ms < OFFER_MS:
-            return await self._in_box(recipient, record, subject, end, None)
+            return await self._in_box(recipient, record, subject, end, offers=False)
         self._offered_ms[recipient.tag] = now_ms
         try:
-            return await self._in_box(recipient, record, subject, end, KeyShare(now_ms))
+            return await self._in_box(recipient, record, subject, end, offers=True)
         finally:
             self._offered_ms.pop(recipient.tag, None)
 
     async def _in_box(
-        self, recipient: Identity, record: Query | Write, subject: str, end: float, share: KeyShare | None
+        self, recipient: Identity, record: Query | Write, subject: str, end: float, *, offers: bool
     ) -> ResponseMessage:
-        public = b"" if share is None else share.public
         for _ in range(ATTEMPTS_MAX):
+            offer = self._sealing.offer_channel(recipient) if offers else None
+            handshake = b"" if offer is None else offer.message
             nonce = self._nonces.get(recipient.tag, b"")
-            body = encode(structs.replace(record, nonce=nonce, wrap=self._me.wrap_record, share=public))
+            body = encode(
+                structs.replace(record, nonce=nonce, wrap=self._me.wrap_record, handshake=handshake)
+            )
             request = self._sealing.seal_message(_KINDS[type(record)], recipient, body, subject)
             message = await self._connection.transport.request(
                 subject, request, timeout_s=max(0.0, end - asyncio.get_running_loop().time())
@@ -212,7 +216,7 @@ class Requester:
             if reply.sealed.startswith(WRAP_MAGIC):
                 self._take_wrap(reply, recipient)
                 continue
-            answer = self._open_answer(message.data, recipient, request, share)
+            answer = self._open_answer(message.data, recipient, request, offer)
             if not answer.nonce:
                 return answer
             self._nonces[recipient.tag] = answer.nonce
@@ -231,21 +235,15 @@ class Requester:
             raise FrameRejected("unwrap", "it cannot open the message, and announces no newer wrapping key")
 
     def _open_answer(
-        self, data: bytes, expected: Identity, request: bytes, share: KeyShare | None
+        self, data: bytes, expected: Identity, request: bytes, offer: ChannelOffer | None
     ) -> ResponseMessage:
         subject = reply_subject(Header.parse(IdentityEnvelope.parse(request).sealed))
         opened = self._sealing.open_message(data, subject)
         if opened.sender.tag != expected.tag:
             raise FrameRejected("role", "another node answered")
         answer = decode(opened.body, ResponseMessage)
-        if share is not None and answer.share and not answer.nonce:
-            me = self._me
-            header = opened.header
-            asker = Party(me.identity.node_pub, me.graph.incarnation, share.public)
-            answerer = Party(opened.sender.node_pub, header.incarnation, answer.share)
-            self._sealing.channels.add_outgoing(
-                share.agree(me.context.cluster, header.suite, asker, answerer)
-            )
+        if offer is not None and answer.handshake and not answer.nonce:
+            self._sealing.channels.add_outgoing(offer.finish(answer.handshake, opened.header.incarnation))
         return answer
 
 

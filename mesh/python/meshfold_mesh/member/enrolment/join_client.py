@@ -28,7 +28,7 @@ from meshfold_mesh.transport import Login, NatsTransport, TlsFiles
 from meshfold_mesh.transport.connect import connect_within
 from meshfold_security import CLOCK_MS_MAX, Grant, Identity, IssuerCertificate, NodeKeys
 from meshfold_security.identity import utc
-from meshfold_security.join import JoinToken, check_response_signature, new_body, open_response, seal_request
+from meshfold_security.join import JoinAttempt, JoinToken, check_response_signature, new_body
 
 __all__ = ("JoinDocument", "join", "join_over", "save_membership")
 
@@ -146,10 +146,12 @@ async def join_over(
         timeout_s = min(ask_s, attempt * FIRST_ASK_S)
         next_at = time.monotonic() + retry_s
         try:
-            answer = await transport.request(subject, seal_request(body, token), timeout_s=timeout_s)
-            return await asyncio.to_thread(_accept, answer.data, token, keys, body, folder, url, asked_ms)
+            handshake = JoinAttempt(body, token)
+            response = await transport.request(subject, handshake.request, timeout_s=timeout_s)
+            signed = handshake.open_response(response.data)
+            return await asyncio.to_thread(_accept, signed, token, keys, body, folder, url, asked_ms)
         except ConfigError:
-            # The MAC proves that the issuer rejected the request, so a retry would not help.
+            # The handshake proves that the issuer rejected the request, so a retry would not help.
             _remove_pending(folder)
             raise
         except (TransportTimeout, FrameRejected) as error:
@@ -234,9 +236,15 @@ def _check_clock(issued_ms: int, asked_ms: int, now_ms: int) -> None:
 
 
 def _accept(
-    data: bytes, token: JoinToken, keys: NodeKeys, body: bytes, folder: Path, url: str | None, asked_ms: int
+    signed: tuple[bytes, bytes],
+    token: JoinToken,
+    keys: NodeKeys,
+    body: bytes,
+    folder: Path,
+    url: str | None,
+    asked_ms: int,
 ) -> MemberFolder:
-    raw, signature = open_response(data, token, keys, body)
+    raw, signature = signed
     try:
         document = msgspec.msgpack.decode(raw, type=JoinDocument)
     except msgspec.MsgspecError as error:

@@ -38,8 +38,6 @@ from meshfold_security.join import (
     UNKNOWN_TOKEN_RESPONSE,
     JoinRequest,
     open_request,
-    seal_rejection,
-    seal_response,
 )
 
 __all__ = ("JoinServer", "Registry")
@@ -175,17 +173,14 @@ class JoinServer:
             self._reject("member", "join request with an unknown token")
             return UNKNOWN_TOKEN_RESPONSE
         token = invite.token
-        try:
-            request = open_request(data, token, self._authority.issuer.enrol_private)
-        except FrameRejected as error:
-            if "body" not in error.fields:
-                raise
+        request = open_request(data, token, self._authority.issuer.enrol_private)
+        if request.is_altered:
             self._reject("tag", f"token of {token.name}")
             text = "the token differs from the one that was issued: ask for a new one"
-            return seal_rejection("altered", text, token, error.fields["body"])  # type: ignore[arg-type]
+            return request.reject("altered", text)
         if self._clock.now_ms() > token.expires_ms:
             self._reject("time", f"token of {token.name}")
-            return seal_rejection("expired", "the token has expired; ask for a new one", token, request.body)
+            return request.reject("expired", "the token has expired; ask for a new one")
         admission = invite.admission(request.body)
         if admission is None and invite.spent:
             self._reject("replay", f"token of {token.name}")
@@ -194,13 +189,13 @@ class JoinServer:
             if token.fleet:
                 code = "spent"
                 text = f"the token has already admitted its {invite.uses} nodes; ask for a new one"
-            return seal_rejection(code, text, token, request.body)
+            return request.reject(code, text)
         if admission is None:
             try:
                 self._registry.check_name(token.node_name(request.node_pub), request.node_pub)
             except ConfigError as error:
                 self._reject("member", f"token of {token.name}")
-                return seal_rejection("name", f"{error.what}; {error.fix}", token, request.body)
+                return request.reject("name", f"{error.what}; {error.fix}")
             admission = self._admit(invite, request)
             await self._registry.record(invite, admission)
         document = msgspec.msgpack.decode(admission.document, type=JoinDocument)
@@ -210,7 +205,7 @@ class JoinServer:
         document = msgspec.structs.replace(
             document, grants=[*document.grants, *(grant.raw for grant in further)]
         )
-        return seal_response(self._with_our_certificate(document), token, request, self._authority.issuer)
+        return request.grant(self._with_our_certificate(document), self._authority.issuer)
 
     def _with_our_certificate(self, document: JoinDocument) -> bytes:
         """Encode a document that another voter may have created.
