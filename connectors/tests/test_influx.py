@@ -17,10 +17,10 @@ import pytest
 from connectors.tests.support.certificates import Certificates
 from connectors.tests.support.direct import events_of, opened
 from connectors.tests.support.real_peers import Server, program
-from meshfold.connectors import Influx, Sink
+from meshfold.connectors import Influx, Setup, Sink
 from meshfold.connectors.conformance import SinkConformance
-from meshfold.core import route
-from meshfold.core.errors import Rejected
+from meshfold.core import Graph, Schema, route
+from meshfold.core.errors import ConfigError, Rejected
 
 pytestmark = pytest.mark.peers
 
@@ -102,12 +102,12 @@ async def test_fields_escapes_a_conflict_of_types_tls_and_a_login(
         await sink.write([event], b"")
     rows = await peer.query('SELECT count, mean, note, is_on, "key", site FROM "a b"')
     assert rows == [[event.time, 1, 2, 'a "b"\n\\', True, "k =,", "x,y"]]
-    for kind, value in ((float, 1.0), (str, "one")):
+    for kind, value in ((float, 1.0), (int, 2), (str, "one")):
         values = route("hub/line/values", kind)
         async with opened(sink, values):
-            with pytest.raises(Rejected, match="conflict") if kind is str else contextlib.nullcontext():
+            with pytest.raises(ConfigError, match="conflict") if kind is str else contextlib.nullcontext():
                 await sink.write(events_of(values, value), b"")
-    with pytest.raises(ConnectionError, match="401"):
+    with pytest.raises(ConfigError, match="401"):
         async with opened(make(password="wrong")):
             pass
 
@@ -125,3 +125,24 @@ async def test_a_field_named_time_is_kept(peer: InfluxDb) -> None:
     async with opened(sink := peer.connector()(), laps):
         await sink.write([event], b"")
     assert await peer.query("SELECT km, time_ FROM numbers") == [[event.time, 5.5, 82]]
+
+
+async def test_nested_values_tags_overwrites_and_a_conflict_of_one_event(peer: InfluxDb) -> None:
+    await peer.start()
+    plugs = route("hub/line/plugs", Schema.json(dict[str, Any]))
+    publish = partial(Graph().publish, plugs, time=7)
+    sink = Influx(f"{peer.url}/write?db=plant", measurement="plugs", tag_fields=["at.room"])
+    await sink.open(setup := Setup("tested", "tested", plugs))
+    try:
+        events = [publish({"at": {"room": room}, "energy": {"watt": [1, 2.5]}}) for room in "ab"]
+        for _ in range(2):
+            await sink.write([*events, publish({"energy": None})], b"")
+        assert (setup.counters["empty"], setup.warnings) == (2, {})
+        await sink.write([publish({"at": {"room": "b"}, "energy": {"watt": [1.5]}})], b"")
+        assert "at.room=b" in setup.warnings["overwritten"]
+        with pytest.raises(Rejected, match="conflict"):
+            await sink.write([publish({"energy": {"watt": ["off"]}})], b"")
+    finally:
+        await sink.close()
+    rows = await peer.query('SELECT "at.room", "energy.watt.0", "energy.watt.1" FROM plugs')
+    assert sorted(rows) == [[7, "a", 1, 2.5], [7, "b", 1.5, 2.5]]

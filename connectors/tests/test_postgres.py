@@ -156,3 +156,32 @@ async def test_it_logs_in_only_with_what_it_was_given(
                 pass
     async with opened(make(password=lambda: "sesame", tls=client)):
         pass
+
+
+async def test_columns_are_widened_without_changing_a_stored_value(peer: Table) -> None:
+    await peer.start()
+    await peer.query(OWN_TABLE.replace("float8", "smallint").format(", UNIQUE (time, event_id)"))
+    for table, values in (("created", [90, 88.5, 3]), ("numbers", [1, 2**60 + 1, 0.5])):
+        for value in values:
+            numbers = route("hub/line/numbers", type(value))
+            async with opened(sink := Postgres(peer.url, table=table), numbers):
+                await sink.write(events_of(numbers, value), b"1")
+        assert [value for (value,) in await peer.query(f"SELECT value FROM {table} ORDER BY time")] == values
+
+
+async def test_an_error_for_every_row_names_its_fix_and_rejects_no_event(peer: Table) -> None:
+    await peer.start()
+    sink = Postgres(peer.url, table="numbers")
+    for change, undo in (
+        ("ALTER value TYPE boolean USING true", None),
+        ("ADD site text NOT NULL DEFAULT 'a'; ALTER site DROP DEFAULT", None),
+        ("DROP CONSTRAINT numbers_pkey", None),
+        ("ADD CONSTRAINT closed CHECK (false) NOT VALID", "ALTER TABLE numbers DROP CONSTRAINT closed"),
+    ):
+        async with opened(sink, RESULTS):
+            await sink.write(events_of(RESULTS, 1.5), b"1")
+            for step in change.split(";"):
+                await peer.query(f"ALTER TABLE numbers {step}")
+            with pytest.raises(ConfigError) as raised:
+                await sink.write(events_of(RESULTS, 2.5), b"2")
+        await peer.query(undo or str(raised.value).partition("run: ")[2])

@@ -6,18 +6,17 @@ It also works with other servers that accept the line protocol, such as Grafana 
 from __future__ import annotations
 
 import base64
-import math
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 from urllib.parse import parse_qs
 
 import httpx
-import msgspec
 
 from meshfold_connectors.endpoint import Endpoint
+from meshfold_connectors.influx_points import Point, PointEncoder, RecentPoints, escaped
 from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, Rejected
-from meshfold_core.history.layout import Layout, choices
 from meshfold_core.model.event import Event
 from meshfold_core.ports.connectors import Secret, Setup
 
@@ -27,8 +26,11 @@ __all__ = ("Influx",)
 _PERMANENT_ERRORS: Final = (400, 413, 422)
 _OPTIONS: Final = frozenset(("db", "rp", "org", "orgID", "bucket", "consistency"))
 ANSWER_CHARS_MAX: Final = 300
-_IN_NAMES: Final = str.maketrans({",": r"\,", "=": r"\=", " ": r"\ "})
-_IN_TEXTS: Final = str.maketrans({'"': r"\"", "\\": r"\\"})
+_TYPE_CONFLICT: Final = re.compile(r'input field "(.+?)" on .*? is type (\w+), already exists as type (\w+)')
+#: Responses that concern particular points.
+_POINT_ERRORS: Final = re.compile(
+    "with 413|type conflict|retention|unable to parse|limit exceeded|invalid field"
+)
 
 
 class Influx:
@@ -37,9 +39,16 @@ class Influx:
     Delivery is at least once. A retried write overwrites its own point, so it creates no duplicates.
 
     A point has the event's time, the event's key as the tag `key`, and either the field `value` or the fields
-    of a record. Events with the same key and time are merged into one point. A field named `time` is written
-    as `time_`, because InfluxDB would drop it. An event becomes a dead letter if the server rejects it or if
-    it contains a non-finite number.
+    of a record. Nested values and arrays are flattened into fields such as `energy.power.0`. A field named
+    `time` is written as `time_`, because InfluxDB would drop it. An event without any field is skipped, and
+    counted as `empty`.
+
+    InfluxDB merges points with the same tags and time. If that replaces one of the last 20,000 values, the
+    sink counts the event as `overwritten`, and `meshfold status` shows a warning.
+
+    An event becomes a dead letter if it contains a non-finite number, or if the server rejects its point in
+    particular. If the server rejects all points, or stores a declared field with an incompatible type, the
+    sink waits.
 
     Requires the `influx` extra.
 
@@ -51,6 +60,7 @@ class Influx:
         later versions, or `/api/live/push/STREAM` for Grafana
     :param measurement: the name of the measurement
     :param tags: additional tags for every point
+    :param tag_fields: the fields of the event to write as tags, such as `room` or `device.model`
     :param token: a token to send as a bearer token
     :param password: the password for basic authentication. It requires `USER@` before the host in the URL
     :param tls: the certificates for an `https://` URL
@@ -65,6 +75,7 @@ class Influx:
         *,
         measurement: str,
         tags: Mapping[str, str] | None = None,
+        tag_fields: Sequence[str] = (),
         token: Secret | None = None,
         password: Secret | None = None,
         tls: Tls | None = None,
@@ -81,12 +92,18 @@ class Influx:
                 "a login needs either a token, or USER@ in the URL with a password", item="password"
             )
         try:
-            pairs = (f"{_name(tag)}={_name(text)}" for tag, text in sorted((tags or {}).items()))
-            self._series = ",".join((_name(measurement).replace(r"\=", "="), *pairs))
+            pairs = (f"{escaped(tag)}={escaped(text)}" for tag, text in sorted((tags or {}).items()))
+            self._series = ",".join((escaped(measurement).replace(r"\=", "="), *pairs))
         except Rejected as error:
             raise ConfigError(error.what, item="measurement") from None
         if measurement.startswith("#"):
             raise ConfigError("a line that begins with # is a comment", item="measurement")
+        names = ["key", "time", *(tags or ()), *tag_fields]
+        if isinstance(tag_fields, str) or len(set(names)) < len(names):
+            raise ConfigError("the names of tags must be unique, and neither key nor time", item="tag_fields")
+        self._tag_fields = tag_fields
+        self._recent = RecentPoints()
+        self._last_point: Point | None = None
         self._token = token
         self._password = password
         self._client: httpx.AsyncClient | None = None
@@ -94,16 +111,8 @@ class Influx:
     async def open(self, setup: Setup) -> None:
         """See `Sink.open`."""
         endpoint = self._endpoint
-        layout = self._layout = Layout(setup.route.schema, None)
-        #: JSON does not distinguish 1 from 1.0, and a field keeps the type of its first value
-        self._integers = {
-            name
-            for name, shape in layout.fields.items()
-            if {member.get("type") for member in choices(shape, layout.root)} == {"integer"}
-        }
-        self._time_field = "time_"
-        while self._time_field in layout.fields:
-            self._time_field += "_"
+        self._setup = setup
+        self._encoder = PointEncoder(setup.route.schema, self._series, self._tag_fields)
         headers = {"Content-Type": "text/plain; charset=utf-8"}
         if self._token is not None:
             headers["Authorization"] = f"Bearer {setup.reveal(self._token)}"
@@ -116,53 +125,66 @@ class Influx:
         self._client = httpx.AsyncClient(headers=headers, verify=verify, trust_env=False, timeout=None)
         # An empty write reveals a wrong address or login immediately.
         # Some servers reject a write without lines.
-        await self._post(b"", accepted=_PERMANENT_ERRORS)
+        await self._post([])
 
-    async def _post(self, lines: bytes, accepted: Sequence[int] = ()) -> None:
+    async def _post(self, points: Sequence[Point]) -> str:
+        """Write points. Return the server's reason if it rejects the data, and otherwise an empty string."""
         assert self._client is not None
         endpoint = self._endpoint
         url = f"{endpoint.scheme}://{endpoint.address}{endpoint.path}?{endpoint.query}".removesuffix("?")
-        answer = await self._client.post(url, content=lines)
-        if not answer.is_success and answer.status_code not in accepted:
-            kind = Rejected if answer.status_code in _PERMANENT_ERRORS else ConnectionError
-            raise kind(
-                f"{endpoint.address} responded with {answer.status_code}: {answer.text[:ANSWER_CHARS_MAX]}"
-            )
+        response = await self._client.post(url, content="".join(map(Point.line, points)).encode())
+        if response.is_success:
+            return ""
+        text = response.text.replace('\\"', '"')[:ANSWER_CHARS_MAX]
+        reason = f"{endpoint.address} responded with {response.status_code}: {text}"
+        if response.status_code in _PERMANENT_ERRORS:
+            return reason
+        raise ConfigError(reason, fix="check the server, the URL and the login", item="url")
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
-        await self._post("".join(map(self._line, events)).encode())
+        points = [point for point in map(self._encoder.encode, events) if point.fields]
+        if points and (reason := await self._post(points)):
+            if self._widen(reason):
+                return await self.write(events, offset)
+            raise await self._classify(reason, self._last_point or points[-1])
+        counters = self._setup.counters
+        counters["empty"] += len(events) - len(points)
+        self._last_point = points[-1] if points else self._last_point
+        if overwriting := list(filter(self._recent.add, points)):
+            counters["overwritten"] += len(overwriting)
+            self._setup.warnings["overwritten"] = (
+                f"points that overwrote another with the same tags and time: {counters['overwritten']},"
+                f" the latest in {overwriting[-1].series:.100}; give each reading its own key or time,"
+                " or set tag_fields"
+            )
 
-    def _line(self, event: Event[Any]) -> str:
-        row, *further = self._layout.rows(event)
-        fields = [
-            f"{self._time_field if name == 'time' else _name(name)}={self._field(name, value)}"
-            for name, value in row.items()
-            if value is not None
-        ]
-        if further or not fields:
-            raise Rejected("a point needs one row with at least one field")
-        key = f",key={_name(event.key)}" if event.key else ""
-        return f"{self._series}{key} {','.join(fields)} {event.time}\n"
+    def _widen(self, reason: str) -> bool:
+        """Resolve a type conflict of a declared field, and return whether there was one.
 
-    def _field(self, name: str, value: object) -> str:
-        if isinstance(value, bool):
-            return "true" if value else "false"
-        if isinstance(value, int | float):
-            if isinstance(value, float) and not math.isfinite(value):
-                raise Rejected(f"the line protocol cannot represent {value}")
-            return f"{value}i" if name in self._integers else repr(value)
-        text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
-        return f'"{text.translate(_IN_TEXTS)}"'
+        :raises ConfigError: if the stored type cannot hold the field's values
+        """
+        conflict = _TYPE_CONFLICT.search(reason)
+        if conflict is None or self._encoder.declared_type(conflict[1]) is None:
+            return False
+        name, written, stored = conflict.groups()
+        if (written, stored) != ("integer", "float") or name in self._encoder.widened:
+            raise ConfigError(
+                f"InfluxDB stores the field {name} as {stored}, which conflicts with the route's {written}",
+                fix="set another `measurement`, because InfluxDB cannot change the type of a field",
+                item="measurement",
+            )
+        self._encoder.widened.add(name)
+        return True
+
+    async def _classify(self, reason: str, control: Point) -> Exception:
+        """Return `Rejected` if the server blames particular points, or still accepts the control point."""
+        if _POINT_ERRORS.search(reason) or not await self._post([control]):
+            return Rejected(reason)
+        return ConfigError(f"no point is accepted: {reason}", fix="check the server's log", item="url")
 
     async def close(self) -> None:
         """See `Sink.close`."""
         if self._client is not None:
             await self._client.aclose()
         self._client = None
-
-
-def _name(text: str) -> str:
-    if not text or not text.isprintable() or "\\" in text:
-        raise Rejected(f"the line protocol cannot have {text!r:.80} as a name or a tag")
-    return text.translate(_IN_NAMES)

@@ -311,6 +311,8 @@ class KafkaSink:
             pass
         failed = [error for error in errors if error is not None]
         for error in failed:
+            if error.name().endswith("AUTHORIZATION_FAILED"):
+                raise ConfigError(error.str(), fix=f"allow this user to write {self._topic}", item="topic")
             if error.name() not in _PERMANENT_ERRORS:
                 raise ConnectionError(self._cluster.last_error or error.str())
         if failed:

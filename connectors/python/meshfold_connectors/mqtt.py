@@ -34,6 +34,8 @@ UNANSWERED_MAX: Final = 20
 HEADER_BYTES: Final = 16
 #: Reason codes that reject the message itself, because its topic, size or format is invalid.
 _PERMANENT_ERRORS: Final = (0x90, 0x95, 0x99)
+#: Reason codes that apply to every message of a topic: not authorized, and invalid topic name.
+_TOPIC_ERRORS: Final = (0x87, 0x90)
 
 
 class _Session(msgspec.Struct):
@@ -330,6 +332,9 @@ class MqttSink:
             connection.client.publish(topic, payload, qos=1, retain=self._retain)
         await connection.until(lambda: len(connection.answers) == len(messages))
         for (code,) in connection.answers.values():
+            if code.value in _TOPIC_ERRORS and "{key}" not in self._topic:
+                fix = "check the topic and the broker's access rules"
+                raise ConfigError(f"the broker rejects {self._topic}: {code}", fix=fix, item="topic")
             if code.is_failure:
                 kind = Rejected if code.value in _PERMANENT_ERRORS else ConnectionError
                 raise kind(f"the broker rejected a message: {code}")

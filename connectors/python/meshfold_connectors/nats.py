@@ -17,7 +17,7 @@ from nats.aio.client import Client
 from nats.aio.msg import Msg
 from nats.errors import SlowConsumerError
 from nats.js import api
-from nats.js.errors import APIError
+from nats.js.errors import APIError, NoStreamResponseError
 
 from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.messages import MessageDecoder, name_for, payload_of
@@ -306,6 +306,9 @@ class NatsSink:
                 streams.publish(subject, payload, stream=self._stream, headers=headers)
                 for subject, payload, headers in messages
             )
+        except NoStreamResponseError:
+            fix = f"create the stream {self._stream} with this subject"
+            raise ConfigError(f"no stream stores {self._subject}", fix=fix, item="stream") from None
         except APIError as error:
             if error.err_code == _TOO_LARGE_FOR_STREAM:
                 raise Rejected(f"the stream rejected a message: {error.description}") from None

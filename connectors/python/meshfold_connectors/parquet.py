@@ -9,6 +9,7 @@ only if this sink could have generated it.
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import re
 import threading
@@ -21,7 +22,7 @@ import msgspec
 from meshfold_connectors.allowed_path import AllowedPath, PathSetting
 from meshfold_connectors.endpoint import Reach
 from meshfold_core.concurrency.tasks import uninterrupted
-from meshfold_core.errors import DecodeError, Rejected, StoreDamaged
+from meshfold_core.errors import ConfigError, DecodeError, Rejected, StoreDamaged
 from meshfold_core.folder import Folder
 from meshfold_core.history.arrow_files import ParquetFile
 from meshfold_core.history.layout import Layout
@@ -116,7 +117,15 @@ class Parquet:
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
-        await uninterrupted(asyncio.to_thread(self._write, events, offset))
+        try:
+            await uninterrupted(asyncio.to_thread(self._write, events, offset))
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES):
+                raise
+            fix = "check the free space and the permissions"
+            raise ConfigError(
+                f"cannot write to {self._folder}: {error.strerror}", fix=fix, item="folder"
+            ) from None
 
     def _write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         name = f"{self._name}-{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}-{os.urandom(4).hex()}.parquet"

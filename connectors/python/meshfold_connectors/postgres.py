@@ -14,9 +14,10 @@ import asyncpg
 import msgspec
 
 from meshfold_connectors.endpoint import Endpoint
+from meshfold_connectors.postgres_table import Table, column_type, quoted
 from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, Rejected
-from meshfold_core.history.layout import Layout, choices
+from meshfold_core.history.layout import Layout
 from meshfold_core.model.event import Event
 from meshfold_core.ports.connectors import Secret, Setup
 from meshfold_core.schema.codec import finite
@@ -24,18 +25,20 @@ from meshfold_core.schema.codec import finite
 __all__ = ("Postgres",)
 
 OFFSETS: Final = "meshfold_offsets"
-NAME_BYTES_MAX: Final = 63
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_TYPES: Final = {
-    "number": "double precision",
-    "integer": "bigint",
-    "boolean": "boolean",
-    "string": "text",
-    "bytes": "bytea",
+_OFFSET_COLUMNS: Final = {
+    "into_table": "text",
+    "sink": "text",
+    "route": "text",
+    "sink_offset": "bytea",
+    "last_time": "timestamptz",
+    "last_id": "text",
 }
 #: The classes of errors that one row causes: its data, a constraint, a limit,
 #: or an exception that a trigger raises.
 _ROW_ERRORS: Final = ("22", "23", "54", "P0001")
+#: A lost connection, a deadlock, a cancelled statement or a shutdown.
+_TRANSIENT_ERRORS: Final = ("08", "40", "57")
 
 
 class Postgres:
@@ -43,8 +46,12 @@ class Postgres:
 
     The sink stores its offset in the table `meshfold_offsets`, in the same transaction as the rows. The
     columns are `time`, `key`, `event_id`, and either `value` or the fields of a record. The sink creates the
-    table if necessary and adds columns for new fields. If you create the table yourself, it needs a unique
-    index on `(time, event_id)`. An event whose row the database rejects becomes a dead letter.
+    table if necessary, adds columns for new fields, and widens integer columns. If you create the table
+    yourself, it needs a unique index on `(time, event_id)`.
+
+    If the table does not fit the route and the sink cannot migrate it, the sink waits, and `meshfold status`
+    shows the statement to run. An event becomes a dead letter only if the database rejects its row in
+    particular.
 
     `PG*` environment variables, `.pgpass` and `~/.postgresql` are ignored. Requires the `postgres` extra.
 
@@ -80,8 +87,9 @@ class Postgres:
                 item="url",
             )
         *schema, name = table.split(".", 1)
-        self._table = ".".join(map(_quoted, (*schema, name)))
-        self._offsets = ".".join(map(_quoted, (*schema, OFFSETS)))
+        self._table = ".".join(map(quoted, (*schema, name)))
+        self._offsets = ".".join(map(quoted, (*schema, OFFSETS)))
+        self._definition = Table(self._table)
         self._password = password
         self._refill = refill
         self._connection: Any = None
@@ -93,14 +101,15 @@ class Postgres:
         layout = self._layout = Layout(setup.route.schema, None)
         self._id = layout.free_name("event_id")
         self._owner = self._table, setup.name, setup.route.address
-        columns = {layout.time: "timestamptz NOT NULL", layout.key: "text", self._id: "text NOT NULL"}
-        columns |= {name: _column_type(shape, layout.root) for name, shape in layout.fields.items()}
-        self._row_key = f"{_quoted(layout.time)}, {_quoted(self._id)}"
+        columns = {layout.time: "timestamptz", layout.key: "text", self._id: "text"}
+        columns |= {name: column_type(shape, layout.root) for name, shape in layout.fields.items()}
+        self._row_key = f"{quoted(layout.time)}, {quoted(self._id)}"
         self._connection = await self._connect(setup)
-        async with self._connection.transaction():
-            # `CREATE TABLE IF NOT EXISTS` fails if another sink creates the table at the same time.
-            await self._connection.execute("SELECT pg_advisory_xact_lock(hashtext($1))", OFFSETS)
-            await self._prepare_tables(columns)
+        self._columns = columns
+        await Table(self._offsets).migrate(self._connection, _OFFSET_COLUMNS, "into_table, sink, route")
+        await self._definition.migrate(self._connection, columns, self._row_key)
+        if error := await self._trial_insert(None):
+            raise self._table_error(error)
         self._insert = self._statement(columns)
         stored = await self._connection.fetchrow(
             f"SELECT sink_offset, last_time, last_id FROM {self._offsets} WHERE (into_table, sink,"
@@ -130,41 +139,48 @@ class Postgres:
             server_settings={"application_name": setup.client},
         )
 
-    async def _prepare_tables(self, columns: dict[str, str]) -> None:
-        """Create only what is missing, so that a user without CREATE permission can use existing tables."""
-        execute = self._connection.execute
-        if not await self._columns_of(self._offsets):
-            await execute(
-                f"CREATE TABLE IF NOT EXISTS {self._offsets} (into_table text, sink text, route text,"
-                " sink_offset bytea NOT NULL,"
-                " last_time timestamptz NOT NULL, last_id text NOT NULL, PRIMARY KEY (into_table,"
-                " sink, route))"
+    async def _trial_insert(self, row: tuple[datetime, str] | None) -> Exception | None:
+        """Insert a stored row again, or no row, and roll back. Return the error, if any."""
+        names = ", ".join(map(quoted, self._columns))
+        failure = None
+        await self._connection.execute("BEGIN")
+        try:
+            await self._connection.execute(
+                f"INSERT INTO {self._table} ({names}) SELECT {names} FROM {self._table}"
+                f" WHERE ({self._row_key}) = ($1, $2) ON CONFLICT ({self._row_key}) DO NOTHING",
+                *row or (None, None),
             )
-        existing = await self._columns_of(self._table)
-        missing = [f"{_quoted(name)} {kind}" for name, kind in columns.items() if name not in existing]
-        if not existing:
-            await execute(
-                f"CREATE TABLE IF NOT EXISTS {self._table} ({', '.join(missing)},"
-                f" PRIMARY KEY ({self._row_key}))"
-            )
-        elif missing:
-            await execute(
-                f"ALTER TABLE {self._table} {', '.join(f'ADD IF NOT EXISTS {own}' for own in missing)}"
-            )
+        except asyncpg.PostgresError as error:
+            failure = error
+        await self._connection.execute("ROLLBACK")
+        return failure
 
-    async def _columns_of(self, table: str) -> set[str]:
-        query = (
-            "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT"
-            " attisdropped"
-        )
-        return {row["attname"] for row in await self._connection.fetch(query, table)}
+    def _table_error(self, error: Any) -> ConfigError:
+        fixes = {
+            "42P10": f"run: CREATE UNIQUE INDEX ON {self._table} ({self._row_key})",
+            "42501": f"run: GRANT SELECT, INSERT, UPDATE ON {self._table}, {self._offsets}"
+            f" TO {quoted(self._endpoint.user or '')}",
+        }
+        fix = fixes.get(error.sqlstate, "correct this in the database")
+        return ConfigError(f"{self._table} accepts no rows: {error.message}", fix=fix, item="table")
+
+    async def _classify(self, error: Any) -> Exception:
+        """Return `Rejected` if a row has caused an error, and `ConfigError` if the table has."""
+        if error.sqlstate == "23502" and error.column_name not in (None, *self._columns):
+            return self._definition.unwritten_column(error.column_name)
+        lacks_partition = error.sqlstate == "23514" and error.constraint_name is None
+        # Constraints and triggers run before the conflict is detected, so an accepted row is a control.
+        control = await self._trial_insert(self._last_row)
+        if lacks_partition or getattr(control, "message", None) == error.message:
+            return self._table_error(error)
+        return Rejected(f"the database rejected the row: {error}")
 
     def _statement(self, columns: dict[str, str]) -> str:
         """Return the insert as a single statement, and therefore a single transaction.
 
         The statement returns true if the last written row still exists. Otherwise it writes nothing.
         """
-        names = ", ".join(map(_quoted, columns))
+        names = ", ".join(map(quoted, columns))
         return f"""
             WITH intact AS (
                 SELECT $8::timestamptz IS NULL
@@ -196,14 +212,13 @@ class Postgres:
             )
         except asyncpg.PostgresError as error:
             state = str(getattr(error, "sqlstate", ""))
-            if state.startswith(_ROW_ERRORS):
-                raise Rejected(f"the database rejected the row: {error}") from None
-            if state == "42P10":
-                fix = f"run: CREATE UNIQUE INDEX ON {self._table} ({self._row_key})"
-                raise ConfigError(
-                    "the table has no unique index by which to detect duplicates", fix=fix, item="table"
-                ) from None
-            raise
+            if state.startswith(_TRANSIENT_ERRORS):
+                raise
+            if not state.startswith(_ROW_ERRORS):
+                raise self._table_error(error) from None
+            if await self._definition.migrate(self._connection, self._columns, self._row_key, rows):
+                return await self.write(events, offset)
+            raise await self._classify(error) from None
         if not is_written:
             raise ConnectionResetError(
                 f"{self._table} has lost the row that was written last, and is filled again;"
@@ -233,19 +248,3 @@ class Postgres:
 
 def _plain(value: object) -> object:
     return f"\\x{value.hex()}" if isinstance(value, bytes) else finite(value)
-
-
-def _quoted(name: str) -> str:
-    if not 0 < len(name.encode()) <= NAME_BYTES_MAX or not name.isprintable():
-        raise ConfigError(f"{name!r:.100} cannot be the name of a table or a column", item="table")
-    return '"' + name.replace('"', '""') + '"'
-
-
-def _column_type(shape: dict[str, Any], root: dict[str, Any]) -> str:
-    members = choices(shape, root)
-    kinds = {str(member.get("type")) for member in members}
-    if members and all(member.get("format") == "date-time" for member in members):
-        return "timestamptz"
-    if kinds == {"integer", "number"}:
-        return _TYPES["number"]
-    return _TYPES.get(kinds.pop(), "jsonb") if len(kinds) == 1 else "jsonb"

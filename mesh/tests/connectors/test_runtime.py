@@ -12,7 +12,7 @@ import pytest
 from mesh.tests.support.waiting import until
 from meshfold.connectors import Reading, Readings, Setup
 from meshfold.core import Event, Retry, Route, Schema, WriteBinding, count, route
-from meshfold.core.errors import Rejected, StoreUnavailable, TransportTimeout, WiringError
+from meshfold.core.errors import ConfigError, Rejected, StoreUnavailable, TransportTimeout, WiringError
 from meshfold.mesh import LocalMesh, Node
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.connectors.recent_ids import RecentIds
@@ -126,7 +126,7 @@ async def test_offset_ids_and_windows_continue_after_a_restart(mesh: LocalMesh) 
             log.readings += [Reading(1.0, time=second * 10**9, id=second) for second in later]
             node = mesh.node("gateway")
             node.pipe(NUMBERS).window(width="10s", aggregate=count()).into(COUNTS)
-            run = node.source("log", log, into=NUMBERS)
+            run = node.source("log", log, into=NUMBERS, behind_max=None)
             async with node:
                 await until(lambda: log.acknowledged == len(log.readings))
                 assert run.counters["repeated"] == 1
@@ -529,3 +529,37 @@ def test_the_saved_ids_are_bounded_and_are_the_newest() -> None:
         values |= ids.take_values()
     assert sum(map(bool, values.values())) == 5
     assert [ids.add("a", 90), ids.add("a", 89), ids.add("b", 99)] == [False, True, True]
+
+
+async def test_the_time_of_a_clock_that_was_never_set_is_rejected(simulated_mesh: SimulatedMesh) -> None:
+    times = [datetime(year, 1, 1, 0, 0, 3, tzinfo=UTC) for year in (1970, 2000)]
+    log = Log(*(Reading(1.0, time=time) for time in (*times, None)))
+    node = await simulated_mesh.start("gateway")
+    source = node.source("log", log, into=NUMBERS)
+    await simulated_mesh.advance(5)
+    assert (source.counters["refused"], source.counters["published"]) == (2, 1)
+    assert "behind_max" in await problems(node)
+
+
+async def test_an_error_for_every_event_uses_up_no_retries(simulated_mesh: SimulatedMesh) -> None:
+    class NarrowTable(Table):
+        is_migrated = False
+
+        async def open(self, setup: Setup) -> bytes:
+            setup.warnings["slow"] = "sesame is slow"
+            return await super().open(setup)
+
+        async def write(self, events: Sequence[Event[float]], offset: bytes) -> None:
+            if not self.is_migrated:
+                raise ConfigError("the column is too narrow", fix="run: ALTER TABLE", item="table")
+            await super().write(events, offset)
+
+    simulated_mesh.allow_failures("too narrow")
+    node = await simulated_mesh.start("gateway")
+    node.sink("table", table := NarrowTable(), of=NUMBERS, retry=Retry(0))
+    await node.publish(NUMBERS, 1.5)
+    await simulated_mesh.advance(20)
+    assert "has failed" in await problems(node) and "run: ALTER TABLE" in await problems(node)
+    table.is_migrated = True
+    await simulated_mesh.until(lambda: table.rows == [1.5])
+    assert "REDACTED is slow" in await problems(node) and "has failed" not in await problems(node)

@@ -115,6 +115,7 @@ class SourceEntry(_Entry, frozen=True, kw_only=True):
     linger: str | float | None = None
     silent_after: str | float | None = None
     ahead_max: str | float | None = None
+    behind_max: str | float | None = None
     ids_max: int | None = None
     setpoints: str | None = None
 

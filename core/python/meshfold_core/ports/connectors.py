@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, Protocol, TypeAlias, runtime_checkable
@@ -82,6 +83,10 @@ class Setup:
     #: True for `meshfold network probe`. The source must leave no session,
     #: offset or acknowledgement at its peer
     is_probe: bool = False
+    #: the connector's counters, to which it may add its own. They outlast the connection
+    counters: Counter[str] = field(default_factory=Counter[str])
+    #: warnings by subject. `meshfold status` shows each one until the connector removes it or is stopped
+    warnings: dict[str, str] = field(default_factory=dict[str, str])
     _secrets: set[str] = field(default_factory=set[str], repr=False)
 
     def reveal(self, secret: Secret) -> str:
@@ -192,6 +197,8 @@ class Sink(Protocol):
 
         :raises Rejected: if an event can never be written. The node bisects the batch and retries, and
             dead-letters each event that is rejected on its own
+        :raises ConfigError: if the external system would reject every event, for example because of the
+            layout of a table. The sink waits, whatever its retry policy, and creates no dead letter
         """
         ...
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from meshfold_consensus import LEASE_S
-from meshfold_core.durations import Duration, positive_ns, to_seconds
+from meshfold_core.durations import Duration, Instant, instant_ns, positive_ns, to_seconds
 from meshfold_core.errors import WiringError
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.route import Route, check_route
@@ -40,6 +40,7 @@ class SourceOptions:
     linger_s: float
     silent_s: float | None
     ahead_ns: int | None
+    behind_ns: int | None
     ids_max: int
     setpoints: WriteBinding[Any, Any] | None
     #: the keys that the source is known to have before it connects
@@ -56,6 +57,7 @@ class SourceOptions:
         linger: Duration = "50ms",
         silent_after: Duration | None = None,
         ahead_max: Duration | None = "1m",
+        behind_max: Duration | None = "3650d",
         ids_max: int = 100_000,
         setpoints: WriteBinding[Any, Any] | None = None,
     ) -> SourceOptions:
@@ -81,8 +83,33 @@ class SourceOptions:
             )
         silent_s = None if silent_after is None else positive_ns(silent_after, "silent_after") / 1e9
         ahead_ns = None if ahead_max is None else positive_ns(ahead_max, "ahead_max")
+        behind_ns = None if behind_max is None else positive_ns(behind_max, "behind_max")
         tag_keys = frozenset[str](getattr(source, "tag_keys", ()))
-        return cls(name, into, failover, linger_s, silent_s, ahead_ns, ids_max, setpoints, tag_keys)
+        return cls(
+            name, into, failover, linger_s, silent_s, ahead_ns, behind_ns, ids_max, setpoints, tag_keys
+        )
+
+    def checked_time(self, time: Instant | None, now_ns: int) -> int | None:
+        """Return the time of a reading in ns. Raises `WiringError` if it is too far from the present."""
+        if time is None:
+            return None
+        time_ns = instant_ns(time, "time")
+        if not 0 <= time_ns < 2**63:
+            raise WiringError("its time is before 1970 or after 2262", item="time")
+        if self.ahead_ns is not None and time_ns > now_ns + self.ahead_ns:
+            raise WiringError(
+                f"its time is {(time_ns - now_ns) / 1e9:.0f} s ahead of this node's,"
+                " and would close windows too early",
+                fix="correct the wrong clock, or raise ahead_max",
+                item="time",
+            )
+        if self.behind_ns is not None and time_ns < now_ns - self.behind_ns:
+            raise WiringError(
+                f"its time is {(now_ns - time_ns) / 86_400e9:.1f} days behind this node's",
+                fix="set the device's clock, check the unit of the time, or raise behind_max",
+                item="time",
+            )
+        return time_ns
 
     def require_own_tags(self, others: Iterable[SourceOptions]) -> None:
         """Raise `WiringError` if another source publishes one of the same tags on the same route.

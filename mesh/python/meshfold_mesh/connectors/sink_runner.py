@@ -10,7 +10,7 @@ Invariants:
 - The peer's offset takes precedence, unless the checkpoint has already recorded it and is newer. This also
   applies to an earlier offset, for example after a backup was restored.
 - A failed write counts as an attempt only if the peer is reachable immediately afterwards and does not have
-  the events.
+  the events. A `ConfigError` never counts.
 - Each `open` of the sink is followed by exactly one `close`. No message contains the sink's secrets.
 """
 
@@ -28,10 +28,11 @@ from typing import Any, Final, Literal, NoReturn, TypeVar
 import msgspec
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import DecodeError, Rejected
+from meshfold_core.errors import ConfigError, DecodeError, Rejected
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.event import Event
 from meshfold_core.ports.connectors import Setup, Sink
+from meshfold_mesh.connectors.connector_warnings import ConnectorWarnings
 from meshfold_mesh.connectors.options import SinkOptions
 from meshfold_mesh.connectors.runner import BACKOFF, CLOSE_S, OPEN_S, client_name, is_cancelled
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
@@ -42,6 +43,7 @@ from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.live.handler_calls import HandlerCalls
 from meshfold_mesh.live.handler_spec import HandlerSpec
 from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand
 from meshfold_mesh.protocol.report import ConnectorRow
 
@@ -109,10 +111,15 @@ class SinkDefinition(HandlerDefinition):
 class _SinkConnection:
     """The connection of a sink to its peer, in one run."""
 
-    def __init__(self, scope: Scope, node: str, task: SinkDefinition) -> None:
+    def __init__(self, scope: Scope, me: ThisNode, task: SinkDefinition) -> None:
         self._scope = scope
         self._task = task
-        self._client = client_name(node, task.name.consumer, failover=task.options.failover)
+        self._client = client_name(me.name, task.name.consumer, failover=task.options.failover)
+        problems = me.graph.problems.part(f"the sink {task.name.consumer}")
+        scope.defer(problems.close)
+        self._warnings = ConnectorWarnings(problems)
+        #: whether the last write has failed for a reason that applies to every event
+        self.is_blocked = False
         self._setup = self._new_setup()
         self._is_open = False
         self._pauses = BACKOFF.delays()
@@ -120,7 +127,13 @@ class _SinkConnection:
         scope.defer(self._end)
 
     def _new_setup(self) -> Setup:
-        return Setup(self._task.name.consumer, self._client, self._task.route)
+        return Setup(
+            self._task.name.consumer,
+            self._client,
+            self._task.route,
+            counters=self._task.tally,
+            warnings=self._warnings.texts,
+        )
 
     async def connect(self) -> tuple[bytes | None, bool]:
         """Retry until the peer is connected.
@@ -136,11 +149,16 @@ class _SinkConnection:
             self._is_open = True
             with contextlib.suppress(OSError):
                 stored = await self._attempt(self._open(), OPEN_S)
-                self._task.phase = "connected"
                 self._task.tally["connections"] += 1
-                self._scope.clear("connection")
+                if not self.is_blocked:
+                    self._recover()
                 return stored, is_first
             is_first = False
+
+    def _recover(self) -> None:
+        self.is_blocked = False
+        self._task.phase = "connected"
+        self._scope.clear("connection")
 
     async def _open(self) -> bytes | None:
         stored = await self._task.sink.open(self._setup)
@@ -158,8 +176,11 @@ class _SinkConnection:
         try:
             await self._attempt(task.sink.write(events, offset), task.timeout_s, may_reject=True)
         except Rejected as error:
+            self._recover()
             task.tally["rejected"] += len(events) == 1
             raise Rejected(self._setup.describe(error)) from None
+        self._recover()
+        self._warnings.report(self._setup)
         task.worked_ms = SystemClock.wall_ns() // 1_000_000
         self._pauses = BACKOFF.delays()
 
@@ -174,6 +195,8 @@ class _SinkConnection:
                 raise asyncio.CancelledError from None
             if may_reject and isinstance(error, Rejected):
                 raise
+            if may_reject:
+                self.is_blocked = isinstance(error, ConfigError)
             reason = self._setup.describe(error)
             self._scope.record_exception(what, error, self._setup.redact)
         except asyncio.CancelledError:
@@ -204,7 +227,7 @@ class SinkRunner(HandlerRunner):
         self, context: RunContext, scope: Scope, task: SinkDefinition, checkpoints: Checkpoints
     ) -> None:
         self._task = task
-        self._connection = _SinkConnection(scope, context.me.name, task)
+        self._connection = _SinkConnection(scope, context.me, task)
         #: whether the last call has redriven dead letters
         self._has_redriven = False
         super().__init__(context, scope, task, checkpoints, has_survived=True)
@@ -253,7 +276,7 @@ class SinkRunner(HandlerRunner):
                         # The write succeeded, and only the response was lost.
                         break
                     await self._continue_from_peer()
-                if was_up:
+                if was_up and not self._connection.is_blocked:
                     raise
         state.head.peer_digest = _digest(offset)
         self._task.tally["written"] += len(events)

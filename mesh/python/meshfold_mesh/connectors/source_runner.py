@@ -11,6 +11,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.ports.connectors import Setup, Source, TakesSetpoints
+from meshfold_mesh.connectors.connector_warnings import ConnectorWarnings
 from meshfold_mesh.connectors.options import SourceOptions
 from meshfold_mesh.connectors.runner import OPEN_S, ConnectorRunner
 from meshfold_mesh.connectors.setpoints import ServeRequests, SetpointWriter
@@ -57,6 +58,7 @@ class SourceRunner(ConnectorRunner):
         self._store = SourceStore(me.graph, committer, shares, options, self._tally)
         self._problems = me.graph.problems.part(self._what)
         self._scope.defer(self._problems.close)
+        self._warnings = ConnectorWarnings(self._problems)
         #: False while readings are being written to disk. Tags do not count as silent during that time.
         self._listens = False
 
@@ -79,7 +81,14 @@ class SourceRunner(ConnectorRunner):
                     self._graph, scope, self._serve, options.setpoints, source, self._tally
                 )
             while True:
-                setup = Setup(self.name, self._client, self.route, store.offset)
+                setup = Setup(
+                    self.name,
+                    self._client,
+                    self.route,
+                    store.offset,
+                    counters=self._tally,
+                    warnings=self._warnings.texts,
+                )
                 await self._connection(setup, partial(self._use, setup, setpoints), source.close)
                 await self._mark_gap(self._last_error)
                 await self._back_off()
@@ -96,7 +105,7 @@ class SourceRunner(ConnectorRunner):
         self._connected()
         self._store.qualities.restart_silence(self._loop.time())
         writing = [] if setpoints is None else [setpoints.serve(setup)]
-        await first_of(self._read(), self._watch(), *writing)
+        await first_of(self._read(), self._watch(setup), *writing)
 
     async def _read(self) -> None:
         loop = self._loop
@@ -119,7 +128,7 @@ class SourceRunner(ConnectorRunner):
             if len(readings.items) < BACKLOG_READINGS:
                 await asyncio.sleep(began_s + self.options.linger_s - loop.time())
 
-    async def _watch(self) -> None:
+    async def _watch(self, setup: Setup) -> None:
         silent_s = self.options.silent_s
         works_s = self._loop.time() + (0.0 if self._source.replays else QUIET_S)
         while True:
@@ -133,6 +142,7 @@ class SourceRunner(ConnectorRunner):
                 )
                 await self._store.save_changes(silent)
             self._report()
+            self._warnings.report(setup)
 
     def _report(self) -> None:
         not_good = {key: state for key, state in self._store.qualities.not_good.items() if key is not None}

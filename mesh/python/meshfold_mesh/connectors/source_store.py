@@ -14,7 +14,6 @@ from typing import Any, Final
 
 import msgspec
 
-from meshfold_core.durations import instant_ns
 from meshfold_core.errors import MeshfoldError, QueueFull, WiringError, WouldBlock
 from meshfold_core.graph import Graph
 from meshfold_core.model.clocks import SystemClock
@@ -187,7 +186,7 @@ class SourceStore:
         key = reading.key
         try:
             _check_key(key)
-            time_ns = self._time_of(reading, now_ns)
+            time_ns = self._options.checked_time(reading.time, now_ns)
             if reading.quality != "good":
                 self._tally["not_good"] += 1
                 return self.qualities.failed(QualityChange(key, reading.quality, reading.reason, time_ns))
@@ -200,22 +199,6 @@ class SourceStore:
         # A value that did not change during a gap has an old timestamp, which must not move the end of the
         # gap back.
         return self.qualities.heard(key, now_s, time_ns if time_ns and time_ns > self.read_ns else now_ns)
-
-    def _time_of(self, reading: Reading, now_ns: int) -> int | None:
-        if reading.time is None:
-            return None
-        time_ns = instant_ns(reading.time, "time")
-        if not 0 <= time_ns < 2**63:
-            raise WiringError("its time is before 1970 or after 2262", item="time")
-        ahead_ns = self._options.ahead_ns
-        if ahead_ns is not None and time_ns > now_ns + ahead_ns:
-            raise WiringError(
-                f"its time is {(time_ns - now_ns) / 1e9:.0f} s ahead of this node's,"
-                " and would close windows too early",
-                fix="correct the wrong clock, or raise ahead_max",
-                item="time",
-            )
-        return time_ns
 
     def _check_size(self, value: object) -> None:
         route = self._options.route

@@ -887,6 +887,7 @@ class Node:
         linger: Duration = "50ms",
         silent_after: Duration | None = None,
         ahead_max: Duration | None = "1m",
+        behind_max: Duration | None = "3650d",
         ids_max: int = 100_000,
         setpoints: WriteBinding[Any, Any] | None = None,
     ) -> Bridge:
@@ -913,6 +914,8 @@ class Node:
             limit
         :param ahead_max: reject readings whose timestamps are ahead of this node's clock by more than this.
             None accepts all timestamps
+        :param behind_max: reject readings whose timestamps are older than this, such as those of a device
+            whose clock starts in 1970 or 2000. None accepts all timestamps since 1970
         :param ids_max: how many reading ids to keep for deduplication
         :param setpoints: a write binding with `acknowledged=True`. Each request is written to the tag that
             its key names. It is written within three seconds of its arrival and while the requester is still
@@ -933,6 +936,7 @@ class Node:
             linger=linger,
             silent_after=silent_after,
             ahead_max=ahead_max,
+            behind_max=behind_max,
             ids_max=ids_max,
             setpoints=setpoints,
         )

@@ -1,0 +1,149 @@
+"""Converts events to points of the InfluxDB line protocol. This module does no network I/O."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from meshfold_core.errors import Rejected
+from meshfold_core.history.layout import Layout, choices, record_fields
+from meshfold_core.model.event import Event
+from meshfold_core.schema import Schema
+from meshfold_core.schema.json_shape import Shape
+
+__all__ = ("Point", "PointEncoder", "RecentPoints", "escaped")
+
+#: Overwrites are detected among at least this many of the latest field values.
+RECENT_FIELDS: Final = 20_000
+#: The depth down to which the declared types of nested fields are used. A type can be recursive.
+DECLARED_DEPTH: Final = 6
+_INDEX: Final = re.compile(r"\.[0-9]+(?=\.|$)")
+_IN_NAMES: Final = str.maketrans({",": r"\,", "=": r"\=", " ": r"\ "})
+_IN_TEXTS: Final = str.maketrans({'"': r"\"", "\\": r"\\"})
+
+
+class Point(NamedTuple):
+    """A point whose series, field names and field values are already escaped."""
+
+    series: str
+    time_ns: int
+    fields: dict[str, str]
+
+    def line(self) -> str:
+        """Return the point in the line protocol."""
+        return f"{self.series} {','.join(map('='.join, self.fields.items()))} {self.time_ns}\n"
+
+
+class PointEncoder:
+    """Creates the points of one route.
+
+    :param series: the measurement and the constant tags
+    :param tag_fields: the fields that become tags
+    """
+
+    def __init__(self, schema: Schema[Any], series: str, tag_fields: Sequence[str]) -> None:
+        layout = self._layout = Layout(schema, None)
+        self._series = series
+        self._tag_fields = tag_fields
+        self._is_document = not record_fields(choices(layout.root, layout.root), layout.root)
+        #: the JSON type of each field that has only one, by its path without list indexes
+        self._types: dict[str, str] = {}
+        for name, shape in layout.fields.items():
+            self._declare(name, shape, DECLARED_DEPTH)
+        #: the integer fields that the server stores as floats
+        self.widened: set[str] = set()
+        self._time_field = "time_"
+        while self._time_field in layout.fields:
+            self._time_field += "_"
+
+    def _declare(self, path: str, shape: Shape, depth: int) -> None:
+        members = choices(shape, self._layout.root)
+        if len(members) != 1 or "type" not in members[0] or not depth:
+            return
+        if members[0]["type"] == "array":
+            self._declare(path, members[0].get("items", {}), depth - 1)
+            return
+        self._types[path] = members[0]["type"]
+        for name, field in members[0].get("properties", {}).items():
+            self._declare(f"{path}.{name}", field, depth - 1)
+
+    def declared_type(self, name: str) -> str | None:
+        """Return the JSON type that the schema gives a field of a point, if it gives exactly one."""
+        name = "time" if name == self._time_field else name
+        return self._types.get(name) or self._types.get(_INDEX.sub("", name))
+
+    def encode(self, event: Event[Any]) -> Point:
+        """Return the point of an event. Raises `Rejected` if the line protocol cannot represent it."""
+        row, *further = self._layout.rows(event)
+        if further:
+            raise Rejected("a point cannot have several rows")
+        if self._is_document and len(row) == 1 and isinstance(row.get("value"), dict):
+            row = row["value"]
+        values: dict[str, object] = {}
+        _flatten(row.items(), "", values)
+        if "time" in values:
+            values[self._time_field] = values.pop("time")
+        series = f"{self._series},key={escaped(event.key)}" if event.key else self._series
+        for name in self._tag_fields:
+            if (tag := values.pop(name, "")) != "":
+                series += f",{escaped(name)}={escaped(_text(tag))}"
+        fields = {escaped(name): self._field(name, value) for name, value in values.items()}
+        return Point(series, event.time, fields)
+
+    def _field(self, name: str, value: object) -> str:
+        if isinstance(value, float):
+            if not math.isfinite(value):
+                raise Rejected(f"the line protocol cannot represent {value}")
+            return repr(value)
+        if isinstance(value, bool):
+            return "true" if value else "false"
+        if isinstance(value, int):
+            # JSON does not distinguish 1 from 1.0, and a field keeps the type of its first value.
+            is_integer = self.declared_type(name) == "integer" and name not in self.widened
+            return f"{value}i" if is_integer else repr(value)
+        return f'"{_text(value).translate(_IN_TEXTS)}"'
+
+
+def _text(value: object) -> str:
+    return value if isinstance(value, str) else msgspec.json.encode(value).decode()
+
+
+def _flatten(parts: Iterable[tuple[object, object]], prefix: str, values: dict[str, object]) -> None:
+    for name, value in parts:
+        path = f"{prefix}{name}"
+        if isinstance(value, (dict, list, tuple)):
+            _flatten(value.items() if isinstance(value, dict) else enumerate(value), f"{path}.", values)
+        elif path in values:
+            raise Rejected(f"two fields have the name {path!r:.80}")
+        elif value is not None:
+            values[path] = value
+
+
+def escaped(text: str) -> str:
+    """Return a name or a tag value for a line. Raises `Rejected` if that is impossible."""
+    if not text or not text.isprintable() or "\\" in text:
+        raise Rejected(f"the line protocol cannot have {text!r:.80} as a name or a tag")
+    return text.translate(_IN_NAMES)
+
+
+class RecentPoints:
+    """Hashes of the latest field values that were written, to detect a point that overwrites another."""
+
+    def __init__(self) -> None:
+        self._newer: dict[int, int] = {}
+        self._older: dict[int, int] = {}
+
+    def add(self, point: Point) -> bool:
+        """Record a point. Return whether it replaces a different value."""
+        if len(self._newer) >= RECENT_FIELDS:
+            self._older, self._newer = self._newer, {}
+        overwrites = False
+        for name, text in point.fields.items():
+            cell, value = hash((point.series, point.time_ns, name)), hash(text)
+            overwrites |= self._newer.get(cell, self._older.get(cell, value)) != value
+            self._newer[cell] = value
+        return overwrites

@@ -1,0 +1,153 @@
+"""Compares a PostgreSQL table with the columns of a route, and migrates it if no data can be lost."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import asyncpg
+
+from meshfold_core.errors import ConfigError
+from meshfold_core.history.layout import choices
+
+__all__ = ("Table", "column_type", "quoted")
+
+NAME_BYTES_MAX: Final = 63
+#: A migration locks its table, so one that takes longer is left to the operator.
+MIGRATION_TIMEOUT: Final = "15s"
+_FLOAT: Final = "double precision"
+_TYPES: Final = {
+    "number": _FLOAT,
+    "integer": "bigint",
+    "boolean": "boolean",
+    "string": "text",
+    "bytes": "bytea",
+}
+_INTEGER_BITS: Final = {"smallint": 16, "integer": 32, "bigint": 64}
+#: The values of `pg_type.typcategory` that accept each type. Text and JSON columns accept all types.
+_CATEGORIES: Final = {
+    _FLOAT: "N",
+    "bigint": "N",
+    "boolean": "B",
+    "timestamptz": "D",
+    "text": "DEGIRTUV",
+    "bytea": "U",
+    "jsonb": "ACEU",
+}
+_COLUMNS: Final = """
+    SELECT attname AS name, format_type(atttypid, atttypmod) AS type, typcategory::text AS category,
+        attnotnull AND NOT atthasdef AND attidentity = ''
+            AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = attrelid AND NOT tgisinternal) AS required
+    FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
+    WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped"""
+
+
+class Table:
+    """A table that a sink writes.
+
+    :param name: its quoted name
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        #: the statement that has timed out. It is not retried
+        self._slow_statement = ""
+
+    async def migrate(
+        self, connection: Any, columns: Mapping[str, str], key: str, rows: Sequence[Mapping[str, Any]] = ()
+    ) -> bool:
+        """Create the table, or add and widen columns. Return whether anything has changed.
+
+        A table that already fits requires no permission to change it.
+
+        :param columns: the type of each column that the sink writes
+        :param key: the columns of the primary key of a new table
+        :param rows: rows that the integer columns must be wide enough for
+        :raises ConfigError: with the statement to run, if a change is incompatible or fails
+        """
+        async with connection.transaction():
+            # Sinks that start together would otherwise create the same table.
+            await connection.execute("SELECT pg_advisory_xact_lock(hashtext('meshfold'))")
+            existing = {column["name"]: column for column in await connection.fetch(_COLUMNS, self._name)}
+            changes = [f"{quoted(name)} {kind}" for name, kind in columns.items() if name not in existing]
+            if not existing:
+                await self._run(
+                    connection, f"CREATE TABLE {self._name} ({', '.join(changes)}, PRIMARY KEY ({key}))"
+                )
+                return True
+            changes = [f"ADD {column}" for column in changes]
+            for name, column in existing.items():
+                if name not in columns:
+                    if column["required"]:
+                        raise self.unwritten_column(name)
+                elif wider := await self._wider_type(connection, column, columns[name], rows):
+                    changes.append(f"ALTER {quoted(name)} TYPE {wider}")
+            if changes:
+                await self._run(connection, f"ALTER TABLE {self._name} {', '.join(changes)}")
+            return bool(changes)
+
+    def unwritten_column(self, name: str) -> ConfigError:
+        """Return the error for a NOT NULL column that the route has no field for."""
+        return ConfigError(
+            f"the column {name} requires a value, but the route has no such field",
+            fix=f"run: ALTER TABLE {self._name} ALTER {quoted(name)} DROP NOT NULL",
+            item="table",
+        )
+
+    async def _wider_type(
+        self, connection: Any, column: Any, wanted: str, rows: Sequence[Mapping[str, Any]]
+    ) -> str | None:
+        name, actual = quoted(column["name"]), column["type"]
+        if wanted == _FLOAT and actual in _INTEGER_BITS:
+            inexact = f"SELECT EXISTS (SELECT FROM {self._name} WHERE abs({name}::numeric) > {2**53})"
+            return "numeric" if await connection.fetchval(inexact) else _FLOAT
+        if wanted == _FLOAT and actual.endswith(",0)"):
+            return "numeric"  # It would round each value to an integer.
+        if wanted == "bigint" and actual in ("smallint", "integer"):
+            limit = 2 ** (_INTEGER_BITS[actual] - 1)
+            return None if all(-limit <= (row.get(column["name"]) or 0) < limit for row in rows) else wanted
+        if actual in ("json", "jsonb") or column["category"] in "S" + _CATEGORIES[wanted]:
+            return None
+        using = f"to_jsonb({name})" if wanted == "jsonb" else f"{name}::text::{wanted}"
+        if actual == "boolean" and wanted in (_FLOAT, "bigint"):
+            using = f"{name}::integer"
+        raise ConfigError(
+            f"the column {column['name']} has the type {actual}, but the route needs {wanted}",
+            fix="use another table, or run: "
+            f"ALTER TABLE {self._name} ALTER {name} TYPE {wanted} USING {using}",
+            item="table",
+        )
+
+    async def _run(self, connection: Any, statement: str) -> None:
+        reason = f"it takes more than {MIGRATION_TIMEOUT}"
+        if statement != self._slow_statement:
+            try:
+                await connection.execute(f"SET LOCAL statement_timeout = '{MIGRATION_TIMEOUT}'")
+                await connection.execute(statement)
+            except asyncpg.QueryCanceledError:
+                self._slow_statement = statement
+            except asyncpg.PostgresError as error:
+                reason = str(error)
+            else:
+                return
+        raise ConfigError(
+            f"cannot migrate {self._name}: {reason:.150}", fix=f"run: {statement}", item="table"
+        )
+
+
+def quoted(name: str) -> str:
+    """Return an SQL identifier. Raises `ConfigError` if PostgreSQL would truncate or reject it."""
+    if not 0 < len(name.encode()) <= NAME_BYTES_MAX or not name.isprintable():
+        raise ConfigError(f"{name!r:.100} cannot be the name of a table or a column", item="table")
+    return '"' + name.replace('"', '""') + '"'
+
+
+def column_type(shape: dict[str, Any], root: dict[str, Any]) -> str:
+    """Return the SQL type for the shape of a field."""
+    members = choices(shape, root)
+    kinds = {str(member.get("type")) for member in members}
+    if members and all(member.get("format") == "date-time" for member in members):
+        return "timestamptz"
+    if kinds == {"integer", "number"}:
+        return _TYPES["number"]
+    return _TYPES.get(kinds.pop(), "jsonb") if len(kinds) == 1 else "jsonb"
