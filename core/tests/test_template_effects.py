@@ -23,9 +23,11 @@ from core.tests.template_rig import PATIENCE, Rig
 from meshfold.core import EffectDenied, EncodeError, Event, Graph, WiringError
 from meshfold.core.actors import Effects, Network, template
 from meshfold.core.errors import ConfigError
-from meshfold_core.actors.catalog import http_listener, http_server
+from meshfold_core import connection_guard
+from meshfold_core.actors.catalog import http_server
 from meshfold_core.actors.catalog.draft import Draft
 from meshfold_core.actors.streams.frames import DATA, END, ERROR, FRAMES, Frame
+from meshfold_core.budget import Limit
 from meshfold_core.folder import open_to_read
 
 LOOPBACK = Effects(http=["127.0.0.1:*"], listen=["127.0.0.1:*"])
@@ -361,19 +363,33 @@ def test_a_client_that_never_finishes_is_cut_off(monkeypatch: pytest.MonkeyPatch
         assert list(hook.outputs["listen.request"].blocking(0)) == []
 
 
-def test_clients_that_send_nothing_count_for_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_listener, "CONNECTIONS_MAX", 2)
+def test_idle_clients_displace_only_their_own_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection_guard, "CONNECTIONS_MAX", 3)
     with hooked(timeout=PATIENCE) as hook:
-        silent, _, refused = (
-            hook.stack.enter_context(socket.create_connection(("127.0.0.1", hook.port), PATIENCE))
-            for _ in range(3)
-        )
-        assert response(refused)[0] == 503
-        silent.shutdown(socket.SHUT_WR)
-        assert silent.recv(1) == b""
-        client = hook.ask()
-        hook.answer(hook.next(), body="room")
-        assert response(client) == (201, b"room")
+        waiting = hook.ask()
+        request = hook.next()
+        slow = hook.ask("POST /", "content-length: 2\r\n", "x")
+        idle = [
+            hook.stack.enter_context(
+                socket.create_connection(("127.0.0.1", hook.port), PATIENCE, ("127.0.0.2", 0))
+            )
+            for _ in range(10)
+        ]
+        assert [client.recv(1) for client in idle[:8]] == [b""] * 8
+        slow.sendall(b"y")
+        hook.answer(request, body="first")
+        hook.answer(hook.next(), body="second")
+        assert [response(waiting), response(slow)] == [(201, b"first"), (201, b"second")]
+
+
+def test_invalid_requests_cannot_flood_the_log(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection_guard, "LOG_LINES", Limit("log_lines", "log lines", 3))
+    with hooked(timeout=PATIENCE) as hook:
+        for _ in range(10):
+            assert response(hook.ask("\0"))[0] == 400
+    assert len(caplog.records) == 3
 
 
 @contextlib.contextmanager

@@ -26,9 +26,10 @@ from meshfold_connectors.messages import envelope_of
 from meshfold_connectors.tls import Tls
 from meshfold_connectors.web_pages import Pages
 from meshfold_core.actors.effects import split_address
-from meshfold_core.asgi import serve_asgi
+from meshfold_core.asgi import authenticate, serve_asgi
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import first_of, wait_for_event
+from meshfold_core.connection_guard import ConnectionGuard
 from meshfold_core.errors import ConfigError
 from meshfold_core.model.event import Event
 from meshfold_core.ports.connectors import Secret, Setup
@@ -41,6 +42,8 @@ LATEST_CHARS_MAX: Final = 8 * 1024 * 1024
 WAITING_CHARS_MAX: Final = 2 * LATEST_CHARS_MAX
 #: Seconds without an event after which a client gets a comment, so that proxies keep the connection.
 QUIET_S: Final = 15.0
+#: Seconds within which a client must authenticate, or make progress in loading a page.
+TIMEOUT_S: Final = 30.0
 _LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
 #: uvicorn would only find out at the first connection that it is missing.
 _NEEDED: Final = websockets
@@ -144,7 +147,8 @@ class WebFeed:
             options["ssl_cert_reqs"] = ssl.CERT_NONE if tls.ca is None else ssl.CERT_REQUIRED
         family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
         listener = socket.create_server((self._host, self._port), family=family)
-        self._serving = serve_asgi(scope, Starlette(routes=routes), listener, grace_s=1, **options)
+        guard = ConnectionGuard(TIMEOUT_S)
+        self._serving = serve_asgi(scope, Starlette(routes=routes), listener, guard, grace_s=1, **options)
         scope.defer(self._disconnect_clients)
 
     def _disconnect_clients(self) -> None:
@@ -178,6 +182,7 @@ class WebFeed:
     async def _events(self, request: Request) -> Response:
         if refusal := self._refusal(request):
             return PlainTextResponse(refusal, 403)
+        authenticate(request.scope)
 
         async def stream() -> AsyncIterator[str]:
             with self._connected_client() as client:
@@ -195,6 +200,7 @@ class WebFeed:
     async def _socket(self, connection: WebSocket) -> None:
         if self._refusal(connection):
             return await connection.close(1008)
+        authenticate(connection.scope)
 
         async def send(client: _Client) -> None:
             while not client.is_over:

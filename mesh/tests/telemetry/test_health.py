@@ -22,12 +22,13 @@ from prometheus_client.parser import text_string_to_metric_families
 from mesh.tests.support.healthy_node import BRIDGE, WELL, well, with_bridges
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError
+from meshfold_core.connection_guard import CONNECTIONS_MAX
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.findings import bridge_problem
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.protocol.report import Report
 from meshfold_mesh.telemetry.health_pages import serve_health
-from meshfold_mesh.telemetry.health_server import CONNECTIONS_MAX, HealthServer, Page
+from meshfold_mesh.telemetry.health_server import HealthServer, Page
 from meshfold_mesh.telemetry.metrics import SERIES_MAX, render
 from meshfold_mesh.telemetry.readiness import page_of, readiness_checks
 

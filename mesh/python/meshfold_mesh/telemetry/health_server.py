@@ -1,8 +1,7 @@
 """The HTTP server for probes and scrapers: `/livez`, `/readyz`, `/healthz/startup` and `/metrics`.
 
-It is the standard library's server with added limits, and runs in its own threads. It accepts only GET and
-HEAD, reads no body, and closes each connection after one response. A connection beyond `CONNECTIONS_MAX`
-closes the oldest one, so that slow clients cannot block others. Responses never echo the request.
+It is the standard library's server behind a `ConnectionGuard`, and runs in its own threads. It accepts only
+GET and HEAD, reads no body, and closes each connection after one response. Responses never echo the request.
 
 There is no authentication. On loopback, the Host header must also name loopback, which prevents DNS rebinding
 from a web page.
@@ -10,29 +9,28 @@ from a web page.
 
 from __future__ import annotations
 
-import contextlib
 import ipaddress
 import socket
 import sys
 import threading
-from collections import OrderedDict
 from collections.abc import Callable
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, ClassVar, Final, NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
+from meshfold_core.connection_guard import CONNECTIONS_MAX, ConnectionGuard
 from meshfold_core.errors import ConfigError
 from meshfold_core.logs import get_logger
+from meshfold_core.model.problems import Problems
 from meshfold_mesh.base.forks import register_after_fork
 
 __all__ = ("HealthServer", "Page", "PageRequest")
 
 log = get_logger("meshfold.telemetry")
 
-CONNECTIONS_MAX: Final = 32
-#: Timeout for reading a request.
-SILENCE_S: Final = 5.0
+#: Seconds after which a connection is closed, including the time to render its page.
+TIMEOUT_S: Final = 30.0
 #: How often the accepting thread checks whether the server is closing.
 POLL_S: Final = 0.1
 PATH_BYTES_MAX: Final = 2048
@@ -61,44 +59,23 @@ class _Server(ThreadingHTTPServer):
         if ":" in address[0]:
             self.address_family = socket.AF_INET6
         self.pages = pages
-        self._open: OrderedDict[socket.socket, None] = OrderedDict()
-        self._lock = threading.Lock()
+        self.guard = ConnectionGuard(TIMEOUT_S)
         super().__init__(address, _Handler)
         self.loopback = ipaddress.ip_address(str(self.server_address[0])).is_loopback
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        with self._lock:
-            oldest = next(iter(self._open)) if len(self._open) >= CONNECTIONS_MAX else None
-            if oldest is not None:
-                self._open.pop(oldest)
-            self._open[request] = None
-        if oldest is not None:
-            _end(oldest)
+        self.guard.admit(request, client_address)
         super().process_request(request, client_address)
 
-    def shutdown_request(self, request: Any) -> None:
-        with self._lock:
-            self._open.pop(request, None)
-        super().shutdown_request(request)
+    def service_actions(self) -> None:
+        self.guard.expire()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         # The client closed the connection, or we closed it for a newer one.
         log.debug("a request ended early: %s", sys.exception())
 
-    def end_all(self) -> None:
-        with self._lock:
-            connections = list(self._open)
-        for connection in connections:
-            _end(connection)
-
-
-def _end(connection: socket.socket) -> None:
-    with contextlib.suppress(OSError):  # The client may have closed it already.
-        connection.shutdown(socket.SHUT_RDWR)
-
 
 class _Handler(BaseHTTPRequestHandler):
-    timeout = SILENCE_S
     server_version = "meshfold"
     sys_version = ""
     protocol_version = "HTTP/1.0"
@@ -202,6 +179,10 @@ class HealthServer:
         self._thread.start()
         register_after_fork(self)
 
+    def report_to(self, problems: Problems) -> None:
+        """Report clients with too many connections as problems of a node."""
+        self._server.guard.problems = problems.part("health port")
+
     def after_fork_in_child(self) -> None:
         """Close the socket in a forked child. The address would stay in use after the parent has exited."""
         self._server.socket.close()
@@ -216,5 +197,5 @@ class HealthServer:
         """Close the server and all connections. Idempotent."""
         self._server.shutdown()
         self._server.server_close()
-        self._server.end_all()
+        self._server.guard.close()
         self._thread.join()

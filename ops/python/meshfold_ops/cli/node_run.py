@@ -117,6 +117,7 @@ async def _run(
         started.set()
 
     async with contextlib.AsyncExitStack() as stack:
+        server = None
         if settings.health_listen is not None:
             from meshfold_mesh.telemetry.health_pages import serve_health
 
@@ -129,6 +130,8 @@ async def _run(
         name = _name_of(context, settings)
         stack.enter_context(FolderLock(_folder_of(context, name), f"process that runs {name}"))
         node = await asyncio.to_thread(Node, name, context, wait_s=wait_s)
+        if server is not None:
+            server.report_to(node.graph.problems)
         announced = dataclasses.replace(context, pid=os.getpid(), created_ns=time.time_ns())
         if announces:
             stack.callback(announced.unlink)

@@ -24,6 +24,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from meshfold_core.asgi import authenticate
 from meshfold_core.errors import GrantDenied, MeshfoldError
 from meshfold_mesh.node import Node
 from meshfold_ops.console.feeds import ACTIONS, Document, Feed
@@ -80,6 +81,7 @@ class Api:
         """Authenticate a request, and return the name of its feed or action and its subject."""
         if not self._logins.knows(_bearer(request)):
             raise HTTPException(HTTPStatus.UNAUTHORIZED)
+        authenticate(request.scope)
         if request.path_params["name"] not in known:
             raise HTTPException(HTTPStatus.NOT_FOUND)
         return request.path_params["name"], request.query_params.get("of", "")

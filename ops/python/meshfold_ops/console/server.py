@@ -9,6 +9,7 @@ from typing import Final
 
 from meshfold_core.asgi import serve_asgi
 from meshfold_core.concurrency.scope import Scope
+from meshfold_core.connection_guard import ConnectionGuard
 from meshfold_mesh.node import Node
 from meshfold_ops.console.api import HEADERS, Api
 from meshfold_ops.console.feeds import feeds_of
@@ -17,7 +18,8 @@ from meshfold_ops.console.poller import MeshPoller
 
 __all__ = ("serve",)
 
-CONNECTIONS_MAX: Final = 128
+#: Seconds within which a client must authenticate, or make progress in loading a page.
+TIMEOUT_S: Final = 30.0
 
 
 @contextlib.asynccontextmanager
@@ -36,7 +38,5 @@ async def serve(node: Node, listener: socket.socket, on_link: Callable[[str], No
     api = Api(node, feeds_of(node, poller), logins, lambda: on_link(prefix + logins.token))
     async with scope:
         # No grace period: the feeds of the pages never end.
-        serve_asgi(
-            scope, api.app, listener, grace_s=0, headers=list(HEADERS), limit_concurrency=CONNECTIONS_MAX
-        )
+        serve_asgi(scope, api.app, listener, ConnectionGuard(TIMEOUT_S), grace_s=0, headers=list(HEADERS))
         yield prefix + logins.token

@@ -184,8 +184,8 @@ class HttpListen(Actor):
     has only the last.
 
     With `certificate` and `key`, two PEM files within `Effects.secrets`, it serves HTTPS. The files are
-    reloaded when they change. There is no authentication, and the limit is 256 connections, so put a reverse
-    proxy in front of it on a public network.
+    reloaded when they change. There is no authentication, and the limit is 256 open requests, so put a
+    reverse proxy in front of it on a public network.
     """
 
     request = Out[Any](port_type("request", "object"))
@@ -216,6 +216,7 @@ class HttpListen(Actor):
                 _exchanges(self),
                 lambda request: sender.try_send(request, key=request["id"]),
                 Certificate(self._tls_files, tick.problems) if self.config.key else None,
+                tick.problems,
             )
         except (OSError, ValueError) as error:
             raise WiringError(

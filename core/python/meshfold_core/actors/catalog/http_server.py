@@ -9,6 +9,7 @@ import asyncio
 import base64
 import contextlib
 import os
+import socket
 import threading
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Future
@@ -22,15 +23,18 @@ from starlette.requests import ClientDisconnect, Request
 from meshfold_core.actors.catalog.bodies import read_body, read_headers
 from meshfold_core.actors.catalog.certificate import Certificate
 from meshfold_core.actors.catalog.http_exchanges import Exchanges, Listening, Method, Response
-from meshfold_core.actors.catalog.http_listener import CONNECTIONS_MAX, LimitedListener
-from meshfold_core.asgi import serve_asgi
+from meshfold_core.asgi import endpoints_of, serve_asgi
 from meshfold_core.concurrency.scope import Scope
+from meshfold_core.connection_guard import ConnectionGuard
 from meshfold_core.errors import EncodeError, MeshfoldError
+from meshfold_core.model.problems import Problems
 
 __all__ = ("Server",)
 
 #: How long a connection may take to close, in seconds.
 _LINGER_S: Final = 2
+#: The maximum requests that wait for the network, including those whose client has left.
+_WAITING_MAX: Final = 256
 _HEADER_BYTES_MAX: Final = 64 * 1024
 
 
@@ -48,17 +52,19 @@ class Server:
         exchanges: Exchanges,
         send: Callable[[dict[str, Any]], None],
         certificate: Certificate | None,
+        problems: Problems,
     ) -> None:
         self._config = config
         self._exchanges = exchanges
         self._send = send
         self._certificate = certificate
-        self._listener = LimitedListener(address, max(config.timeout, _LINGER_S), is_tls=bool(certificate))
+        family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
+        self._listener = socket.create_server(address, family=family)
+        self._guard = ConnectionGuard(max(config.timeout, _LINGER_S), problems)
         self.port: int = self._listener.getsockname()[1]
         self._waiting: set[str] = set()
         self._stop = asyncio.Event()
-        # Not the loop of the program's policy: uvloop would bypass the limits of the listener.
-        self._loop = asyncio.SelectorEventLoop()
+        self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="meshfold http", daemon=True)
         self._thread.start()
 
@@ -79,18 +85,13 @@ class Server:
                 scope,
                 self._handle,
                 self._listener,
+                self._guard,
                 grace_s=_LINGER_S,
-                interface="asgi3",
                 http="h11",
                 h11_max_incomplete_event_size=_HEADER_BYTES_MAX,
-                backlog=CONNECTIONS_MAX,
-                # This also counts the requests that still wait although their client has left.
-                limit_concurrency=CONNECTIONS_MAX + 1,
-                proxy_headers=False,
                 ssl_context_factory=certificate and (lambda *_: certificate.context()),
             )
             await self._stop.wait()
-            self._listener.set_timeout(_LINGER_S)
             for name in self._waiting:
                 self._exchanges.answer(name, Response(HTTPStatus.SERVICE_UNAVAILABLE))
 
@@ -137,14 +138,11 @@ class Server:
             event = self._event_of(request, bytes(data))
         except ValueError:
             return Response(HTTPStatus.BAD_REQUEST)
-        if self._stop.is_set():
+        if self._stop.is_set() or len(self._waiting) >= _WAITING_MAX:
             return Response(HTTPStatus.SERVICE_UNAVAILABLE)
-        endpoints = (request.scope["server"], request.scope["client"])
-        # Once to wait for the response, and once more to send it.
-        self._listener.set_timeout(self._config.timeout + _LINGER_S, endpoints)
-        response = await self._ask(event)
-        self._listener.set_timeout(self._config.timeout + _LINGER_S, endpoints)
-        return response
+        # The client is now waiting for us. Its timeout restarts when the response begins.
+        self._guard.authenticate(endpoints_of(request.scope))
+        return await self._ask(event)
 
     def _event_of(self, request: Request, data: bytes) -> dict[str, Any]:
         """Raises `ValueError` if the body should be JSON and is not."""
