@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from testing.tests.life.neighbours.member import HostileMember
 from testing.tests.life.neighbours.neighbour import Neighbour
 
-NEIGHBOURS: Final[tuple[type[Neighbour], ...]] = ()
+NEIGHBOURS: Final[tuple[type[Neighbour], ...]] = (HostileMember,)
