@@ -23,7 +23,7 @@ from meshfold_security import Challenges, GrantStore, Policy, prove_possession
 from meshfold_security.capability import check_pattern
 from meshfold_security.caveat import Caveat, CaveatKind, decode_caveats, encode_caveats
 from meshfold_security.grant import KeySigner
-from meshfold_security.grant_store import CHECKS_MAX
+from meshfold_security.grant_store import CHECKS
 from meshfold_security.identity import SKEW_MS
 from security.tests.hostile import VARIANTS, refused_as
 from security.tests.parties import CLUSTER, LIFE_MS, NOW_MS, SECRET, Mesh, Party
@@ -475,8 +475,8 @@ def test_what_a_node_shows_costs_no_more_than_its_allowance(bench: Bench) -> Non
     reasons = Counter[str]()
     for _ in range(5000):
         reasons[refused_as(lambda: book.show(edge.identity.tag, forged(), NOW_MS))] += 1
-    assert reasons == {"sig": CHECKS_MAX, "limit": 5000 - CHECKS_MAX}
-    assert book.verifications == before + CHECKS_MAX
+    assert reasons == {"sig": CHECKS.amount, "limit": 5000 - CHECKS.amount}
+    assert book.verifications == before + CHECKS.amount
     # Others are not concerned, what is held already costs nothing, and time gives it back.
     fresh = bench.mesh.authority.issue_grant(
         hub.keys.node_pub,
@@ -501,5 +501,5 @@ def test_an_expired_grant_that_is_shown_again_and_again_uses_up_nothing(bench: B
         not_after_ms=NOW_MS - LIFE_MS // 2,
         policy_epoch=0,
     )
-    for _ in range(2 * CHECKS_MAX):
+    for _ in range(2 * CHECKS.amount):
         assert refused_as(lambda: book.show(edge.identity.tag, ended, NOW_MS)) == "time"

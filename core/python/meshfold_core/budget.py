@@ -109,6 +109,11 @@ class Budget:
         """
         return self._check(self._policy.party_of(party), usage)
 
+    def require(self, party: str, usage: int) -> None:
+        """Like `allows`, but raise the error of `charge`."""
+        if not self.allows(party, usage):
+            raise self.error(party)
+
     def has_room(self, party: str, amount: int = 1) -> bool:
         """Return whether a charge would be accepted, without charging or reporting anything."""
         party = self._policy.party_of(party)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.simulated_consumers import NUMBERS, Plant, doubling, failover_pipeline
 from meshfold.core.errors import MeshfoldError, TooLarge
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.protocol import limits
 from meshfold_mesh.protocol.consumers import CONSUMER_TASKS, CONSUMER_UNREGISTER, ConsumerName, SetTasks
 from meshfold_mesh.voter.store import record_quotas
 
@@ -39,7 +42,8 @@ async def test_the_commands_of_announced_tasks_count_towards_the_quota(
     await mesh.advance(3)
     await mesh.stop("w1")
     await mesh.command("consumer reset sums --yes")
-    monkeypatch.setattr(record_quotas, "READERS_MAX", 20)
+    monkeypatch.setattr(record_quotas, "CONSUMERS", replace(limits.CONSUMERS, total=20))
+    await mesh.restart("hub")
 
     async def announce(first: int) -> None:
         tasks = ["main", *map(str, range(first, first + 8))]

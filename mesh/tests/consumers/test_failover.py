@@ -9,6 +9,7 @@ import asyncio
 import shutil
 import time
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -31,6 +32,7 @@ from meshfold_mesh.consumers.failover import failover_supervisor
 from meshfold_mesh.consumers.failover.changelog import CHANGES_MAX
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.node.local_mesh import LocalMesh
+from meshfold_mesh.protocol import limits
 from meshfold_mesh.protocol.elections import CONSUMER_ROSTER, GROUP_LEADER, CandidateReport, GroupName
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
@@ -363,13 +365,15 @@ async def test_one_node_cannot_take_all_places_in_the_roster(
     async def report(node: Node, consumer: str, ttl_ms: int = 60_000) -> None:
         await node.admin.query(CONSUMER_ROSTER, CandidateReport(consumer, ttl_ms, b""), timeout=WAIT_S)
 
-    monkeypatch.setattr("meshfold_mesh.voter.roster_handlers.CONSUMERS_PER_NODE_MAX", 2)
+    monkeypatch.setattr(
+        "meshfold_mesh.voter.roster_handlers.FAILOVER_CONSUMERS", replace(limits.FAILOVER_CONSUMERS, amount=2)
+    )
     async with mesh.node("hub"), worker(mesh, "a") as a, worker(mesh, "b") as b:
         for consumer in ("one", "two", "one"):
             await report(a, consumer)
         await report(b, "three")
         for consumer in ("three", "four"):
-            with pytest.raises(QueueFull, match="at most 2 consumers"):
+            with pytest.raises(QueueFull, match="budget of 2 consumers"):
                 await report(a, consumer)
         await report(a, "one", 0)
         await report(a, "four")

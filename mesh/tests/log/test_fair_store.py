@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Coroutine
+from dataclasses import replace
 from typing import Any, TypeVar
 
 import pytest
@@ -20,6 +21,7 @@ from meshfold.mesh import Node, Publisher
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.log.entry import LABEL_HEADER, EntryLabel
+from meshfold_mesh.protocol import limits
 from meshfold_mesh.protocol.store import (
     DURABLE_FOLLOW,
     DURABLE_RETENTION,
@@ -257,15 +259,16 @@ async def open_consumer(node: Node) -> Any:
 async def test_a_member_with_its_replicas_gets_half_of_the_consumers_that_others_leave(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(consumer_quotas, "CONSUMERS_MAX", 21)
+    monkeypatch.setattr(consumer_quotas, "READERS", replace(limits.READERS, total=21))
     mesh = simulated_mesh
+    await mesh.restart("hub")
     edge, _, office = await mesh.start("edge", "guest", "office")
     await mesh.stop("guest")
     mesh.add_replicas("guest", "first", "second")
     guest, replica = await mesh.start("first", "second")
     await store(edge, edge.share(COUNTS), [1])
     held = [await open_consumer(node) for node in (guest, replica) * 5]
-    with pytest.raises(WouldBlock, match="quota"):
+    with pytest.raises(WouldBlock, match="guest has exceeded its budget of 10 readers"):
         await open_consumer(guest)
     assert await stored(mesh, office, COUNTS) == [1]
     await inside(guest, held[0].close())

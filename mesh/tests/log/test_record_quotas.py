@@ -5,6 +5,7 @@ and costs the voters a bounded amount of memory and work.
 from __future__ import annotations
 
 import itertools
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -15,6 +16,7 @@ from meshfold.core.errors import FrameRejected, SchemaMismatch, TooLarge
 from meshfold.testing import SimulatedMesh
 from meshfold_core.schema.codec import canonical
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
+from meshfold_mesh.protocol import limits
 from meshfold_mesh.protocol.consumers import CONSUMER_REGISTER, InputCount, RegisterTask, TaskProgress
 from meshfold_mesh.protocol.store import (
     DURABLE_DECLARE,
@@ -82,7 +84,10 @@ async def replicas_of_guest(mesh: SimulatedMesh) -> tuple[mf.Node, mf.Node]:
 async def test_a_member_at_its_quota_is_refused_alone_and_keeps_what_it_has(
     mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(record_quotas, "NO_ROLE_BYTES", QUOTA_BYTES)
+    monkeypatch.setattr(
+        record_quotas, "NO_ROLE_RECORD_BYTES", replace(limits.NO_ROLE_RECORD_BYTES, amount=QUOTA_BYTES)
+    )
+    await mesh.restart("hub")
     first, second = await replicas_of_guest(mesh)
     other, office = await mesh.start("other", "office")
     large = choice(1000)
@@ -92,9 +97,9 @@ async def test_a_member_at_its_quota_is_refused_alone_and_keeps_what_it_has(
 
     await mesh.restart("hub")
     await mesh.advance(10)
-    with pytest.raises(TooLarge, match="guest would have") as refused:
+    with pytest.raises(TooLarge, match="guest has exceeded") as refused:
         await declare(second, "guest/large/more", large)
-    assert "give guest a role" in refused.value.fix
+    assert "give it a role" in refused.value.fix
     assert (
         await office.admin.query(DURABLE_STATE, RouteStateQuery(address("guest/large/more")))
     ).state is None
@@ -121,8 +126,9 @@ async def test_a_member_at_its_quota_is_refused_alone_and_keeps_what_it_has(
 async def test_a_member_with_its_replicas_gets_half_of_the_routes_and_readers_that_others_leave(
     mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(record_quotas, "ROUTES_MAX", 8)
-    monkeypatch.setattr(record_quotas, "READERS_MAX", 4)
+    monkeypatch.setattr(record_quotas, "ROUTES", replace(limits.ROUTES, total=8))
+    monkeypatch.setattr(record_quotas, "CONSUMERS", replace(limits.CONSUMERS, total=4))
+    await mesh.restart("hub")
     first, second = await replicas_of_guest(mesh)
     office = await mesh.start("office")
     assert await fill(first, "guest/first", choice(1)) == 4
@@ -136,7 +142,7 @@ async def test_a_member_with_its_replicas_gets_half_of_the_routes_and_readers_th
 
     await note(first, "kept")
     await note(second, next(names))
-    with pytest.raises(TooLarge, match="3 durable consumers"):
+    with pytest.raises(TooLarge, match="2 durable consumers"):
         await note(second, next(names))
     await note(office, next(names))
     await note(first, "kept", passed=2**40)

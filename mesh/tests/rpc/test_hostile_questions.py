@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from dataclasses import replace
 
 import pytest
 
@@ -13,15 +14,16 @@ from mesh.tests.support.open_broker import wide_open
 from mesh.tests.support.raw_calls import raw_call
 from mesh.tests.support.waiting import until
 from meshfold.core.errors import GrantRevoked, WiringError
+from meshfold_core.budget import Budget
 from meshfold_core.model.registry import FrameKind
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.local_mesh import LocalMesh
+from meshfold_mesh.protocol import limits
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.discovery import CLOCK
 from meshfold_mesh.protocol.records import Query, encode
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.protocol.subjects import GROUP
-from meshfold_security.rate_limiter import RateLimiter
 
 #: Deeper than any decoder of Python follows.
 DEEP = b'{"command":"status","args":{"a":' + b"[" * 300_000 + b"]" * 300_000 + b"}}"
@@ -104,7 +106,9 @@ async def test_large_heartbeats_are_read_up_to_an_allowance(mesh: LocalMesh) -> 
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
         liar = Liar(intruder)
         size = 800_000
-        parts_of(hub).presence.receiver._read_bytes = RateLimiter(5 * size // 2, 1)
+        parts_of(hub).presence.receiver._read_bytes = Budget(
+            replace(limits.HEARTBEAT_BYTES, amount=5 * size // 2, per_s=1)
+        )
         before = parts_of(hub).diagnostics.refusals.rejected["limit"]
         for _ in range(4):
             await liar.says(groups=[{"group": "x" * size}])

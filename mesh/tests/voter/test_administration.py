@@ -27,7 +27,7 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.enrolment import AuthorityFolder
-from meshfold_mesh.member.route_claims import CHECKED_MAX, CHECKED_PER_S, REFUSED_MAX, RouteClaims
+from meshfold_mesh.member.route_claims import CHECKED, DENIED, RouteClaims
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.control_log import LOG_GET, LOG_USAGE, LogKey
@@ -141,14 +141,14 @@ def test_routes_that_a_node_has_no_grant_for_cost_no_more_than_its_allowance(mes
         identity = parts_of(hub).me.identity
     book = mock.Mock(wraps=GrantStore(identity.cluster, frozenset(), clock=SystemClock()))
     entitled = RouteClaims(book, lambda: now_ns[0])
-    names = [f"read.logical.a.b.c{number}.meta" for number in range(2 * REFUSED_MAX)]
+    names = [f"read.logical.a.b.c{number}.meta" for number in range(2 * DENIED.amount)]
     for _ in range(3):
         assert entitled.owned(identity, names) == []
         assert entitled.used(identity, [f"d {name}" for name in names]) == []
-    assert REFUSED_MAX <= book.probe.call_count <= REFUSED_MAX + 10
+    assert DENIED.amount <= book.probe.call_count <= DENIED.amount + 10
     now_ns[0] = 3_600_000_000_000
     assert entitled.owned(identity, names) == []
-    assert book.probe.call_count > REFUSED_MAX + 10
+    assert book.probe.call_count > DENIED.amount + 10
 
 
 def test_routes_that_a_node_names_cost_an_allowance_once_and_nothing_when_named_again(
@@ -159,13 +159,13 @@ def test_routes_that_a_node_names_cost_an_allowance_once_and_nothing_when_named_
         identity = parts_of(hub).me.identity
         book = parts_of(hub).trust.book
     entitled = RouteClaims(book, lambda: now_ns[0])
-    names = [f"m read.logical.a.b.c{number}.meta" for number in range(2 * CHECKED_MAX)]
+    names = [f"m read.logical.a.b.c{number}.meta" for number in range(2 * CHECKED.amount)]
     first = entitled.used(identity, names)
-    assert len(first) == CHECKED_MAX
+    assert len(first) == CHECKED.amount
     for _ in range(3):
         assert entitled.used(identity, names) == first
     now_ns[0] = 1_000_000_000
-    assert len(entitled.used(identity, names)) == CHECKED_MAX + CHECKED_PER_S
+    assert len(entitled.used(identity, names)) == CHECKED.amount + CHECKED.per_s
 
 
 def test_a_route_stays_checked_for_as_long_as_a_grant_has_the_right_that_allowed_it(mesh: LocalMesh) -> None:

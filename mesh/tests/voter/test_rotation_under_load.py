@@ -27,6 +27,7 @@ from meshfold.mesh import Node
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.policy_sync import WRAP_OVERLAP_S
 from meshfold_mesh.node.local_mesh import LocalMesh
+from meshfold_mesh.protocol import limits
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_LIST, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold_mesh.protocol.keys import (
@@ -497,10 +498,13 @@ async def test_a_revoked_node_that_goes_on_to_listen_hears_ciphertext(mesh: Loca
 async def test_a_member_that_declares_all_it_can_stops_no_revocation(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold_mesh.voter.policy.policy_store.DECLARED_EACH_MAX", 8)
+    monkeypatch.setattr(
+        "meshfold_mesh.voter.policy.policy_store.SHREDDABLE_ROUTES",
+        replace(limits.SHREDDABLE_ROUTES, amount=8),
+    )
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         declared = 0
-        with pytest.raises(QueueFull, match="edge has 8"):
+        with pytest.raises(QueueFull, match="edge has exceeded its budget of 8"):
             for number in range(100):
                 address = route("edge", "greedy", str(number), schema=Schema.int()).address
                 await parts_of(edge).voter_client.ask(KEY_DECLARE, DeclareShreddable(address), WAIT_S)

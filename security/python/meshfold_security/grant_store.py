@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from meshfold_core.budget import Budget, Limit
 from meshfold_core.errors import FrameRejected, GrantDenied, GrantExpired, GrantRevoked
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
@@ -27,7 +28,6 @@ from meshfold_security.capability import Capability, matches
 from meshfold_security.caveat import CaveatKind
 from meshfold_security.grant import NO_END, Grant, Link
 from meshfold_security.identity import SKEW_MS, Identity
-from meshfold_security.rate_limiter import RateLimiter
 
 __all__ = ("GrantStore", "Policy")
 
@@ -37,8 +37,7 @@ DECISIONS_MAX: Final = 16_384
 #: How many invalid grants are remembered, so that they are rejected again without checking signatures.
 REFUSED_MAX: Final = 4096
 #: How many signatures of new grants are checked for one node: in a burst, and per second after that.
-CHECKS_MAX: Final = 512
-CHECKS_PER_S: Final = 4
+CHECKS: Final = Limit("grant_signatures", "signatures", 512, per_s=4)
 #: Reasons that make a grant permanently invalid. The reason `time` is not among them.
 _PERMANENT_REASONS: Final = frozenset(("sig", "attenuation", "depth", "delegate", "cluster", "root", "key"))
 _NEVER_NS: Final = 2**63
@@ -89,8 +88,7 @@ class GrantStore:
         #: the wall clock; `wall_ns` is faster where it exists,
         #: which matters because every decision reads the clock
         self._wall_ns: Callable[[], int] = getattr(clock, "wall_ns", None) or (lambda: clock.now()[0])
-        self._mono_ns: Callable[[], int] = lambda: clock.now()[1]
-        self._checks = RateLimiter(CHECKS_MAX, CHECKS_PER_S)
+        self._checks = Budget(CHECKS, lambda: clock.now()[1])
         self._directory = directory
         self._decided = decided
         self._grants: dict[bytes, dict[bytes, Grant]] = {}
@@ -145,8 +143,9 @@ class GrantStore:
             return
         if now_ms > grant.not_after_ms + SKEW_MS:
             raise FrameRejected("time", "the grant has expired")
-        if hashlib.sha256(grant.raw).digest() not in self._refused:
-            self._checks.spend(holder, len(grant.links), self._mono_ns())
+        is_new = hashlib.sha256(grant.raw).digest() not in self._refused
+        if is_new and not self._checks.try_charge(holder.hex(), len(grant.links)):
+            raise FrameRejected("limit", "the node has presented too many new grants")
         self.add(grant, now_ms)
 
     def _verify(self, grant: Grant, now_ms: int) -> None:

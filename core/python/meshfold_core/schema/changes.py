@@ -43,6 +43,11 @@ class StepBudget:
     def __init__(self) -> None:
         self._left = STEPS_MAX
 
+    @property
+    def spent(self) -> int:
+        """The steps that were taken."""
+        return STEPS_MAX - max(0, self._left)
+
     def spend(self, steps: int) -> None:
         """Charge for work.
 

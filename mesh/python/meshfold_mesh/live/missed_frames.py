@@ -24,20 +24,17 @@ from meshfold_mesh.live.sent_frames import KEPT_MS
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.limits import RESENT_PAGES
 from meshfold_mesh.protocol.live import FRAMES, FramePage, FramesQuery
 from meshfold_mesh.protocol.paging import pages
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_security import Identity
-from meshfold_security.rate_limiter import RateLimiter
 
 __all__ = ("MissedFrames",)
 
 #: Maximum size of the frames in one response. A larger frame is not resent.
 PAGE_BYTES_MAX: Final = 600 * 1024
-#: The rate limit on responses to one reader: the burst size, and the rate per second.
-PAGES_MAX: Final = 128
-PAGES_PER_S: Final = 2
 
 
 class MissedFrames:
@@ -59,7 +56,7 @@ class MissedFrames:
         self._connection = connection
         self._requester = requester
         self._bridges = bridges
-        self._pages = RateLimiter(PAGES_MAX, PAGES_PER_S)
+        self._pages = me.budgets.create(RESENT_PAGES)
         #: the bridges that are paused, and their producers
         self._paused: dict[IncomingBridge, set[Producer]] = {}
         self._scope = scope
@@ -72,10 +69,10 @@ class MissedFrames:
 
         Only frames that were sent while the requester was reading the route are returned.
 
-        :raises FrameRejected: with reason `limit` if the requester exceeds the rate limit, or `route` if the
-            query names something that is not a route
+        :raises BudgetExceeded: if the requester has fetched too many pages
+        :raises FrameRejected: with reason `route` if the query names something that is not a route
         """
-        self._pages.spend(sender.tag, 1, self._me.clock.mono_ns())
+        self._pages.charge(sender.name)
         wanted: dict[str, tuple[str, int, int]] = {}
         for use in self._trust.claims.used(sender, query.after):
             since_ms = self._trust.directory.uses_since_ms(sender.tag, str(use))

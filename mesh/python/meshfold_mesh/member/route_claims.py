@@ -16,24 +16,23 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from meshfold_core.budget import Budget, Limit
 from meshfold_core.errors import FrameRejected, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.protocol.paging import ROUTES_MAX
+from meshfold_mesh.protocol.replicas import member_of
 from meshfold_security import GrantStore, Identity
 from meshfold_security.capability import Capability, pattern_covers
-from meshfold_security.rate_limiter import RateLimiter
 
 __all__ = ("RouteClaims", "RouteUse", "parse_address")
 
 #: The action that each form of use needs: `m` metadata, `d` whole events, `w` write requests.
 USES: Final = {"m": Action.META_READ, "d": Action.PAYLOAD_OPEN, "w": Action.WRITE_REQUEST}
-#: The rate limit for a node's routes without a grant: the burst, and the refill per second.
-REFUSED_MAX: Final = 1024
-REFUSED_PER_S: Final = 128
-#: The rate limit for a node's new routes: the burst, and the refill per second.
-CHECKED_MAX: Final = 4096
-CHECKED_PER_S: Final = 2048
+#: The rates at which a member's routes without a grant, and its new routes, are checked. Heartbeats repeat
+#: the claims, so the others are checked later.
+DENIED: Final = Limit("denied_routes", "routes", 1024, per_s=128)
+CHECKED: Final = Limit("checked_routes", "routes", 4096, per_s=2048)
 #: The maximum cached routes per node, and the maximum nodes in the cache.
 KNOWN_EACH_MAX: Final = 3 * ROUTES_MAX
 KNOWN_NODES_MAX: Final = 1024
@@ -91,9 +90,8 @@ class RouteClaims:
 
     def __init__(self, book: GrantStore, mono_ns: Callable[[], int]) -> None:
         self._book = book
-        self._mono_ns = mono_ns
-        self._refused = RateLimiter(REFUSED_MAX, REFUSED_PER_S)
-        self._checked = RateLimiter(CHECKED_MAX, CHECKED_PER_S)
+        self._refused = Budget(DENIED, mono_ns)
+        self._checked = Budget(CHECKED, mono_ns)
         #: by node, in least-recently-used order
         self._known: OrderedDict[bytes, _Known] = OrderedDict()
 
@@ -119,7 +117,8 @@ class RouteClaims:
 
         :raises FrameRejected: with reason `limit` if the limit is reached
         """
-        self._refused.spend(node.tag, 1, self._mono_ns())
+        if not self._refused.try_charge(member_of(node.name)):
+            raise FrameRejected("limit", f"{node.name} has named too many routes without a grant")
 
     def _known_of(self, tag: bytes) -> _Known:
         """Return a node's cached routes that its grants still allow."""
@@ -139,9 +138,7 @@ class RouteClaims:
             if (action, claim.address) in known.routes:
                 yield claim
                 continue
-            try:
-                self._checked.spend(node.tag, 1, self._mono_ns())
-            except FrameRejected:
+            if not self._checked.try_charge(member_of(node.name)):
                 return
             try:
                 # `probe` does not audit a denial: a claim repeats in every heartbeat, and is not an attempt

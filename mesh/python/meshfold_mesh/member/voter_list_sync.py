@@ -11,8 +11,9 @@ import asyncio
 import hashlib
 from typing import Final
 
+from meshfold_core.budget import Budget, Limit
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import FrameRejected, GrantDenied
+from meshfold_core.errors import BudgetExceeded, FrameRejected, GrantDenied
 from meshfold_core.ports.transport import Message, Subscribed, TransportEvent
 from meshfold_mesh.base.files import write_private
 from meshfold_mesh.member.connection import BrokerConnection
@@ -20,15 +21,13 @@ from meshfold_mesh.member.enrolment.voter_state import VOTER_LIST_FILE, VoterSta
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_security.rate_limiter import RateLimiter
 
 __all__ = ("VoterListSync",)
 
 #: The shortest time between two requests of this node.
 ASK_MS: Final = 500
-#: The rate limit for responses to one node: the burst, and the refill per second.
-ANSWERS_MAX: Final = 32
-ANSWERS_PER_S: Final = 4
+#: The rate limit for responses to one node.
+RESPONSES: Final = Limit("voter_lists", "voter lists", 32, per_s=4)
 
 
 class VoterListSync:
@@ -49,7 +48,7 @@ class VoterListSync:
         self._known = known_voters
         self._asked_ms = -ASK_MS
         self.subscribed = False
-        self._answers = RateLimiter(ANSWERS_MAX, ANSWERS_PER_S)
+        self._answers = Budget(RESPONSES, me.clock.mono_ns)
         self._saving = asyncio.Lock()
         self._saved: VoterState | None = None
         self._changed = asyncio.Event()
@@ -109,9 +108,9 @@ class VoterListSync:
             return
         try:
             tag = bytes.fromhex(message.subject[-16:])
-            self._answers.spend(tag, 1, self._me.clock.mono_ns())
-        except FrameRejected as error:
-            self._refusals.reject(error.reason, message.subject)
+            self._answers.charge(tag.hex())
+        except BudgetExceeded:
+            self._refusals.reject("limit", message.subject)
         except ValueError:
             self._refusals.reject("address", message.subject)
         else:

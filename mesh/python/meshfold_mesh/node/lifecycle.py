@@ -229,7 +229,7 @@ class NodeLifecycle:
             from meshfold_mesh.telemetry.health_pages import HealthSource, share_health
 
             source = HealthSource(loop, reports, lambda: self._started)
-            self._leave_health = share_health(self._health_listen, source)
+            self._leave_health = share_health(self._health_listen, source, self.graph.problems)
 
     # Shutdown
 

@@ -31,19 +31,15 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.presence.heartbeat_stream import PULSE, RESYNC, HeartbeatReader
 from meshfold_mesh.presence.heartbeats import Heartbeats
-from meshfold_mesh.protocol.records import CONTROL_BYTES_MAX, Heartbeat, HeartbeatDelta, Tally, decode
+from meshfold_mesh.protocol.limits import HEARTBEAT_BYTES
+from meshfold_mesh.protocol.records import Heartbeat, HeartbeatDelta, Tally, decode
 from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_security import Header, Identity, Opener, StartRecord
-from meshfold_security.rate_limiter import RateLimiter
 
 __all__ = ("HeartbeatReceiver",)
 
 #: The rejection reasons for a frame whose timestamp is too far from this node's clock.
 WRONG_TIME: Final = frozenset(("clock", "age"))
-#: The rate limit for decoding one node's heartbeats, in bytes: the burst, and the refill per second. Decoding
-#: costs more than sending a copy. The limit allows the counters of 20,000 routes to change twice a second.
-READ_BYTES_MAX: Final = 32 * 1024 * 1024
-READ_BYTES_PER_S: Final = 4 * CONTROL_BYTES_MAX
 #: Rechecking one route of a heartbeat is charged as this many bytes.
 RECHECK_BYTES: Final = 32
 #: A heartbeat is checked again after this time, because grants expire.
@@ -96,7 +92,7 @@ class HeartbeatReceiver:
         self._scope = scope
         #: by subject: at most three for each member of the directory
         self._followed: dict[str, _Followed] = {}
-        self._read_bytes = RateLimiter(READ_BYTES_MAX, READ_BYTES_PER_S)
+        self._read_bytes = me.budgets.create(HEARTBEAT_BYTES)
         self._echo_ns: int | None = None
         connection.transport.on_event(self._on_transport_event)
         trust.known_voters.on_change(self._follow_role)
@@ -229,10 +225,14 @@ class HeartbeatReceiver:
         if not paid:
             # The checks take as long as for the whole heartbeat, however short this message was.
             size = followed.size + RECHECK_BYTES * (len(heartbeat.routes) + len(heartbeat.reads))
-            self._read_bytes.spend(sender.tag, size, me.clock.mono_ns())
+            self._charge(sender, size)
         if self.apply(sender, incarnation, heartbeat):
             followed.standing = self._trust.book.standing_of(sender.tag)
             followed.until_ms = mono_ms + RECHECK_MS
+
+    def _charge(self, sender: Identity, size_bytes: int) -> None:
+        if not self._read_bytes.try_charge(sender.name, size_bytes):
+            raise FrameRejected("limit", f"{sender.name} is over its budget")
 
     def _is_still_entitled(self, followed: _Followed, difference: HeartbeatDelta, mono_ms: int) -> bool:
         """Return whether the sender is authorised for its last heartbeat and for the additions."""
@@ -271,7 +271,7 @@ class HeartbeatReceiver:
             raise
         if opened.header.kind != FrameKind.HEARTBEAT or opened.sender.tag != sender.tag:
             raise FrameRejected("kind", "not this node's heartbeat")
-        self._read_bytes.spend(sender.tag, len(introduced.sealed), me.clock.mono_ns())
+        self._charge(sender, len(introduced.sealed))
         me.clock.witness(opened.header.hlc)
         heartbeat = decode(opened.body, Heartbeat)
         if heartbeat.name != sender.name:

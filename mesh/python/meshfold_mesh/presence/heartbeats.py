@@ -16,8 +16,9 @@ from typing import Final
 
 from msgspec import structs
 
+from meshfold_core.budget import Budget, Limit
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import FrameRejected, KeyMissing, TransportClosed
+from meshfold_core.errors import KeyMissing, TransportClosed
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.transport import TransportEvent
 from meshfold_mesh.live.bridges import Bridges
@@ -33,17 +34,14 @@ from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.records import FAILURE_CHARS_MAX, Heartbeat, encode
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_security import Identity, Sealer
-from meshfold_security.rate_limiter import RateLimiter
 
 __all__ = ("Heartbeats",)
 
-#: The rate limit for early heartbeats that other nodes can trigger: the burst, and the refill per second.
-EARLY_MAX: Final = 16
-EARLY_PER_S: Final = 2
+#: The rate limit for early heartbeats that other nodes can trigger.
+EARLY: Final = Limit("early_heartbeats", "heartbeats", 16, per_s=2)
 #: The rate limit, in routes, for the full heartbeats that the recipients on a subject can request. It is half
 #: of what they decode, so that they do not drop this node's heartbeats.
-RESYNC_NAMES_MAX: Final = 4 * NAMES_MAX
-RESYNC_NAMES_PER_S: Final = 8192
+RESYNCS: Final = Limit("resynced_routes", "routes", 4 * NAMES_MAX, per_s=8192)
 DELAYS_MAX: Final = 30
 #: The maximum members that a voter reports as clones. The others follow once an operator has resolved these.
 CLONES_MAX: Final = 256
@@ -83,8 +81,8 @@ class Heartbeats:
         self._beating: asyncio.Task[object] | None = None
         #: by the subjects that they are sent on
         self._streams: dict[tuple[str, ...], HeartbeatWriter] = {}
-        self._early = RateLimiter(EARLY_MAX, EARLY_PER_S)
-        self._resyncs = RateLimiter(RESYNC_NAMES_MAX, RESYNC_NAMES_PER_S)
+        self._early = Budget(EARLY, me.clock.mono_ns)
+        self._resyncs = Budget(RESYNCS, me.clock.mono_ns)
         self._soon: asyncio.Handle | None = None
         connection.transport.on_event(self._on_transport_event)
         responder.serve(HEARTBEAT, self.answer)
@@ -124,10 +122,8 @@ class Heartbeats:
 
         This does nothing if the rate limit is reached.
         """
-        if self._soon is None:
-            with contextlib.suppress(FrameRejected):
-                self._early.spend(b"", 1, self._me.clock.mono_ns())
-                self._soon = self._scope.call_soon(self._try_beat)
+        if self._soon is None and self._early.try_charge("peers"):
+            self._soon = self._scope.call_soon(self._try_beat)
 
     def resync(self, subject: str) -> None:
         """Send the next heartbeat on a subject in full, because a recipient has lost track.
@@ -135,9 +131,7 @@ class Heartbeats:
         This does nothing if the rate limit is reached.
         """
         for subjects in [subjects for subjects in self._streams if subject in subjects]:
-            with contextlib.suppress(FrameRejected):
-                names = self._streams[subjects].names
-                self._resyncs.spend(subjects[0].encode(), names, self._me.clock.mono_ns())
+            if self._resyncs.try_charge(subjects[0], self._streams[subjects].names):
                 del self._streams[subjects]
                 self.beat_soon()
 

@@ -22,12 +22,12 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.presence.contacts import Contacts
 from meshfold_mesh.protocol.credentials import KEYS_OF, RELAY_KEYS, KeyDelivery, KeysOf, RelayKeys
+from meshfold_mesh.protocol.limits import RELAYED_REQUESTS
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_security import Identity
-from meshfold_security.rate_limiter import RateLimiter
 
 __all__ = ("KeyRelay",)
 
@@ -35,9 +35,6 @@ __all__ = ("KeyRelay",)
 ASKED_MAX: Final = 3
 #: Seconds between two attempts.
 PAUSE_S: Final = 1.0
-#: The rate limit for the queries that are relayed for one node: the burst, and the refill per second.
-RELAYED_MAX: Final = 4
-RELAYED_PER_S: Final = 1
 
 
 class KeyRelay:
@@ -62,7 +59,7 @@ class KeyRelay:
         self._voter_client = voter_client
         self._policy_sync = policy_sync
         self._contacts = contacts
-        self._relayed = RateLimiter(RELAYED_MAX, RELAYED_PER_S)
+        self._relayed = me.budgets.create(RELAYED_REQUESTS)
         responder.serve(RELAY_KEYS, self.answer)
 
     def start(self, scope: Scope) -> None:
@@ -109,9 +106,9 @@ class KeyRelay:
 
         Raises the same errors as `VoterClient.ask_once`.
 
-        :raises FrameRejected: with reason `limit` if the sender exceeds its rate limit
+        :raises BudgetExceeded: if the sender has made too many such requests
         """
-        self._relayed.spend(sender.tag, 1, self._me.clock.mono_ns())
+        self._relayed.charge(sender.name)
         if self._policy_is_late():
             raise NoQuorum(f"{self._me.name} cannot reach the voters either", group=GROUP)
         return await self._voter_client.ask_once(KEYS_OF, KeysOf(sender.raw, request.wrap))

@@ -80,6 +80,8 @@ class Call(Generic[RequestT, ResponseT]):
     #: whether its handler limits its own concurrency, so that its requests do not count against the limit for
     #: other commands
     has_own_limits: bool = False
+    #: what its sender is charged for it, besides the size of the messages; see `rpc.request_work`
+    work: int = 200
     #: whether it is sent several times a second; if so, it omits the grants that its secure channel has
     #: already carried
     is_frequent: bool = False

@@ -131,6 +131,7 @@ LOG_SUBMIT: Final = Call(
     timeout_s=2.0,
     repeatable=True,
     changes_mesh=True,
+    work=500,
 )
 LOG_WATCH: Final = Call(
     "log_watch", WatchLog, ChangePage, answered_by="voter", timeout_s=2.0, repeatable=True, changes_mesh=False

@@ -117,10 +117,24 @@ CHALLENGE: Final = Call(
     "challenge", Empty, Challenge, answered_by="voter", timeout_s=1.0, repeatable=True, changes_mesh=False
 )
 KEYS: Final = Call(
-    "keys", FetchKeys, MemberKeys, answered_by="leader", timeout_s=1.0, repeatable=True, changes_mesh=True
+    "keys",
+    FetchKeys,
+    MemberKeys,
+    answered_by="leader",
+    timeout_s=1.0,
+    repeatable=True,
+    changes_mesh=True,
+    work=2000,
 )
 KEYS_OF: Final = Call(
-    "keys_of", KeysOf, KeyDelivery, answered_by="leader", timeout_s=3.0, repeatable=True, changes_mesh=False
+    "keys_of",
+    KeysOf,
+    KeyDelivery,
+    answered_by="leader",
+    timeout_s=3.0,
+    repeatable=True,
+    changes_mesh=False,
+    work=2000,
 )
 RELAY_KEYS: Final = Call(
     "relay_keys",

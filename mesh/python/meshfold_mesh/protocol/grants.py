@@ -134,7 +134,14 @@ class GrantRevocation(Record, frozen=True):
 
 
 GRANT_LIST: Final = Call(
-    "grants", Empty, GrantList, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=False
+    "grants",
+    Empty,
+    GrantList,
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=False,
+    work=2000,
 )
 GRANT_SHOW: Final = Call(
     "grant_show",
@@ -153,6 +160,7 @@ GRANT_ISSUE: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=True,
+    work=5000,
 )
 GRANT_REVOKE: Final = Call(
     "grant_revoke",

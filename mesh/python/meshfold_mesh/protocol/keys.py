@@ -140,6 +140,7 @@ KEY_DECLARE: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    work=5000,
 )
 #: The voter waits for a confirmation from every running grantee.
 KEY_SHRED: Final = Call(

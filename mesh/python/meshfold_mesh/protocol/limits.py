@@ -9,6 +9,8 @@ from __future__ import annotations
 from typing import Final
 
 from meshfold_core.budget import Limit
+from meshfold_core.errors import QueueFull, TooLarge
+from meshfold_mesh.protocol.paging import ROUTES_MAX
 
 _MIB: Final = 1024 * 1024
 
@@ -29,11 +31,77 @@ def _of_link(limit: Limit) -> Limit:
 
 # A member, at each node.
 
-#: A large call counts once for each `CALL_BYTES` of its request.
+#: See `meshfold_mesh.rpc.request_work`.
+REQUEST_WORK: Final = _of_role(Limit("request_work", "work units", 500_000, per_s=500_000))
+#: A large request or call counts once for each `REQUEST_BYTES`.
+OPEN_REQUESTS: Final = _of_role(Limit("open_requests", "open requests", 1024, total=8192))
 OPEN_CALLS: Final = _of_role(Limit("open_calls", "open calls", 2048, total=4096))
-CALL_BYTES: Final = 16 * 1024
+REQUEST_BYTES: Final = 16 * 1024
+#: This allows the counters of 20,000 routes to change twice a second.
+HEARTBEAT_BYTES: Final = _of_role(Limit("heartbeat_bytes", "bytes of heartbeats", 32 * _MIB, per_s=4 * _MIB))
+RESENT_PAGES: Final = _of_role(Limit("resent_pages", "pages of missed frames", 128, per_s=2))
+RELAYED_REQUESTS: Final = _of_role(Limit("relayed_requests", "relayed key requests", 64, per_s=4))
 
 # A member, at the voters.
+
+_REMOVE_UNUSED: Final = "remove what is unused with `meshfold route purge` and `meshfold consumer unregister`"
+#: With its copies and caches, a record takes up to seven times its size in the leader's memory.
+RECORD_BYTES: Final = _of_role(
+    Limit("record_bytes", "bytes of records", 64 * _MIB, total=128 * _MIB, fix=_REMOVE_UNUSED, error=TooLarge)
+)
+NO_ROLE_RECORD_BYTES: Final = Limit(
+    "no_role_record_bytes",
+    "bytes of records",
+    6 * _MIB,
+    fix=f"give it a role in rules.toml, or {_REMOVE_UNUSED}",
+    error=TooLarge,
+)
+ROUTES: Final = _of_role(
+    Limit(
+        "routes",
+        "durable routes",
+        ROUTES_MAX // 2,
+        total=ROUTES_MAX,
+        fix=f"use keys instead of routes, {_REMOVE_UNUSED}",
+        error=TooLarge,
+    )
+)
+CONSUMERS: Final = _of_role(
+    Limit("consumers", "durable consumers", 16_384, total=32_768, fix=_REMOVE_UNUSED, error=TooLarge)
+)
+#: JetStream consumers. The stream allows more: those of the voters, and those that a voter has not seen yet.
+READERS: Final = _of_role(
+    Limit("readers", "readers of durable routes", 12_288, total=24_576, fix="close some of its readers")
+)
+FAILOVER_CONSUMERS: Final = _of_role(
+    Limit(
+        "failover_consumers",
+        "consumers with failover",
+        256,
+        fix="declare some on other nodes",
+        error=QueueFull,
+    )
+)
+SHREDDABLE_ROUTES: Final = _of_role(
+    Limit(
+        "shreddable_routes",
+        "shreddable routes",
+        64,
+        fix="declare fewer routes with shreddable=True",
+        error=QueueFull,
+    )
+)
+REPLICAS: Final = _of_role(
+    Limit(
+        "replicas",
+        "replicas",
+        64,
+        fix="find unused ones with `meshfold node ls` and retire them",
+        error=TooLarge,
+    )
+)
+#: Requests that wait for a change of the control log or the member list. Further ones return immediately.
+WATCHES: Final = _of_role(Limit("watches", "open watches", 32, total=256))
 
 
 # A producer, at each consumer.

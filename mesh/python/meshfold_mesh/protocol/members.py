@@ -150,6 +150,7 @@ MEMBER_LIST: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=False,
+    work=2000,
 )
 MEMBER_APPROVE: Final = Call(
     "member_approve",

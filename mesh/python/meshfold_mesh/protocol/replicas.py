@@ -16,8 +16,8 @@ from meshfold_mesh.protocol.call import Call, ChangeRequest, Record
 
 __all__ = ("REPLICAS_MAX", "REPLICA_ADMIT", "AdmitReplica", "AdmittedReplica", "member_of", "replica_name")
 
-#: The maximum replicas of one member that are not retired.
-REPLICAS_MAX: Final = 64
+#: The maximum replicas in one state directory. The voters admit as many as the budget `replicas` allows.
+REPLICAS_MAX: Final = 1024
 _SUFFIX: Final = re.compile(r"~[0-9a-f]{8}\Z")
 
 
@@ -55,4 +55,5 @@ REPLICA_ADMIT: Final = Call(
     timeout_s=10.0,
     repeatable=True,
     changes_mesh=True,
+    work=5000,
 )

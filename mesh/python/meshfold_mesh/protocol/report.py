@@ -181,5 +181,12 @@ class ReportQuery(Record, frozen=True):
 
 
 REPORT: Final = Call(
-    "status", ReportQuery, Report, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "status",
+    ReportQuery,
+    Report,
+    answered_by="node",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+    work=1000,
 )

@@ -578,6 +578,7 @@ DURABLE_FOLLOW: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    work=500,
 )
 DURABLE_PULL: Final = Call(
     "durable_pull",

@@ -7,9 +7,8 @@ this node may publish on subjects that the sender may not.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from msgspec import structs
 
@@ -32,8 +31,10 @@ from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.limits import OPEN_REQUESTS, REQUEST_BYTES
 from meshfold_mesh.protocol.records import Query, ResponseMessage, Write, decode, embed, encode
 from meshfold_mesh.protocol.writes import WriteOutcome
+from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_mesh.rpc.requester import reply_subject
 from meshfold_security import Identity
 from meshfold_security.channel import REQUEST
@@ -43,6 +44,10 @@ from meshfold_security.open import RESTARTED
 __all__ = ("Outcome", "RequestListener")
 
 _log = get_logger("meshfold.mesh")
+
+#: The work units for the signatures of a box and its response, and for rejecting a request.
+BOX_WORK: Final = 500
+REJECTION_WORK: Final = 200
 
 Request = TypeVar("Request", bound=Query | Write)
 #: The result of handling a request, either immediate or awaitable.
@@ -66,16 +71,12 @@ class RequestListener(Generic[Request]):
         kind: FrameKind,
         record: type[Request],
         work: Callable[[Identity, Request], Outcome | Awaitable[ResponseMessage]],
-        jobs_max: int,
-        jobs_each_max: int,
         is_exempt: Callable[[Request], bool] = lambda request: False,
     ) -> None:
         """Decode messages of `kind` as `record`, and respond to each with the result of `work`.
 
         :param scope: when it closes, no more requests are accepted, and those in progress are cancelled
-        :param jobs_max: the maximum concurrent requests; further ones are rejected, and counted as `limit`
-        :param jobs_each_max: the same limit per sender, so that no sender can starve the others
-        :param is_exempt: returns whether a request is exempt from these limits, because `work` has its own
+        :param is_exempt: returns whether a request does not count as open, because `work` has its own budget
         """
         self._me = me
         self._trust = trust
@@ -85,11 +86,9 @@ class RequestListener(Generic[Request]):
         self._kind = kind
         self._record = record
         self._work = work
-        self._jobs_max = jobs_max
-        self._jobs_each_max = jobs_each_max
         self._is_exempt = is_exempt
-        #: the number of requests in progress, by sender
-        self._open: Counter[bytes] = Counter()
+        self._open = me.budgets.create(OPEN_REQUESTS)
+        self._request_work = RequestWork(me, trust)
         self._scope = scope
 
     def take(self, message: Message) -> None:
@@ -99,8 +98,7 @@ class RequestListener(Generic[Request]):
         try:
             # Check the limits before the more expensive signature check, which detects a forged sender.
             claimed = _header(message.data)[SENDER_TAG]
-            if self._open:
-                self._check_limits(claimed)
+            self._check_limits(claimed)
             self._check_inbox(claimed, message.reply)
             if message.data.startswith(REQUEST):
                 self._take_from_channel(claimed, message)
@@ -137,10 +135,13 @@ class RequestListener(Generic[Request]):
         if sender is None or claimed != channel.peer:
             raise FrameRejected("member", "a request on the channel of another node")
         sealing.opener.starts.check(channel.peer, channel.incarnation, None, 0, now_ms)
-        request = self._decode(sender, channel.open_request(self._kind, data, message.subject, now_ms))
-        self._begin(
-            sender, request, message.reply, lambda answer: channel.seal_response(encode(answer), data)
-        )
+        body = channel.open_request(self._kind, data, message.subject, now_ms)
+        try:
+            request = self._decode(sender, body)
+        except FrameRejected:
+            self._request_work.add(sender, REJECTION_WORK + work_of(body))
+            raise
+        self._begin(sender, request, message, lambda answer: channel.seal_response(encode(answer), data))
 
     def _take_from_box(self, message: Message) -> None:
         sealing = self._sealing
@@ -163,9 +164,10 @@ class RequestListener(Generic[Request]):
                 ResponseMessage(nonce=sealing.nonce.current(self._me.clock.mono_ms())), message.reply, seal
             )
             return
+        self._request_work.add(opened.sender, BOX_WORK)
         if request.handshake:
             handshake = sealing.accept_channel(opened, request.handshake)
-        self._begin(opened.sender, request, message.reply, seal)
+        self._begin(opened.sender, request, message, seal)
 
     def _decode(self, sender: Identity, body: bytes) -> Request:
         request = decode(body, self._record)
@@ -180,10 +182,9 @@ class RequestListener(Generic[Request]):
 
         :raises FrameRejected: with reason `limit` if not
         """
-        if self._open.total() >= self._jobs_max:
-            raise FrameRejected("limit", f"more than {self._jobs_max} at once")
-        if self._open[sender] >= self._jobs_each_max:
-            raise FrameRejected("limit", f"more than {self._jobs_each_max} of one node at once")
+        name = self._trust.directory.name_of(sender)
+        if not self._open.allows(name, self._open.used(name) + 1) or self._request_work.is_flooding(name):
+            raise FrameRejected("limit", f"{name} is over its budget")
 
     def _check_inbox(self, sender: bytes, reply: str) -> None:
         """Check that `reply` is empty or a subject in the sender's inbox.
@@ -193,40 +194,41 @@ class RequestListener(Generic[Request]):
         if reply and not reply.startswith(f"{self._connection.subjects.inbox(sender)}."):
             raise FrameRejected("address", "the reply subject is outside the sender's inbox")
 
-    def _begin(self, sender: Identity, request: Request, reply: str, seal: _Seal) -> None:
+    def _begin(self, sender: Identity, request: Request, message: Message, seal: _Seal) -> None:
         """Handle a request. A task is created only if the request has to wait."""
+        reply = message.reply
+        load = 1 + len(message.data) // REQUEST_BYTES
         if request.grants:
             self._trust.add_grants(sender, request.grants)
         try:
             self._check_member(sender)
             outcome = self._work(sender, request)
         except Exception as error:  # noqa: BLE001 - a request must not affect anything else
-            self._reply(self._refusal(sender, error), reply, seal)
+            self._reply(self._refusal(sender, error, load), reply, seal)
             return
         if isinstance(outcome, WriteOutcome):
             self._reply(self._answer(outcome), reply, seal)
             return
 
-        places = 0 if self._is_exempt(request) else 1
+        open_load = 0 if self._is_exempt(request) else load
 
         async def finish() -> None:
             try:
                 answer = self._answer(await outcome)
             except Exception as error:  # noqa: BLE001 - as above
-                answer = self._refusal(sender, error)
+                answer = self._refusal(sender, error, load)
             finally:
-                self._open[sender.tag] -= places
-                if not self._open[sender.tag]:
-                    del self._open[sender.tag]
+                self._open.release(sender.name, open_load)
             self._reply(answer, reply, seal)
 
-        self._open[sender.tag] += places
+        self._open.add(sender.name, open_load)
         self._scope.isolate("answering a request", finish())
 
     def _answer(self, outcome: WriteOutcome | ResponseMessage) -> ResponseMessage:
         return outcome if isinstance(outcome, ResponseMessage) else ResponseMessage(embed(outcome))
 
-    def _refusal(self, sender: Identity, error: Exception) -> ResponseMessage:
+    def _refusal(self, sender: Identity, error: Exception, load: int) -> ResponseMessage:
+        self._request_work.add(sender, load * REJECTION_WORK)
         refusals = self._refusals
         if isinstance(error, GrantDenied):
             refusals.denied_by_us(error)

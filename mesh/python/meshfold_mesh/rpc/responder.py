@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple, Protocol
 
+from msgspec import Raw
+
+from meshfold_core.concurrency.fair_semaphore import FairSemaphore
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import ConfigError, FrameRejected, MeshfoldError
 from meshfold_core.model.registry import FrameKind
@@ -17,14 +20,15 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
 from meshfold_mesh.protocol.records import Query, ResponseMessage, embed
 from meshfold_mesh.rpc.request_listener import RequestListener
+from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_security import Identity
 
 __all__ = ("Handlers", "Responder")
 
 
-#: The maximum concurrent queries, in total and per sender. Further ones are rejected, and counted as `limit`.
-QUERIES_MAX: Final = 256
-QUERIES_EACH_MAX: Final = 64
+#: The maximum running queries, in total and per member. Further ones wait, and the members take turns.
+RUNNING_MAX: Final = 512
+RUNNING_PER_MEMBER_MAX: Final = 96
 
 
 class Handlers(Protocol):
@@ -58,6 +62,8 @@ class Responder:
         self._connection = connection
         self._refusals = refusals
         self._served: dict[str, _Served] = {}
+        self._slots = FairSemaphore(RUNNING_MAX, RUNNING_PER_MEMBER_MAX)
+        self._request_work = RequestWork(me, trust)
         self._listener = RequestListener(
             me=me,
             trust=trust,
@@ -68,8 +74,6 @@ class Responder:
             kind=FrameKind.QUERY,
             record=Query,
             work=self._work,
-            jobs_max=QUERIES_MAX,
-            jobs_each_max=QUERIES_EACH_MAX,
             is_exempt=self._has_own_limits,
         )
 
@@ -123,16 +127,27 @@ class Responder:
             self._refusals.reject(error.reason, f"a request of {sender.name}")
             raise
 
+    async def _run(self, served: _Served, sender: Identity, query: Query) -> Raw:
+        return embed(await served.handler(sender, self._decode(served.call, query, sender)))
+
+    async def _run_within_budget(self, served: _Served, sender: Identity, query: Query) -> Raw:
+        async with self._slots.slot(self._me.budgets.party_of(sender.name)):
+            await self._request_work.acquire(sender, served.call.work + work_of(query.args))
+            document = await self._run(served, sender, query)
+        self._request_work.add(sender, work_of(document, value_work=1))
+        return document
+
     async def _work(self, sender: Identity, query: Query) -> ResponseMessage:
         refusals = self._refusals
         try:
             served = self._find(query.command)
-            answer = await served.handler(sender, self._decode(served.call, query, sender))
+            run = self._run if served.call.has_own_limits else self._run_within_budget
+            document = await run(served, sender, query)
         except MeshfoldError as error:
             # Do not log an unknown command, because it is an arbitrary string that the sender chose.
             refusals.on_query(sender, query.command if query.command in self._served else "?", error)
             raise
         refusals.on_query(sender, query.command, None)
         if served.call.about_routes:
-            return ResponseMessage(embed(answer), grants=[grant.raw for grant in self._me.grants.values()])
-        return ResponseMessage(embed(answer))
+            return ResponseMessage(document, grants=[grant.raw for grant in self._me.grants.values()])
+        return ResponseMessage(document)

@@ -27,6 +27,7 @@ from typing import Any, Final, NamedTuple
 from msgspec import structs
 
 from meshfold_consensus import Fence, Token
+from meshfold_core.concurrency.fair_semaphore import FairSemaphore
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import (
     Fenced,
@@ -54,10 +55,6 @@ from meshfold_security.leadership import check_leadership
 
 __all__ = ("WriteServer",)
 
-#: The maximum concurrent requests on one route, in total and per writer. Further ones are rejected, and
-#: counted as `limit`.
-WRITES_MAX: Final = 256
-WRITES_EACH_MAX: Final = 64
 #: The number of recent requests whose deadline is remembered for `left_s`.
 ENDS_MAX: Final = 1024
 #: The maximum wait for the device. The response must be sent while the server still permits it.
@@ -105,7 +102,7 @@ class WriteServer:
         self._leader: _Leader | None = None
         self._taken = 0
         self._refused: Counter[str] = Counter()
-        self._publishing = asyncio.Lock()
+        self._publishing = FairSemaphore(1)
         self._quick = 0
         #: the monotonic deadlines for the device: of the request that is being published, and by event id
         self._publishing_end_ms = math.inf
@@ -145,8 +142,6 @@ class WriteServer:
             kind=FrameKind.WRITE,
             record=Write,
             work=self.take,
-            jobs_max=WRITES_MAX,
-            jobs_each_max=WRITES_EACH_MAX,
         )
         subscription = await self._connection.transport.subscribe(
             subject, partial(self._on_message, listener)
@@ -191,7 +186,7 @@ class WriteServer:
     async def _take_in_turn(self, writer: Identity, write: Write) -> WriteOutcome:
         device = self._device
         try:
-            async with self._publishing:
+            async with self._publishing.slot(self._me.budgets.party_of(writer.name)):
                 self._trust.admit_request(writer, self._route, len(write.value))
                 self._check_leadership(writer, write)
                 device.expect()

@@ -15,6 +15,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final, TypeVar
 
+from meshfold_core.model.problems import Problems
 from meshfold_mesh.protocol.report import Report
 from meshfold_mesh.telemetry.health_server import TEXT, HealthServer, Page, PageRequest
 from meshfold_mesh.telemetry.metrics import METRIC_SECTIONS, content_type, render
@@ -154,10 +155,11 @@ _SHARED: Final[dict[str, tuple[HealthServer, _Pages]]] = {}
 _CHANGING: Final = threading.Lock()
 
 
-def share_health(listen: str, source: HealthSource) -> Callable[[], None]:
+def share_health(listen: str, source: HealthSource, problems: Problems) -> Callable[[], None]:
     """Add `source` to the pages at an address. Sources of this process with the same address share a server.
 
     :param listen: `host:port`
+    :param problems: where clients with too many connections are reported
     :returns: a function that removes `source`; removing the last one closes the server
     :raises ConfigError: if the server cannot listen on the address
     """
@@ -165,7 +167,8 @@ def share_health(listen: str, source: HealthSource) -> Callable[[], None]:
         if listen not in _SHARED:
             pages = _Pages()
             _SHARED[listen] = _serve(listen, pages), pages
-        _, pages = _SHARED[listen]
+        server, pages = _SHARED[listen]
+        server.report_to(problems)
         pages.sources += (source,)
 
     def leave() -> None:

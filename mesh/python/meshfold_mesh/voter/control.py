@@ -71,12 +71,12 @@ class Control:
         self.log = log
         self.policy_store = policy_store
         self.members = MemberRegistry(trust.known_voters, log, lambda: policy_store.record.revoked)
-        self.log_handlers = LogHandlers(trust, responder, log)
+        self.log_handlers = LogHandlers(trust, responder, log, me.budgets)
         elections = Elections(
             log, me.clock.physical, has_leader_lease=log.has_leader_lease, owner_of=member_of
         )
         self._elections = ElectionHandlers(me.context, me.keys, trust, responder, elections)
-        RosterHandlers(me.clock, trust.book, responder, elections)
+        RosterHandlers(me.clock, trust.book, responder, elections, me.budgets)
         self.authority = authority
         self.enrol_keys = EnrolKeys(authority.issuer, policy_store.tree.store, log)
         self.rules = RulesLog(log, me.clock, is_open=authority.is_open)

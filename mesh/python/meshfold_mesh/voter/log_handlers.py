@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from dataclasses import dataclass
 from typing import Final
 
@@ -22,6 +22,7 @@ from meshfold_core.model.arguments import check_size
 from meshfold_core.model.registry import Action
 from meshfold_core.ports.control_log import Change, Versioned
 from meshfold_mesh.member.authorization import administers
+from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import Empty
 from meshfold_mesh.protocol.control_log import (
@@ -43,7 +44,9 @@ from meshfold_mesh.protocol.control_log import (
     SnapshotPage,
     WatchLog,
 )
+from meshfold_mesh.protocol.limits import WATCHES
 from meshfold_mesh.protocol.records import VALUE_BYTES_MAX
+from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_security import Identity
 
@@ -52,13 +55,10 @@ __all__ = ("LogHandlers",)
 #: The limits of one response.
 PAGE_ITEMS_MAX: Final = 256
 PAGE_BYTES_MAX: Final = 512 * 1024
-#: The maximum watches that wait for a change, in total and per node. Further ones get an immediate response,
-#: and poll again.
-HELD_MAX: Final = 128
-HELD_EACH_MAX: Final = 16
+#: How long a watch waits for a change.
 HOLD_S_MAX: Final = 1.0
-#: The maximum snapshots that are being paged through, in total and per node. A new one evicts the oldest,
-#: whose reader starts over.
+#: The maximum snapshots that are being paged through, in total and per member. A new one evicts the
+#: oldest, whose reader starts over.
 SNAPSHOTS_MAX: Final = 64
 SNAPSHOTS_EACH_MAX: Final = 4
 
@@ -70,7 +70,7 @@ def _address(owner: str) -> Address:
 
 @dataclass(frozen=True, slots=True)
 class _Snapshot:
-    reader: bytes
+    member: str
     index: int
     rest: list[tuple[str, Versioned]]
 
@@ -78,10 +78,10 @@ class _Snapshot:
 class LogHandlers:
     """Serves queries about the log of this voter."""
 
-    def __init__(self, trust: MeshTrust, responder: Responder, log: RaftLog) -> None:
+    def __init__(self, trust: MeshTrust, responder: Responder, log: RaftLog, budgets: Budgets) -> None:
         self._log = log
         self._book = trust.book
-        self._held: Counter[bytes] = Counter()
+        self._watches = budgets.shared(WATCHES)
         #: by cursor
         self._snapshots: OrderedDict[str, _Snapshot] = OrderedDict()
         responder.serve(LOG_GET, self.get)
@@ -158,8 +158,7 @@ class LogHandlers:
         """
         self._require(sender, request.prefix, Action.PAYLOAD_OPEN)
         changes, upto = self._page(request.prefix, request.after)
-        if not changes and self._held.total() < HELD_MAX and self._held[sender.tag] < HELD_EACH_MAX:
-            self._held[sender.tag] += 1
+        if not changes and self._watches.try_charge(sender.name):
             try:
                 async with asyncio.timeout(HOLD_S_MAX):
                     # A closed log returns immediately, so this would loop forever.
@@ -169,9 +168,7 @@ class LogHandlers:
             except TimeoutError:
                 pass
             finally:
-                self._held[sender.tag] -= 1
-                if not self._held[sender.tag]:
-                    del self._held[sender.tag]
+                self._watches.release(sender.name)
         return ChangePage([LogChange(change.index, change.key, change.value) for change in changes], upto)
 
     def _page(self, prefix: str, after: int) -> tuple[list[Change], int]:
@@ -189,7 +186,7 @@ class LogHandlers:
         self._require(sender, prefix, Action.PAYLOAD_OPEN)
         if request.cursor:
             known = self._snapshots.pop(request.cursor, None)
-            if known is None or known.reader != sender.tag:
+            if known is None or known.member != member_of(sender.name):
                 raise QueueFull(
                     "this snapshot is not kept any more", fix="read it again", capacity=SNAPSHOTS_MAX
                 )
@@ -211,11 +208,11 @@ class LogHandlers:
         return SnapshotPage(index, page, self._retain(sender, index, rest) if rest else "")
 
     def _retain(self, sender: Identity, index: int, rest: list[tuple[str, Versioned]]) -> str:
-        own = [cursor for cursor, known in self._snapshots.items() if known.reader == sender.tag]
+        own = [cursor for cursor, known in self._snapshots.items() if known.member == member_of(sender.name)]
         if len(own) >= SNAPSHOTS_EACH_MAX:
             del self._snapshots[own[0]]
         cursor = secrets.token_hex(8)
-        self._snapshots[cursor] = _Snapshot(sender.tag, index, rest)
+        self._snapshots[cursor] = _Snapshot(member_of(sender.name), index, rest)
         if len(self._snapshots) > SNAPSHOTS_MAX:
             self._snapshots.popitem(last=False)
         return cursor

@@ -12,19 +12,21 @@ from meshfold_consensus import Elections
 from meshfold_core.errors import QueueFull
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.member.consumer_names import TaskName, require_consumer_grant
 from meshfold_mesh.protocol.elections import (
     CONSUMER_ROSTER,
     CandidateReport,
     CandidateReports,
 )
+from meshfold_mesh.protocol.limits import FAILOVER_CONSUMERS
+from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_security import GrantStore, Identity
 
 __all__ = ("RosterHandlers",)
 
 CONSUMERS_MAX: Final = 1024
-CONSUMERS_PER_NODE_MAX: Final = 256
 CANDIDATES_MAX: Final = 64
 
 
@@ -37,10 +39,16 @@ class RosterHandlers:
     """Keeps the candidates of each consumer."""
 
     def __init__(
-        self, clock: HybridClock, book: GrantStore, responder: Responder, elections: Elections
+        self,
+        clock: HybridClock,
+        book: GrantStore,
+        responder: Responder,
+        elections: Elections,
+        budgets: Budgets,
     ) -> None:
         self._clock = clock
         self._book = book
+        self._budget = budgets.create(FAILOVER_CONSUMERS)
         self._elections = elections
         self._rosters: dict[str, dict[str, _Entry]] = {}
         responder.serve(CONSUMER_ROSTER, self._handle)
@@ -72,14 +80,9 @@ class RosterHandlers:
         return CandidateReports({name: entry.report for name, entry in roster.items()})
 
     def _require_place(self, node: str, consumer: str, now_ms: int) -> None:
-        taken = sum(node in roster and roster[node].until_ms > now_ms for roster in self._rosters.values())
-        if taken >= CONSUMERS_PER_NODE_MAX:
-            raise QueueFull(
-                f"{node} can be a candidate for at most {CONSUMERS_PER_NODE_MAX} consumers",
-                fix="declare this one on other nodes",
-                route=consumer,
-                capacity=CONSUMERS_PER_NODE_MAX,
-            )
+        member = member_of(node)
+        others = (self._living(other, now_ms) for other in self._rosters if other != consumer)
+        self._budget.require(member, 1 + sum(member in map(member_of, roster) for roster in others))
 
     def _living(self, consumer: str, now_ms: int) -> dict[str, _Entry]:
         return {

@@ -31,7 +31,7 @@ from meshfold_mesh.live.handler_spec import HandlerSpec
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.invocations import InvocationOutcome, InvocationRequest
-from meshfold_mesh.protocol.limits import CALL_BYTES, OPEN_CALLS
+from meshfold_mesh.protocol.limits import OPEN_CALLS, REQUEST_BYTES
 from meshfold_mesh.protocol.raised_errors import RaisedError
 from meshfold_mesh.rpc.call_route import CallRoute
 from meshfold_mesh.rpc.call_values import ValueReader, serving_for, typed_value
@@ -109,7 +109,7 @@ class CallServer(Bridge):
         size_bytes = len(invocation.request.data)
         self._trust.admit_request(caller, self.route, size_bytes)
         party = self._me.budgets.party_of(caller.name)
-        load = 1 + size_bytes // CALL_BYTES
+        load = 1 + size_bytes // REQUEST_BYTES
         if self._me.clock.now_ms() >= invocation.deadline_ms:
             return self._decline("late")
         if not self._budget.try_charge(party, load):

@@ -34,6 +34,7 @@ from meshfold_mesh.protocol.discovery import (
     MemberChanges,
     MemberListVersion,
 )
+from meshfold_mesh.protocol.limits import WATCHES
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold_mesh.protocol.records import encode
 from meshfold_mesh.rpc.clock_check import ClockCheck
@@ -74,7 +75,7 @@ class ContactHandlers:
         self._members = members
         self._expected = expected
         self._clock_check = clock_check
-        self._publisher = MemberPublisher(me.context, me.keys, self._entries)
+        self._publisher = MemberPublisher(me.context, me.keys, self._entries, me.budgets.shared(WATCHES))
         self._warm_ms = me.clock.mono_ms() + int(WARM_UP_S * 1000)
         responder.serve(CONTACTS, self.contacts)
         responder.serve(ALIVE, self.alive)
@@ -153,7 +154,7 @@ class ContactHandlers:
         self._require_grant(sender)
         await self._warm_up()
         if request.wait and not self._clock_check.problem():
-            await self._publisher.changed(sender.tag, request.list_id, request.version)
+            await self._publisher.changed(sender.name, request.list_id, request.version)
             self._require_grant(sender)
         changes = self._publisher.changes(request.list_id, request.version)
         return MemberChanges(changes, wrong_clock=bool(self._clock_check.problem()))

@@ -7,21 +7,15 @@ open until the next change. Without queries, the list costs nothing.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable
-from typing import Final
 
+from meshfold_core.budget import Budget
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.directory import HEARTBEAT_S
 from meshfold_mesh.member.member_list import WAIT_S, ListedMember, MemberList
 from meshfold_security import NodeKeys
 
 __all__ = ("MemberPublisher",)
-
-#: The maximum open queries, in total and per node. Further ones get an immediate response, which leaves room
-#: for other queries.
-WAITING_MAX: Final = 64
-WAITING_EACH_MAX: Final = 8
 
 
 class MemberPublisher:
@@ -31,7 +25,11 @@ class MemberPublisher:
     """
 
     def __init__(
-        self, context: Context, keys: NodeKeys, members: Callable[[], dict[str, ListedMember]]
+        self,
+        context: Context,
+        keys: NodeKeys,
+        members: Callable[[], dict[str, ListedMember]],
+        watches: Budget,
     ) -> None:
         self._context = context
         self._keys = keys
@@ -39,7 +37,7 @@ class MemberPublisher:
         self._members = members
         self._list = MemberList()
         self._updated_s = 0.0
-        self._waiting = Counter[bytes]()
+        self._watches = watches
 
     def _update(self) -> None:
         self._list.update(self._members())
@@ -50,14 +48,12 @@ class MemberPublisher:
         self._update()
         return self._list.changes(list_id, version).sign(self._keys, self._context.cluster)
 
-    async def changed(self, subscriber: bytes, list_id: str, version: int) -> None:
+    async def changed(self, subscriber: str, list_id: str, version: int) -> None:
         """Wait until the list has another version, or for at most `WAIT_S`."""
-        if self._waiting.total() >= WAITING_MAX or self._waiting[subscriber] >= WAITING_EACH_MAX:
+        if not self._watches.try_charge(subscriber):
             return
         now = self._loop.time
-        own = Counter((subscriber,))
         end_s = now() + WAIT_S
-        self._waiting += own
         try:
             while (list_id, version) == (self._list.id, self._list.version) and now() < end_s:
                 # No message announces that a member has gone silent, so poll. One poll serves all
@@ -66,4 +62,4 @@ class MemberPublisher:
                 if now() >= self._updated_s + HEARTBEAT_S:
                     self._update()
         finally:
-            self._waiting -= own
+            self._watches.release(subscriber)

@@ -14,9 +14,9 @@ from meshfold_mesh.member.enrolment.local_enrolment import IDENTITY_MS, narrow_l
 from meshfold_mesh.member.enrolment.member_folder import MemberFile
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.limits import REPLICAS
 from meshfold_mesh.protocol.replicas import (
     REPLICA_ADMIT,
-    REPLICAS_MAX,
     AdmitReplica,
     AdmittedReplica,
     member_of,
@@ -56,7 +56,8 @@ class ReplicaHandlers:
         """Handle `replica_admit`: record a replica of the sender, and send what it needs to start.
 
         :raises GrantDenied: if the sender cannot have replicas
-        :raises ConfigError: if it has too many, or the keys are those of another member
+        :raises TooLarge: if it has too many
+        :raises ConfigError: if the keys are those of another member
         :raises FrameRejected: if it does not prove that it has the keys
         """
         control = self._control
@@ -99,12 +100,7 @@ class ReplicaHandlers:
             raise ConfigError(f"the keys of {name} are retired, or belong to another member", item=name)
         if known is not None:
             return self._trust.directory.admit(known.raw)
-        if len(members.replicas_of(member)) >= REPLICAS_MAX:
-            raise ConfigError(
-                f"{member.name} has {REPLICAS_MAX} replicas already",
-                fix="retire those whose folders are gone; `meshfold node ls` lists them",
-                item=member.name,
-            )
+        self._me.budgets.shared(REPLICAS).require(member.name, len(members.replicas_of(member)) + 1)
         now_ms = self._me.clock.now_ms()
         identity = self._control.authority.issuer.issue_identity(
             node_pub=keys.node_pub,

@@ -23,7 +23,7 @@ from meshfold_core.errors import (
     WiringError,
 )
 from meshfold_core.logs import get_logger
-from meshfold_core.model.address import Address
+from meshfold_core.model.address import Address, unescape_token
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.control_log import Versioned
 from meshfold_mesh.member.connection import BrokerConnection
@@ -31,6 +31,8 @@ from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.limits import SHREDDABLE_ROUTES
+from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.voter.policy.enrol_keys import CURRENT_KEY
 from meshfold_mesh.voter.policy.key_rotation import RotationPlan
@@ -72,8 +74,7 @@ PAST_PREFIX: Final = "epochs/"
 #: The maximum past rotations below the root that are retained. Older epochs of shreddable routes can no
 #: longer be read. All rotations of the root are retained.
 PAST_MAX: Final = 16_384
-#: Shreddable routes of one owner, and of all. Each has an entry in every policy record.
-DECLARED_EACH_MAX: Final = 64
+#: Shreddable routes of all owners. Each has an entry in every policy record.
 DECLARED_MAX: Final = 512
 
 _log = get_logger("meshfold.mesh")
@@ -518,19 +519,16 @@ class PolicyStore:
         :raises QueueFull: if its owner, or all owners together, have too many
         """
         paths = {rotation.path for rotation in self.record.epochs.rotations if rotation.shreddable}
-        own = sum(path[2] == address.owner for path in paths)
-        for whose, count, most in (
-            (f"{address.owner} has", own, DECLARED_EACH_MAX),
-            ("the mesh has", len(paths), DECLARED_MAX),
-        ):
-            if count >= most:
-                raise QueueFull(
-                    f"{whose} {most} shreddable routes, and may not have more",
-                    fix="declare a route without shreddable=True if its epochs need not be erased"
-                    " individually",
-                    capacity=most,
-                    route=address.short,
-                )
+        member = member_of(unescape_token(address.owner))
+        own = sum(member_of(unescape_token(path[2])) == member for path in paths)
+        self._me.budgets.shared(SHREDDABLE_ROUTES).require(member, own + 1)
+        if len(paths) >= DECLARED_MAX:
+            raise QueueFull(
+                f"the mesh has {DECLARED_MAX} shreddable routes, and may not have more",
+                fix=SHREDDABLE_ROUTES.fix,
+                capacity=DECLARED_MAX,
+                route=address.short,
+            )
 
     async def shred(self, address: Address, epoch: int) -> PolicyRecord:
         """Make an epoch of a shreddable route unreadable.

@@ -8,21 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import Counter
 from typing import Final
 
-from meshfold_core.errors import MeshfoldError, WouldBlock
+from meshfold_core.errors import MeshfoldError
+from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.member.directory import Directory
-from meshfold_mesh.protocol.replicas import member_of
-from meshfold_mesh.voter.store.quotas import fair_share
+from meshfold_mesh.protocol.limits import READERS
 from meshfold_mesh.voter.store.stream import StoreStream
 from meshfold_security import Identity
 
 __all__ = ("ConsumerQuotas",)
 
-#: Consumers for all nodes. The stream allows more:
-#: for the voters' own, and for those that this voter has not heard of yet.
-CONSUMERS_MAX: Final = 24_576
 #: The list is read after this many new consumers, and before a rejection at most once per this many seconds.
 LIST_AFTER: Final = 256
 LIST_S: Final = 1.0
@@ -31,12 +27,12 @@ LIST_S: Final = 1.0
 class ConsumerQuotas:
     """The consumers of each node, as far as this voter knows them."""
 
-    def __init__(self, stream: StoreStream, directory: Directory) -> None:
+    def __init__(self, stream: StoreStream, directory: Directory, budgets: Budgets) -> None:
         self._directory = directory
         self._stream = stream
         self._names: set[str] = set()
-        #: by the name of the member
-        self._counts: Counter[str] = Counter()
+        self._budgets = budgets
+        self._budget = budgets.create(READERS)
         self._admitted = 0
         self._listed_at = -LIST_S
         self._lock = asyncio.Lock()
@@ -44,7 +40,7 @@ class ConsumerQuotas:
     async def admit(self, stream: str, reader: Identity, inbox: str) -> None:
         """Count a consumer that is about to be created.
 
-        :raises WouldBlock: if the node is at its quota
+        :raises BudgetExceeded: if the node is at its quota
         """
         name = self._stream.consumer_name(reader.tag, inbox)
         if self._is_list_due(reader):
@@ -53,30 +49,21 @@ class ConsumerQuotas:
                     await self._list(stream)
         if name in self._names:
             return
-        if self._is_at_quota(reader):
-            raise WouldBlock(
-                f"{member_of(reader.name)} has {self._counts[member_of(reader.name)]} readers of durable"
-                " routes, which is its quota",
-                fix="close some of its readers",
-            )
+        self._budget.charge(reader.name)
         self._names.add(name)
-        self._counts[member_of(reader.name)] += 1
         self._admitted += 1
-
-    def _is_at_quota(self, reader: Identity) -> bool:
-        own = self._counts[member_of(reader.name)]
-        return own >= fair_share(CONSUMERS_MAX, len(self._names) - own)
 
     def _is_list_due(self, reader: Identity) -> bool:
         is_old = asyncio.get_running_loop().time() - self._listed_at >= LIST_S
-        return self._admitted >= LIST_AFTER or (is_old and self._is_at_quota(reader))
+        return self._admitted >= LIST_AFTER or (is_old and not self._budget.has_room(reader.name))
 
     async def _list(self, stream: str) -> None:
         # A cluster with an offline server may be unable to list them. The current count then applies.
         with contextlib.suppress(MeshfoldError):
             self._names = await self._stream.consumers(stream)
             tags = filter(None, map(self._stream.reader_of, self._names))
-            readers = filter(None, map(self._directory.lookup, tags))
-            self._counts = Counter(member_of(reader.name) for reader in readers)
+            self._budget = self._budgets.create(READERS)
+            for tag in tags:
+                self._budget.add(self._directory.name_of(tag))
         self._admitted = 0
         self._listed_at = asyncio.get_running_loop().time()

@@ -10,12 +10,14 @@ from typing import Final
 import msgspec
 
 from meshfold_consensus import RaftLog, Token
+from meshfold_core.concurrency.fair_semaphore import FairSemaphore
 from meshfold_core.concurrency.scope import Scope, error_text
 from meshfold_core.errors import Fenced, FrameRejected, PayloadGone, TooLarge, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.payloads.chunks import INDEX
 from meshfold_core.payloads.reference import Reference
+from meshfold_core.schema.changes import StepBudget
 from meshfold_core.schema.codec import identity_of
 from meshfold_core.schema.descriptor import parse_description
 from meshfold_mesh.live.payloads.server import authorize
@@ -72,6 +74,7 @@ from meshfold_mesh.protocol.store import (
     Writer,
     chunk_id,
 )
+from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.capacity_probe import CapacityProbe
@@ -100,6 +103,8 @@ __all__ = ("StoreHandlers",)
 WRITERS_MAX: Final = 4096
 #: Grants that are recorded of a writer.
 GRANTS_MAX: Final = 4
+#: Declarations that wait for the lock of the ledger. Further ones wait for the turn of their member.
+DECLARING_MAX: Final = 16
 #: Messages that one search for an attestation reads.
 SEARCH_MAX: Final = 32
 
@@ -123,7 +128,9 @@ class StoreHandlers:
         self._connection = connection
         self._diagnostics = diagnostics
         self._catalog = StoreCatalog(log, rules)
-        self._quotas = RecordQuotas(log, rules)
+        self._quotas = RecordQuotas(log, rules, me.budgets)
+        self._request_work = RequestWork(me, trust)
+        self._declaring = FairSemaphore(DECLARING_MAX, slots_per_party=2)
         self._stored = StoredRoutes(self._catalog, self._usage)
         self._stream = StoreStream(me, connection)
         self._revocations = RevocationTimes(me.clock, trust.book, self._catalog)
@@ -138,7 +145,7 @@ class StoreHandlers:
         )
         self._scrubber = Scrubber(me, connection, diagnostics.problems, self._monitor, self._stream)
         self.consumer_check = ConsumerCheck(me.clock, trust.book, log, self._catalog, self._stream)
-        self._consumers = ConsumerQuotas(self._stream, trust.directory)
+        self._consumers = ConsumerQuotas(self._stream, trust.directory, me.budgets)
         self._gauge = CapacityProbe(diagnostics.problems, self._catalog, self._monitor, self._stream)
         LimitHandlers(trust.book, handlers, self._catalog, self._monitor, self._gauge, self._require)
         handlers.serve(DURABLE_DECLARE, self.declare)
@@ -212,6 +219,11 @@ class StoreHandlers:
 
     async def declare(self, sender: Identity, query: DeclareRoute) -> DeclareResponse:
         """Handle `durable_declare`. See `DurableLog.declare`."""
+        async with self._declaring.slot(self._me.budgets.party_of(sender.name)):
+            await self._request_work.acquire(sender, work_of(query.description))
+            return await self._declare(sender, query)
+
+    async def _declare(self, sender: Identity, query: DeclareRoute) -> DeclareResponse:
         address = self._require(sender, Action.OWN, query.route)
         text = address.text
         if address.placeholders:
@@ -264,7 +276,11 @@ class StoreHandlers:
         # The voters of a mirror's own site have already validated its schemas, and its vouchers describe
         # them.
         earlier = () if known is None or is_mirror(query.route) else known.schemas
-        schemas, outline = admit_schema(query, earlier)
+        steps = StepBudget()
+        try:
+            schemas, outline = admit_schema(query, earlier, steps)
+        finally:
+            self._request_work.add(sender, steps.spent + sum(map(work_of, earlier)))
         account = account_for(Address.parse(query.route).text, sender.name)
         secret, founder = (os.urandom(32), account) if known is None else (known.secret, known.founder)
         # One writer must not fill the quota of another.

@@ -17,22 +17,15 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from meshfold_core.budget import fair_share
 from meshfold_mesh.protocol.store import CREDIT_BYTES
 
-__all__ = ("Quotas", "fair_share")
+__all__ = ("Quotas",)
 
 #: The credit is this fraction of the capacity.
 CREDIT_PARTS: Final = 32
 #: The capacity that is assumed until it is measured.
 UNMEASURED_BYTES: Final = CREDIT_PARTS * CREDIT_BYTES
-
-
-def fair_share(pool: int, used_by_others: int) -> int:
-    """Return how much of a pool one node may use.
-
-    A node leaves as much free as it uses, so there is always space for the next node.
-    """
-    return max(0, pool - used_by_others) // 2
 
 
 class Quotas:

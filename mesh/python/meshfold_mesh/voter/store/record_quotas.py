@@ -2,7 +2,7 @@
 
 The records are those of its routes, writers, readers and tasks. Each is charged to an *account*: a member
 together with its replicas, or `@SITE` for the routes of another site. An account may use half of the bytes,
-routes and readers that the other accounts leave free. A member without a role gets at most `NO_ROLE_BYTES`.
+routes and readers that the other accounts leave free. A member without a role gets fewer bytes.
 
 The charges are derived from the records alone, so they are the same after a restart and on the next leader.
 An account at its quota can still redeclare and update what it already has.
@@ -18,23 +18,17 @@ from typing import Final, NamedTuple
 import msgspec
 
 from meshfold_consensus import RaftLog
-from meshfold_core.errors import TooLarge
-from meshfold_mesh.protocol.paging import ROUTES_MAX
+from meshfold_mesh.member.budgets import Budgets
+from meshfold_mesh.protocol.limits import CONSUMERS, NO_ROLE_RECORD_BYTES, RECORD_BYTES, ROUTES
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import account_of
 from meshfold_mesh.protocol.store import Writer
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.catalog import PREFIX, RouteRecord, TaskRecord
-from meshfold_mesh.voter.store.quotas import fair_share
 from meshfold_security import Identity
 
 __all__ = ("RecordQuotas", "account_for")
 
-#: The total for all accounts. With its copies and caches, a record takes up to seven times its size in the
-#: leader's memory.
-POOL_BYTES: Final = 128 * 1024 * 1024
-READERS_MAX: Final = 32_768
-NO_ROLE_BYTES: Final = 6 * 1024 * 1024
 #: The charge for a route without its schemas, for a task, and for each of its inputs.
 #: Their counters vary in size.
 ROUTE_BYTES: Final = 512
@@ -81,20 +75,21 @@ def _charges(key: str, value: bytes) -> list[_Charge]:
 class RecordQuotas:
     """The accounts, as far as this voter has applied the log."""
 
-    def __init__(self, log: RaftLog, rules: RulesLog) -> None:
+    def __init__(self, log: RaftLog, rules: RulesLog, budgets: Budgets) -> None:
         self._log = log
         self._rules = rules
-        #: by account and resource, and by resource. Both include the records that are being written
-        self._used: Counter[tuple[str, str]] = Counter()
-        self._totals: Counter[str] = Counter()
+        #: by resource. They include the records that are being written
+        self._budgets = {
+            "bytes": budgets.create(RECORD_BYTES),
+            "routes": budgets.create(ROUTES),
+            "readers": budgets.create(CONSUMERS),
+        }
+        self._without_role = budgets.create(NO_ROLE_RECORD_BYTES)
         log.state.observe(PREFIX, lambda key, value, times: self._add(_charges(key, value), times))
 
     def _add(self, charges: list[_Charge], times: int) -> None:
         for account, resource, amount in charges:
-            self._totals[resource] += times * amount
-            self._used[account, resource] += times * amount
-            if not self._used[account, resource]:
-                del self._used[account, resource]
+            self._budgets[resource].add(account, times * amount)
 
     @contextlib.contextmanager
     def reserved(self, *records: tuple[str, object]) -> Generator[None]:
@@ -125,24 +120,8 @@ class RecordQuotas:
 
     def _check(self, charge: _Charge) -> None:
         account, resource, amount = charge
-        used = self._used[account, resource]
-        pool = {"bytes": POOL_BYTES, "routes": ROUTES_MAX, "readers": READERS_MAX}[resource]
-        limit = fair_share(pool, self._totals[resource] - used)
-        reason = f"a member and its replicas may use half of what the others leave of {pool}"
-        fix = (
-            "use keys instead of routes, or remove unused ones with `meshfold route purge` and `meshfold"
-            " consumer unregister`"
-        )
-        if resource == "bytes" and limit > NO_ROLE_BYTES and not self._rules.is_trusted(account):
-            limit = NO_ROLE_BYTES
-            reason = "that is the quota of a member without a role, and its replicas"
-            fix = f"give {account} a role in rules.toml, {fix}"
-        if used + amount > limit:
-            what = {"bytes": "bytes of records", "routes": "durable routes", "readers": "durable consumers"}[
-                resource
-            ]
-            raise TooLarge(
-                f"{account} would have {used + amount} {what} at the voters, and may have {limit}: {reason}",
-                fix=fix,
-                item=account,
-            )
+        budget = self._budgets[resource]
+        usage = budget.used(account) + amount
+        if resource == "bytes" and not self._rules.is_trusted(account):
+            self._without_role.require(account, usage)
+        budget.require(account, usage)

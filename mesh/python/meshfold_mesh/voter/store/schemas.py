@@ -26,7 +26,9 @@ LISTED_BYTES_MAX: Final = 4096
 KIND_CHARACTERS_MAX: Final = 64
 
 
-def admit_schema(query: DeclareRoute, earlier: tuple[bytes, ...]) -> tuple[tuple[bytes, ...], bytes]:
+def admit_schema(
+    query: DeclareRoute, earlier: tuple[bytes, ...], steps: StepBudget
+) -> tuple[tuple[bytes, ...], bytes]:
     """Return `RouteRecord.schemas` and `RouteRecord.outline` with the schema of a producer.
 
     :raises SchemaMismatch: if it is not a descriptor, or is not compatible with an earlier one of the same
@@ -39,7 +41,7 @@ def admit_schema(query: DeclareRoute, earlier: tuple[bytes, ...]) -> tuple[tuple
     if query.large_schema_id is not None:
         _check_new_version(route, descriptor, [old["version"] for old in known.values()])
         return earlier, outline_of(descriptor)
-    check_successor(route, descriptor, known.values(), StepBudget())
+    check_successor(route, descriptor, known.values(), steps)
     schema_id = identity_of(descriptor)
     others = (text for text, old in known.items() if identity_of(old) != schema_id)
     kept = (*others, description)[-ROUTE_SCHEMAS_MAX:]
