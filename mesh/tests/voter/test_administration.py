@@ -264,7 +264,7 @@ async def test_watches_take_no_thread_of_the_node_that_answers(mesh: LocalMesh) 
             )
             for _ in range(50)
         ]
-        await until(lambda: parts_of(hub).responder._listener._open[parts_of(edge).me.identity.tag] >= 50)
+        await until(lambda: parts_of(hub).responder._listener._open.used("edge") >= 50)
         async with asyncio.timeout(WAIT_S):
             assert await asyncio.to_thread(lambda: True)
             assert (await edge.admin.query(ROWS, RowsQuery(("routes",)), node="hub")).routes
