@@ -353,7 +353,9 @@ class HeartbeatReceiver:
         opener = self._opener
         if heartbeat.start:
             self._record_start(sender, incarnation, heartbeat.start)
-            is_twin = me.is_ours(sender) and me.start_record is not None
+            # Heartbeats of the previous run can arrive late. They are accepted only if they predate this run.
+            start = me.start_record
+            is_twin = me.is_ours(sender) and start is not None and incarnation != start.predecessor
             if is_twin and not opener.starts.is_refused(sender.tag, incarnation):
                 alarm = f"ALARM: another process is this node, in its run {incarnation.hex()}"
                 self._diagnostics.problems.report(OTHER_LIFE, alarm)
