@@ -306,3 +306,17 @@ def test_invented_consumers_neither_fill_the_state_nor_evict_the_answers_of_othe
     host.take_over()
     assert sum(map(len, host.parts.values())) < 2**20 and len(host.parts) < 2100
     assert host.queue.settle(ack) == SettleResponse([])
+
+
+def test_a_local_copy_makes_the_commits_after_a_gap_reachable() -> None:
+    first = ChangelogRecord("snapshot", 1, 1, {"sum": b"1"})
+    lost = ChangelogRecord("change", 1, 2, {"sum": b"2"}, after=1)
+    last = ChangelogRecord("change", 1, 3, {"count": b"3"}, after=2)
+    fenced = ChangelogRecord("change", 1, 4, {"sum": b"4"}, after=3)
+    stored, copy = ChangelogState(), ChangelogState()
+    for record in (first, last, ChangelogRecord("claim", 2), fenced):
+        stored.apply(record)
+    for record in (first, lost):
+        copy.apply(record)
+    stored.fill_gap(copy)
+    assert (stored.number, stored.unreachable, stored.parts) == (3, 3, {"sum": b"2", "count": b"3"})

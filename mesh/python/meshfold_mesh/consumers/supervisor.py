@@ -96,8 +96,7 @@ class TaskSupervisor(ABC):
     def _run_started(self, runner: TaskRunner) -> None:
         """Called when the task is restored."""
 
-    @abstractmethod
-    def _run_ended(self, runner: TaskRunner) -> None:
+    def _run_ended(self, runner: TaskRunner) -> None:  # noqa: B027 - optional
         """Called when its run ends, for whichever reason."""
 
     async def run(self) -> None:

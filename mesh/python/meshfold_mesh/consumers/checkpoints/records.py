@@ -109,6 +109,19 @@ class ChangelogState:
     outputs: list[OutputBatch] = field(default_factory=list[OutputBatch])
     #: the highest number of a commit that could not be applied, because one before it is missing
     unreachable: int = 0
+    #: those commits, since the last snapshot
+    after_gap: list[ChangelogRecord] = field(default_factory=list[ChangelogRecord])
+
+    def fill_gap(self, copy: ChangelogState) -> None:
+        """Continue from a newer copy of the state, and apply the stored commits that follow it."""
+        self.number = copy.number
+        self.parts = dict(copy.joined())
+        self.appended = {}
+        self.outputs = copy.outputs
+        records, self.after_gap = self.after_gap, []
+        for record in records:
+            # It was stored before the claims that have raised the token since.
+            self.apply(msgspec.structs.replace(record, token=self.token))
 
     def apply(self, record: ChangelogRecord) -> bool:
         """Apply the next record of the changelog. Return whether it is valid."""
@@ -121,8 +134,10 @@ class ChangelogState:
             return False
         if record.kind == "change" and record.after != self.number:
             self.unreachable = max(self.unreachable, record.number)
+            self.after_gap.append(record)
             return False
         if record.kind == "snapshot":
+            self.after_gap = []
             self.parts = {}
             self.appended = {}
         for name, data in record.parts.items():

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import Final, NamedTuple
+from typing import Final
 
 from meshfold_consensus import Candidate, Lease
 from meshfold_consensus.timing import LEASE_S_MAX
@@ -40,15 +40,6 @@ LEASE_DELAYS: Final = 4
 #: After a lease was lost because commits saturated a slow connection, the next lease is this multiple of the
 #: configured one.
 SLOW_LEASES: Final = 4
-
-
-class _EndedLease(NamedTuple):
-    """How the last run of this process has ended."""
-
-    #: the numbers that its last commit may have: the last one that was read back,
-    #: and the last one that was sent
-    commits: tuple[int, ...] = ()
-    has_lost_lease: bool = False
 
 
 class FailoverSupervisor(TaskSupervisor):
@@ -82,7 +73,7 @@ class FailoverSupervisor(TaskSupervisor):
         self._copy = LocalCopy(host.me, context.scope, context.log, host.durable.committer.store, changelog)
         self._standby = Standby(context.log, changelog)
         self._lagging_since: float | None = None
-        self._last_run = _EndedLease()
+        self._has_lost_lease = False
         self._resigning: asyncio.Task[object] | None = None
 
     async def prepare(self) -> bool:
@@ -160,7 +151,7 @@ class FailoverSupervisor(TaskSupervisor):
         if transport.delay_s:
             # The entry that has cost the last run its lease may still be arriving.
             await transport.ping()
-        is_slow = self._last_run.has_lost_lease and self._log.jetstream.uplink.has_slow_commits
+        is_slow = self._has_lost_lease and self._log.jetstream.uplink.has_slow_commits
         least_s = SLOW_LEASES * self._candidate.lease_s if is_slow else 0
         lease_s = min(max(math.floor(LEASE_DELAYS * transport.delay_s), least_s), LEASE_S_MAX)
         if lease_s > self._candidate.lease_s:
@@ -182,7 +173,7 @@ class FailoverSupervisor(TaskSupervisor):
                 raise lease.failure
         finally:
             self.holds_task = False
-            self._last_run = self._last_run._replace(has_lost_lease=lease.lost)
+            self._has_lost_lease = lease.lost
             if lease.lost:
                 _log.warning(
                     "%s has lost its lease, and continues from its last commit on the node that gets"
@@ -225,10 +216,6 @@ class FailoverSupervisor(TaskSupervisor):
     def _run_started(self, runner: TaskRunner) -> None:
         self._standby.memory = runner.checkpoints.state
 
-    def _run_ended(self, runner: TaskRunner) -> None:
-        checkpoints = runner.checkpoints
-        self._last_run = _EndedLease((checkpoints.state.number, checkpoints.last_sent))
-
     async def _restore(self, changelog: TaskChangelog) -> int:
         """Claim the changelog, and leave the newest state in it.
 
@@ -241,15 +228,9 @@ class FailoverSupervisor(TaskSupervisor):
         state = changelog.state
         memory = self._standby.memory
         if memory.number > state.number:
-            state.number = memory.number
-            state.parts = memory.joined()
-            state.appended = {}
+            state.fill_gap(memory)
             changelog.request_snapshot()
-            state.outputs = memory.outputs
-        # This node may have sent a change after the gap without reading it back. That change never took
-        # effect, so nothing of it is lost.
-        is_unfinished = self._last_run.commits == (memory.number, state.unreachable)
-        highest = max(reported, 0 if is_unfinished else state.unreachable, changelog.mark)
+        highest = max(reported, state.unreachable, changelog.mark)
         if lost := commits_between(state.number, highest):
             self._discard_commits(lost)
             state.number = highest
