@@ -106,13 +106,11 @@ class HostileMember(Neighbour):
         return await self._send(node, DURABLE_DECLARE, request)
 
     async def _compare_schemas(self, nodes: list[mf.Node]) -> None:
-        """Replace a schema with ever larger ones."""
-        for fields in (1, 400, 18_000):
-            properties = {f"f{number}": {"enum": [1], "default": 1} for number in range(fields)}
-            is_declared = await self._declare(
-                nodes[0], "changing", {"type": "object", "properties": properties}
-            )
-            assert is_declared or fields > 1
+        """Replace a schema with ever larger ones, whose alternatives have to be compared in pairs."""
+        for count in (300, 1000):
+            shape = {"anyOf": [{"enum": [number]} for number in reversed(range(count))]}
+            is_declared = await self._declare(nodes[0], "changing", shape)
+            assert is_declared or count > 300
 
     async def _declare_routes(self, nodes: list[mf.Node]) -> None:
         """Declare routes with large schemas until one is rejected."""
