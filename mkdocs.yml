@@ -59,6 +59,8 @@ nav:
       - Connect other systems:
           - guide/connectors.md
           - guide/gateways.md
+          - guide/messages.md
+          - recipes/devices.md
       - Actors:
           - guide/actors.md
           - guide/templates.md

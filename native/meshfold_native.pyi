@@ -608,6 +608,21 @@ def redrive_operator(graph: GraphBase, id: int, discard: bool) -> int: ...
 def run_timers(graph: GraphBase, id: int, run: bool) -> None: ...
 
 @final
+class Decoder:
+    def __new__(
+        cls, settings: bytes, reading: Callable[..., Any], load: Callable[[bytes], Any] | None
+    ) -> Self: ...
+    def decode(
+        self,
+        payload: bytes | None,
+        topic: str,
+        key: str | bytes | None,
+        headers: bytes,
+        time: int | None,
+        now: int,
+    ) -> tuple[list[Any], str | None, list[str]]: ...
+
+@final
 class RecordCodec:
     def __new__(
         cls, exact: tuple[str, Any] | None, write: Callable[[Any], bytes], read: Callable[[bytes], Any]

@@ -137,9 +137,9 @@ async def test_nested_values_tags_overwrites_and_a_conflict_of_one_event(peer: I
         events = [publish({"at": {"room": room}, "energy": {"watt": [1, 2.5]}}) for room in "ab"]
         for _ in range(2):
             await sink.write([*events, publish({"energy": None})], b"")
-        assert (setup.counters["empty"], setup.warnings) == (2, {})
+        assert (setup.counters["empty"], setup.problems.open()) == (2, [])
         await sink.write([publish({"at": {"room": "b"}, "energy": {"watt": [1.5]}})], b"")
-        assert "at.room=b" in setup.warnings["overwritten"]
+        assert "at.room=b" in setup.problems.lines()[0]
         with pytest.raises(Rejected, match="conflict"):
             await sink.write([publish({"energy": {"watt": ["off"]}})], b"")
     finally:

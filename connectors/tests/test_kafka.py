@@ -16,7 +16,7 @@ from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from connectors.tests.support.certificates import Certificates
-from connectors.tests.support.direct import events_of, opened, read_until
+from connectors.tests.support.direct import declared, events_of, opened, read_until
 from connectors.tests.support.real_peers import Server, program
 from meshfold.connectors import KafkaSink, KafkaSource, Sink, Source
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
@@ -189,3 +189,17 @@ async def test_commits_rebalances_deleted_messages_and_a_login(
     with pytest.raises(ConnectionError, match="uthentication"):
         async with opened(KafkaSource(url, topics=["numbers"], **login)):
             pass
+
+
+async def test_a_tombstone_and_headers_pass_through(kafka: Read) -> None:
+    await kafka.start()
+    rows = declared({"count": "int"}, nullable=True)
+    events = events_of(rows, {"count": 1}, None)
+    async with opened(sink := KafkaSink(kafka.url, topic="numbers"), rows):
+        await sink.write(events, b"")
+    async with opened(
+        source := KafkaSource(kafka.url, topics=["numbers"], fields={"id": "headers['meshfold-id']"}), rows
+    ):
+        row, tombstone = await read_until(source, lambda items: len(items) == 2)
+    assert (row.value, row.id) == ({"count": 1}, events[0].id)
+    assert (tombstone.key, tombstone.value, tombstone.quality, tombstone.raw) == ("a", None, "good", b"")

@@ -7,6 +7,7 @@ import json
 import os
 import random
 import sys
+import time
 from collections import Counter
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from connectors.tests.support.real_peers import Database, Mosquitto
 from meshfold_connectors.conformance.harness import Harness, until
 
 FILE = Path(__file__).parent / "support/mqtt_to_postgres.toml"
-START_MS = 1_600_000_020_000
+START_MS = (int(time.time()) // 60 - 30 * 24 * 60) * 60_000
 #: Event time between two messages. A window has 600 of them, of 5 scales.
 STEP_MS = 100
 

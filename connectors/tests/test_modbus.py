@@ -165,10 +165,12 @@ async def unit_with_a_late_answer(late_address: int) -> AsyncGenerator[Modbus]:
 
 async def test_a_late_rtu_answer_is_no_value_of_another_tag_in_the_next_connection() -> None:
     async with unit_with_a_late_answer(30) as source:
-        for _ in range(2):
-            async with opened(source):
-                with pytest.raises(ConnectionError, match="no unit"):
-                    await source.read()
+        async with opened(source):
+            values = await polled(source)
+            assert "ignores this request" in values.pop("r30") and values == {"r10": 10, "r20": 20}
+        async with opened(source):
+            with pytest.raises(ConnectionError, match="no unit"):
+                await source.read()
 
 
 async def test_a_late_rtu_answer_is_not_read_back_for_a_setpoint() -> None:

@@ -1,19 +1,17 @@
-"""What connectors refuse before they connect, and how they read messages."""
+"""What connectors refuse before they connect."""
 
 from __future__ import annotations
 
 import sys
-from datetime import UTC, datetime
 from typing import Any
 
 import pytest
 
 import meshfold.connectors
 from meshfold.connectors import Influx, Modbus, MqttSource, Postgres, Tls, WebFeed
-from meshfold.core import Schema
 from meshfold.core.errors import ConfigError
-from meshfold_connectors.messages import MessageDecoder
-from meshfold_connectors.modbus_tags import blocks_of, read_tags
+from meshfold_connectors.modbus_blocks import blocks_of
+from meshfold_connectors.modbus_tags import read_tags
 
 
 @pytest.mark.parametrize(
@@ -54,28 +52,6 @@ def test_a_missing_library_gives_the_command_that_installs_it(monkeypatch: pytes
     monkeypatch.setitem(sys.modules, "asyncpg", None)
     with pytest.raises(ConfigError, match=r"needs asyncpg.*pip install 'meshfold\[postgres\]'"):
         _ = meshfold.connectors.Postgres
-
-
-@pytest.mark.parametrize(
-    ("payload", "outcome"),
-    [
-        (b'{"d": {"v": 1.5}, "t": 1.25}', 1_250_000),
-        (b'{"d": {"v": 1.5}, "t": "2030-01-31T08:00Z"}', datetime(2030, 1, 31, 8, tzinfo=UTC)),
-        (b'{"d": 3, "t": 1}', "it has no field d.v"),
-        (b'{"d": {"v": 1.5}, "t": true}', "neither a string nor a number"),
-        (b"[" * 100_000, ""),
-        (b"", ""),
-    ],
-    ids=range(6),
-)
-def test_a_message_is_a_reading_or_is_refused_with_its_bytes(payload: bytes, outcome: object) -> None:
-    reading = MessageDecoder({"value": "d.v", "time": "t", "time_unit": "ms"}).decode(
-        Schema.float(), payload, "a"
-    )
-    if isinstance(outcome, str):
-        assert (reading.quality, reading.raw) == ("refused", payload) and outcome in reading.reason
-    else:
-        assert (reading.quality, reading.value, reading.time) == ("good", 1.5, outcome)
 
 
 def test_neighbours_share_a_request_and_a_hole_is_never_read() -> None:

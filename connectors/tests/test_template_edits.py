@@ -96,6 +96,8 @@ class Catalog:
             "path": [f"{folder}/data/b"],
             "url": ["http://127.0.0.1:1/b"],
             "listen": ["localhost:0"],
+            "fields": [{"value": "value"}],
+            "time": ["event_time", "event_time + 1"],
             **{name: [path] for name, path in copies.items()},
         }
 

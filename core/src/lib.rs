@@ -9,6 +9,7 @@
 pub mod batch;
 pub mod brief;
 pub mod counters;
+pub mod decoder;
 pub mod engine;
 pub mod event;
 pub mod expr;

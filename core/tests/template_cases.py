@@ -288,6 +288,12 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("wrong", {"expression": "value", "types": {"out": int}}, "in < 'a'; ! does not fit the output out"),
         ("extreme", {"expression": "value" + " + 1" * 64}, "in < 0; out > 64"),
     ],
+    "decode": [
+        ("usual", {"fields": {"each": "all", "value": "v"}, "types": {"out": float}}, "in < {'all': [{'v': '1'}, {'v': 2}]}; out > 1.0; out > 2.0"),
+        ("empty", {}, "in < ''; skipped > 'it is empty'"),
+        ("wrong", {"types": {"out": float}}, "in < 'a'; ! not a number"),
+        ("extreme", {"fields": {"time": "9 * 10 ** 9", "time_unit": "s"}}, "in < 1; ! ahead_max"),
+    ],
     "each": [
         ("usual", {}, "in < ['a', [2]]; item > {'value': 'a', 'index': 0}; item > {'value': [2], 'index': 1}; done > 2"),
         ("empty", {}, "in < []; done > 0"),

@@ -82,7 +82,8 @@ def test_every_function_is_in_the_engine_and_in_the_manual() -> None:
         assert f"`{name}(" in manual
         for count in (least, int(min(most, 5))):
             for argument in ("temp", "kind", "axes", "at", "None", "[]", "nan"):
-                result(f"{name}({', '.join([argument] * count)})")
+                constants = {"to_ns": ["'s'", "'UTC'"], "extract": ["'.'"]}.get(name, [argument] * count)
+                result(f"{name}({', '.join([argument, *constants][:count])})")
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ mod consensus;
 mod convert;
 mod credit;
 mod deadlock;
+mod decoder;
 mod downstream;
 mod edges;
 mod envelope;
@@ -73,6 +74,8 @@ mod meshfold_native {
     use crate::credit::{room_for, when_room, window_for};
     #[pymodule_export]
     use crate::deadlock::{task_goes_on, task_waits, thread_flows};
+    #[pymodule_export]
+    use crate::decoder::Decoder;
     #[pymodule_export]
     use crate::downstream::{is_busy, keep_arrivals, notes_downstream, queue_levels, running_turn};
     #[pymodule_export]

@@ -6,19 +6,18 @@ python-can blocks, so a background thread receives the frames and passes them to
 from __future__ import annotations
 
 import asyncio
-import io
 import threading
 import time
 from collections.abc import Sequence
 from typing import Any, Final
 
 import can
-import cantools
-from cantools.errors import Error
 
-from meshfold_connectors.allowed_path import AllowedPath, PathSetting
+from meshfold_connectors.allowed_path import PathSetting
+from meshfold_connectors.can_signals import SignalDatabase
 from meshfold_connectors.endpoint import Reach
 from meshfold_connectors.reading_buffer import ReadingBuffer
+from meshfold_connectors.skipped_input import SkippedInput
 from meshfold_core.concurrency.tasks import uninterrupted
 from meshfold_core.errors import ConfigError
 from meshfold_core.ports.connectors import Reading, Readings, Setup
@@ -38,7 +37,11 @@ class CanBus:
     The key of a reading is `MESSAGE.SIGNAL`. The source only listens and never transmits. A CAN bus cannot
     replay data, so error frames and outages are reported as bad quality, as is a value outside its signal's
     range. A frame that cannot be decoded gets the quality `refused`. Frames that the DBC file does not define
-    are ignored.
+    are counted as `unknown_frames`. The file may have overlapping signals and malformed annotations.
+
+    J1939 frames are matched by their parameter group. If the source address differs from that in the file, it
+    is appended to the key, as in `Engine.Speed@0`, so that the values of two senders are never mixed. The
+    values for "error" and "not available" have bad quality. Multi-packet messages are not reassembled.
 
     Requires the `can` extra. Its dependency python-can is licensed under the LGPL.
 
@@ -51,6 +54,7 @@ class CanBus:
     :param interface: the python-can interface. python-can's configuration files and environment variables are
         ignored
     :param messages: the names of the messages to read. None reads all of them
+    :param j1939: whether the extended frames are J1939. None follows the attributes of the DBC file
     :param bitrate: the bit rate in bit/s, for interfaces that set it themselves
     :param fd: whether to enable CAN FD
     :raises ConfigError: if the channel is invalid, or the DBC file cannot be read or lacks one of the
@@ -66,6 +70,7 @@ class CanBus:
         dbc: PathSetting,
         interface: str = "socketcan",
         messages: Sequence[str] | None = None,
+        j1939: bool | None = None,
         bitrate: int | None = None,
         fd: bool = False,
     ) -> None:
@@ -75,27 +80,16 @@ class CanBus:
         self._options: dict[str, Any] = {"channel": channel, "interface": interface, "fd": fd}
         if bitrate is not None:
             self._options["bitrate"] = bitrate
-        try:
-            text = io.TextIOWrapper(io.BytesIO(AllowedPath.of(dbc).read()), "cp1252", "replace").read()
-            database: Any = cantools.database.load_string(text, "dbc")
-        except (OSError, Error) as error:
-            reason = getattr(error, "strerror", None) or "it is not a valid DBC file"
-            raise ConfigError(f"cannot read {dbc}: {reason}", item="dbc") from None
-        known = {message.name: message for message in database.messages}
-        for name in messages or ():
-            if name not in known:
-                raise ConfigError(f"{dbc} has no message {name!r:.80}", item="messages")
-        chosen = [known[name] for name in messages or known]
-        self._messages = {(message.frame_id, message.is_extended_frame): message for message in chosen}
-        self.tag_keys = tuple(
-            f"{message.name}.{signal.name}" for message in chosen for signal in message.signals
-        )
+        self._database = SignalDatabase(dbc, messages, j1939=j1939)
+        self.tag_keys = self._database.keys
         self._bus: can.BusABC | None = None
         self._thread: threading.Thread | None = None
 
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
         self._buffer = ReadingBuffer()
+        self._unknown = SkippedInput(setup, "unknown_frames")
+        self._skipped = SkippedInput(setup, "skipped")
         self._is_over = threading.Event()
         await uninterrupted(asyncio.to_thread(self._start))
 
@@ -118,27 +112,23 @@ class CanBus:
             buffer.fail(error)
 
     def _readings(self, frame: can.Message) -> list[Reading]:
-        message = self._messages.get((frame.arbitration_id, frame.is_extended_id))
-        if message is None:
-            return []
-        data = bytes(frame.data)
-        try:
-            values = message.decode(data, decode_choices=False)
-        except (Error, ValueError) as error:
-            return [Reading(key=message.name, quality="refused", reason=str(error), raw=data)]
         time_ns = (
             int(frame.timestamp * 1e9)
             if abs(frame.timestamp - time.time()) < CLOCK_TOLERANCE_S
             else time.time_ns()
         )
-        readings: list[Reading] = []
-        for name, value in values.items():
-            reading = Reading(value, f"{message.name}.{name}", time_ns, raw=data)
-            if not _is_in_range(message.get_signal_by_name(name), value):
-                reading.quality = "bad"
-                reading.reason = f"{value} is outside its range"
-            readings.append(reading)
-        return readings
+        frame_id = frame.arbitration_id
+        readings = self._database.decode(
+            frame_id, bytes(frame.data), time_ns, is_extended=frame.is_extended_id
+        )
+        if readings is None:
+            self._unknown.record_skipped(f"the DBC file does not define the frame {frame_id:#x}")
+        elif not readings:
+            self._skipped.record_skipped(f"the frame {frame_id:#x} has no selected signal")
+        else:
+            self._unknown.record_reading()
+            self._skipped.record_reading()
+        return readings or []
 
     async def read(self) -> Readings:
         """See `Source.read`."""
@@ -155,10 +145,3 @@ class CanBus:
         if self._bus is not None:
             self._bus.shutdown()
         self._bus = self._thread = None
-
-
-def _is_in_range(signal: Any, value: float) -> bool:
-    """Check the signal's range, with a tolerance of half a step for rounding."""
-    margin = abs(signal.scale) / 2
-    is_low = signal.minimum is not None and value < signal.minimum - margin
-    return not is_low and (signal.maximum is None or value <= signal.maximum + margin)

@@ -153,10 +153,12 @@ class Influx:
         self._last_point = points[-1] if points else self._last_point
         if overwriting := list(filter(self._recent.add, points)):
             counters["overwritten"] += len(overwriting)
-            self._setup.warnings["overwritten"] = (
+            self._setup.problems.report(
+                "overwritten",
                 f"points that overwrote another with the same tags and time: {counters['overwritten']},"
-                f" the latest in {overwriting[-1].series:.100}; give each reading its own key or time,"
-                " or set tag_fields"
+                f" the latest in {overwriting[-1].series:.100}",
+                fix="give each reading its own key or time, or set tag_fields",
+                severity="warning",
             )
 
     def _widen(self, reason: str) -> bool:

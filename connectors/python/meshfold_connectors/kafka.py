@@ -15,8 +15,9 @@ from typing import Any, Final, Literal, TypeAlias, TypeVar
 import msgspec
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
+from meshfold_connectors.decoder import MessageDecoder, text_or_bytes
 from meshfold_connectors.endpoint import Endpoint
-from meshfold_connectors.messages import MessageDecoder, payload_of
+from meshfold_connectors.messages import payload_of
 from meshfold_connectors.reading_buffer import READ_MAX
 from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, Rejected
@@ -124,7 +125,8 @@ class KafkaSource:
     that Kafka deleted before they were read are reported as a gap.
 
     By default, an event has the key and the timestamp of its message. The client also connects to the brokers
-    that the bootstrap servers advertise.
+    that the bootstrap servers advertise. A key that is not text becomes hexadecimal. A tombstone becomes the
+    value None if the schema allows that, and is otherwise rejected.
 
     Requires the `kafka` extra.
 
@@ -134,8 +136,8 @@ class KafkaSource:
 
     :param url: one bootstrap server or a list of them, as `kafka://USER@HOST:PORT`, or `kafkas://` for TLS
     :param topics: the names of the topics
-    :param fields: for JSON messages, the fields that contain the `value`, `key`, `time` and `id`, and the
-        `time_unit` of a numeric time
+    :param fields: expressions that split, filter and convert messages into readings. See
+        `docs/guide/messages.md`. By default, the whole message is the value
     :param group: the consumer group, which no other consumer may use. None derives it from the names of the
         node and the source
     :param password: the SASL password of the user in the URL
@@ -151,7 +153,7 @@ class KafkaSource:
         url: str | Sequence[str],
         *,
         topics: Sequence[str],
-        fields: Mapping[str, str] | None = None,
+        fields: Mapping[str, Any] | None = None,
         group: str | None = None,
         password: Secret | None = None,
         mechanism: _Mechanism = "SCRAM-SHA-512",
@@ -162,13 +164,13 @@ class KafkaSource:
         if isinstance(topics, str) or not topics:
             raise ConfigError("topics must be a list of names", item="topics")
         self._topics = list(topics)
-        self._decoder = MessageDecoder(fields)
+        self._decoder = MessageDecoder(fields, ".")
         self._group = group
         self._consumer: Any = None
 
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
-        self._setup = setup
+        self._decoder.open(setup)
         #: the next offset, by topic and partition
         self._offsets = msgspec.json.decode(setup.offset or b"{}", type=dict[str, dict[int, int]])
         self._assigned: set[tuple[str, int]] = set()
@@ -215,30 +217,30 @@ class KafkaSource:
 
     async def read(self) -> Readings:
         """See `Source.read`."""
-        while not (items := await self._cluster.call(self._poll, self._consumer)) and not self._gap:
+        while (items := await self._cluster.call(self._poll, self._consumer)) is None and not self._gap:
             pass
-        readings = Readings(items, msgspec.json.encode(self._offsets), self._gap)
+        readings = Readings(items or [], msgspec.json.encode(self._offsets), self._gap)
         self._gap = ""
         return readings
 
-    def _poll(self, consumer: Any) -> list[Reading]:
+    def _poll(self, consumer: Any) -> list[Reading] | None:
+        """Return None if no message has arrived. Skipped messages advance the offset, too."""
         if time.monotonic() > self._refresh_s:
             self._assign_new(consumer)
         first = consumer.poll(POLL_S)
-        return (
-            [] if first is None else list(map(self._reading_of, [first, *consumer.consume(READ_MAX - 1, 0)]))
-        )
+        if first is None:
+            return None
+        messages = [first, *consumer.consume(READ_MAX - 1, 0)]
+        return [reading for message in messages for reading in self._readings_of(message)]
 
-    def _reading_of(self, message: Any) -> Reading:
+    def _readings_of(self, message: Any) -> list[Reading]:
         if message.error() is not None:
             raise ConnectionError(message.error().str())
         self._offsets[message.topic()][message.partition()] = message.offset() + 1
-        key = None if message.key() is None else message.key().decode(errors="backslashreplace")
-        if message.value() is None:
-            return Reading(key=key, quality="refused", reason="it has no value", raw=b"")
+        key = None if message.key() is None else text_or_bytes(message.key())
         has_time, time_ms = message.timestamp()
-        time_ns = time_ms * 1_000_000 if has_time else None
-        return self._decoder.decode(self._setup.route.schema, message.value(), key, time_ns)
+        time_ns = time_ms * 1_000_000 if has_time and time_ms > 0 else None
+        return self._decoder.decode(message.value(), message.topic(), key, time_ns, message.headers())
 
     async def ack(self) -> None:
         """See `Source.ack`."""
@@ -260,7 +262,8 @@ class KafkaSink:
 
     Delivery is at least once, and each write waits for all in-sync replicas. A message has the key and the
     time of its event, and carries the event id in the header `meshfold-id`. Keys are mapped to the same
-    partitions as in Kafka's Java client. An event whose message is too large becomes a dead letter.
+    partitions as in Kafka's Java client. An event whose message is too large becomes a dead letter. The
+    JSON value null becomes a tombstone.
 
     Requires the `kafka` extra.
 
@@ -329,7 +332,7 @@ class KafkaSink:
             for event, payload in zip(events, payloads, strict=True):
                 producer.produce(
                     self._topic,
-                    payload,
+                    None if payload == b"null" and event.route.schema.kind == "json" else payload,
                     event.key,
                     timestamp=event.time // 1_000_000,
                     headers={"meshfold-id": event.id},

@@ -6,12 +6,12 @@ The library's own retries and reconnects are disabled, because a retried request
 from __future__ import annotations
 
 import asyncio
-import math
 import socket
 import struct
 import sys
 import time
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, Literal
 
 from pymodbus import FramerType
@@ -22,10 +22,10 @@ from pymodbus.pdu import ModbusPDU
 
 from meshfold_connectors.allowed_path import PathSetting
 from meshfold_connectors.endpoint import Endpoint, Reach
-from meshfold_connectors.messages import tag_value
-from meshfold_connectors.modbus_tags import Block, blocks_of, read_tags
+from meshfold_connectors.modbus_blocks import REGISTERS_MAX, Block, blocks_of
+from meshfold_connectors.modbus_tags import Tag, exponent_of, read_tags
 from meshfold_connectors.tls import Tls
-from meshfold_core.durations import Duration, positive_ns
+from meshfold_core.durations import Duration, positive_ns, to_seconds
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.ports.connectors import Reading, Readings, Setup
 
@@ -36,7 +36,16 @@ __all__ = ("Modbus",)
 #: of another tag.
 SKIPPED_TIMEOUTS: Final = 10
 _PORTS: Final = {"tcp": 502, "tls": 802, "rtu+tcp": 502}
-_NO_SUCH_ADDRESS: Final = 2
+#: The pauses that are tried when a device reports that it is busy, in seconds.
+BUSY_PAUSES_S: Final = (0.05, 0.2, 0.5, 1.0)
+#: Seconds after which the limits that were learned from exceptions are tested again.
+RELEARN_S: Final = 3600.0
+_ILLEGAL_FUNCTION: Final = 1
+_BUSY: Final = 6
+#: Devices report a request that is too large as an illegal address or value.
+_TOO_LARGE: Final = (2, 3)
+#: The exceptions after which nothing was written.
+_NOT_WRITTEN: Final = (1, 2, 3, 6, 10)
 _EXCEPTIONS: Final = {
     1: "illegal function",
     2: "illegal data address",
@@ -55,15 +64,22 @@ class Modbus:
     missed poll is reported as bad quality, as is a non-finite float. A failing unit or address affects only
     its own tags.
 
+    The source adapts to the exception codes of a device. It splits a request that is too large, pauses for a
+    device that is busy, and writes with another function code if one is not supported.
+
     Each tag has these fields:
 
     - `key`: the key of its readings.
     - `holding`, `input`, `coil` or `discrete`: its zero-based address in that table. Give exactly one.
     - `unit`: the unit id, 1 by default.
-    - `type`: for a register, a type from `int16` to `float64`.
+    - `type`: for a register, a type from `int16` to `float64`, or `string` with its `length` in registers.
+    - `bit`: a single bit of a register, where 0 is the least significant.
     - `order`: the byte order of a type with several registers. `ABCD` has the most significant byte first,
       and `CDAB` the least significant word.
     - `scale` and `offset`: a register's value is `raw * scale + offset`.
+    - `exponent`: the address of a register with a power of ten by which `raw` is multiplied, such as a
+      SunSpec scale factor. Both are always read in the same request.
+    - `missing`: a raw value that means "no value", such as `0x8000`, or a list of them. It gives bad quality.
     - `writable`: whether it accepts setpoints.
 
     Requires the `modbus` extra.
@@ -78,6 +94,10 @@ class Modbus:
     :param tags: a list of tags, or the path of a CSV file that has their fields as columns
     :param every: the polling interval, in seconds or as a string such as `"500ms"`
     :param timeout: the timeout of each request, in the same form
+    :param pause: the minimum time from connecting, or from a response, to the next request, in the same form
+    :param registers_max: the maximum number of registers or coils in one read request, up to 125
+    :param write_functions: the function codes to use for writes. Without 22 (mask write), a `bit` is
+        written by reading and writing its register, which undoes any change to that register in between
     :param tls: the certificates for a `tls://` URL
     :raises ConfigError: if an argument or a tag is invalid, or the file cannot be read
     :raises WiringError: if a duration is invalid
@@ -92,6 +112,9 @@ class Modbus:
         tags: PathSetting | Sequence[Mapping[str, Any]],
         every: Duration = "1s",
         timeout: Duration = "1s",
+        pause: Duration = 0,
+        registers_max: int = REGISTERS_MAX,
+        write_functions: Sequence[Literal[5, 6, 15, 16, 22]] = (5, 6, 15, 16, 22),
         tls: Tls | None = None,
         baud: int = 19_200,
         parity: Literal["N", "E", "O"] = "E",
@@ -109,24 +132,44 @@ class Modbus:
         self.tag_keys = tuple(self._tags)
         self._every_s = positive_ns(every, "every") / 1e9
         self._timeout_s = positive_ns(timeout, "timeout") / 1e9
+        self._pause_min_s = to_seconds(pause, "pause")
+        if self._pause_min_s < 0 or not 1 <= registers_max <= REGISTERS_MAX:
+            raise ConfigError(
+                f"pause must not be negative, and registers_max must be 1 to {REGISTERS_MAX}", item="config"
+            )
+        self._planned_blocks = blocks_of(self._tags.values(), registers_max)
+        self._write_functions = write_functions
+        self._has_request_ids = self._endpoint is not None and self._endpoint.scheme != "rtu+tcp"
+        self._forget_limits()
         self._client: ModbusBaseClient | None = None
         #: until when each silent unit is left out
         self._silent: dict[int, float] = {}
 
+    def _forget_limits(self) -> None:
+        self._blocks = list(self._planned_blocks)
+        self._pause_s = self._pause_min_s
+        #: pairs of a unit and a function code
+        self._unsupported: set[tuple[int, int]] = set()
+        #: the units that were busy even after the longest pause
+        self._busy: set[int] = set()
+        self._relearn_s = time.monotonic() + RELEARN_S
+
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
-        self._schema = setup.route.schema
-        self._blocks = blocks_of(self._tags.values())
+        self._is_numeric = setup.route.schema.kind in ("float", "int")
         # On a serial line, a late response can still arrive after a reconnect.
-        if self._endpoint is not None and self._endpoint.scheme != "rtu+tcp":
+        if self._has_request_ids:
             self._silent.clear()
-        #: held for each read, so that one that has waited sees whether its unit has become silent
-        self._reading = asyncio.Lock()
+        #: held for each read and each setpoint, so that the next sees whether its unit has become silent
+        self._line_lock = asyncio.Lock()
+        #: the units that have responded to their last request of this poll
+        self._responsive: set[int] = set()
         self._due_s = time.monotonic()
         client = self._client = self._new_client()
         client.set_max_no_responses(sys.maxsize)
         if not await client.connect():
             raise ConnectionError(f"cannot connect to {self.reaches[0].target}")
+        self._idle_since_s = time.monotonic()
         connection = client.ctx.transport.get_extra_info("socket") if self._endpoint else None
         if connection is not None:
             # A close then discards what is unsent.
@@ -149,45 +192,59 @@ class Modbus:
         """See `Source.read`."""
         await asyncio.sleep(self._due_s - time.monotonic())
         self._due_s = max(self._due_s + self._every_s, time.monotonic())
+        if time.monotonic() > self._relearn_s:
+            self._forget_limits()
+        self._responsive.clear()
         items: list[Reading] = []
         for block in list(self._blocks):
             items += await self._poll(block)
-        if all(block.unit in self._silent for block in self._blocks):
+        if all(block.unit in self._silent for block in self._blocks) and all(
+            item.quality != "good" for item in items
+        ):
             raise ConnectionError(f"no unit at {self.reaches[0].target} responds")
         return Readings(items)
 
     async def _poll(self, block: Block) -> list[Reading]:
-        async with self._reading:
+        async with self._line_lock:
             if time.monotonic() < self._silent.get(block.unit, 0.0):
-                return _bad(block, f"unit {block.unit} does not respond")
-            answer = await self._read_block(block)
-            if answer is None:
-                self._silent[block.unit] = time.monotonic() + SKIPPED_TIMEOUTS * self._timeout_s
-                return _bad(block, f"unit {block.unit} does not respond")
+                return block.bad(f"unit {block.unit} does not respond")
+            response = await self._read_when_ready(block)
+            if response is None:
+                return block.bad(self._record_timeout(block))
         self._silent.pop(block.unit, None)
-        if answer.isError() and answer.exception_code == _NO_SUCH_ADDRESS and len(block.tags) > 1:
-            singles = [Block.of(tag) for tag in block.tags]
-            place = self._blocks.index(block)
-            self._blocks[place : place + 1] = singles
-            return [reading for single in singles for reading in await self._poll(single)]
-        return (
-            _bad(block, _refusal(block.unit, answer)) if answer.isError() else self._readings(block, answer)
-        )
+        self._responsive.add(block.unit)
+        if response.exception_code in _TOO_LARGE and len(block.tags) > 1:
+            index = self._blocks.index(block)
+            self._blocks[index : index + 1] = halves = block.halves()
+            return [reading for half in halves for reading in await self._poll(half)]
+        try:
+            return block.decode(_words(block, response), time.time_ns(), numeric=self._is_numeric)
+        except Rejected as error:
+            return block.bad(error.what)
 
-    def _readings(self, block: Block, answer: ModbusPDU) -> list[Reading]:
-        words: Sequence[int] = answer.bits if block.tags[0].is_bit else answer.registers
-        if len(words) < block.size or (len(words) > block.size and not block.tags[0].is_bit):
-            return _bad(block, f"unit {block.unit} responded with the wrong number of registers")
-        now_ns = time.time_ns()
-        readings: list[Reading] = []
-        for tag in block.tags:
-            first = tag.address - block.address
-            value = tag.decode(words[first : first + tag.count])
-            if math.isfinite(value):
-                readings.append(Reading(tag_value(self._schema, value), tag.key, now_ns))
-            else:
-                readings.append(Reading(key=tag.key, quality="bad", reason=f"its value is {value}"))
-        return readings
+    def _record_timeout(self, block: Block) -> str:
+        """Return the reason for the bad quality of a block without a response."""
+        # A request that the device ignores must not keep the later ones from being sent.
+        self._blocks.sort(key=lambda other: other is block)
+        was_responsive = block.unit in self._responsive
+        self._responsive.discard(block.unit)
+        if not (was_responsive and self._has_request_ids):
+            self._silent[block.unit] = time.monotonic() + SKIPPED_TIMEOUTS * self._timeout_s
+        if was_responsive:
+            return f"unit {block.unit} ignores this request; check the address, or set pause or registers_max"
+        return f"unit {block.unit} does not respond"
+
+    async def _read_when_ready(self, block: Block) -> ModbusPDU | None:
+        """Retry with longer pauses while the unit is busy, and keep the pause that helps."""
+        before_s = self._pause_s
+        longer = [pause_s for pause_s in BUSY_PAUSES_S if pause_s > before_s and block.unit not in self._busy]
+        while (response := await self._read_block(block)) is not None and response.exception_code == _BUSY:
+            if not longer:
+                self._pause_s = before_s
+                self._busy.add(block.unit)
+                break
+            self._pause_s = longer.pop(0)
+        return response
 
     async def _read_block(self, block: Block) -> ModbusPDU | None:
         client = self._connected()
@@ -197,23 +254,28 @@ class Modbus:
             "coil": client.read_coils,
             "discrete": client.read_discrete_inputs,
         }[block.table]
-        return await self._answer(read(block.address, count=block.size, device_id=block.unit))
+        return await self._request(partial(read, block.address, count=block.size, device_id=block.unit))
 
     def _connected(self) -> ModbusBaseClient:
         if self._client is None or not self._client.connected:
             raise ConnectionError(f"the connection to {self.reaches[0].target} has ended")
         return self._client
 
-    async def _answer(self, request: Awaitable[ModbusPDU]) -> ModbusPDU | None:
-        """Return None if the unit does not respond."""
+    async def _request(self, send: Callable[[], Awaitable[ModbusPDU]]) -> ModbusPDU | None:
+        """Send a request after the pause. Return None if the unit does not respond."""
+        if self._pause_s:
+            await asyncio.sleep(self._idle_since_s + self._pause_s - time.monotonic())
+            self._connected()
         try:
-            return await request
+            return await send()
         except ModbusIOException:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise asyncio.CancelledError from None
             self._connected()
             return None
+        finally:
+            self._idle_since_s = time.monotonic()
 
     async def write(self, key: str, value: Any) -> Any:
         """Write a value to a tag once, without retries, and return the value that is read back.
@@ -227,23 +289,83 @@ class Modbus:
         tag = self._tags.get(key)
         if tag is None or not tag.writable:
             raise Rejected(f"there is no writable tag {key!r:.80}")
-        words = tag.encode(value)
-        client = self._client
-        if client is None or not client.connected or tag.unit in self._silent:
-            raise Rejected(f"unit {tag.unit} does not respond")
-        if tag.is_bit:
-            request = client.write_coil(tag.address, bool(words[0]), device_id=tag.unit)
-        elif len(words) == 1:
-            request = client.write_register(tag.address, words[0], device_id=tag.unit)
+        block = Block(tag)
+        async with self._line_lock:
+            if self._client is None or not self._client.connected or tag.unit in self._silent:
+                raise Rejected(f"unit {tag.unit} does not respond")
+            words = await self._write_tag(tag, block, value)
+        (confirmed,) = block.decode(words, 0, numeric=self._is_numeric)
+        (reading,) = await self._poll(block)
+        return next((item.value for item in (reading, confirmed) if item.quality == "good"), value)
+
+    async def _write_tag(self, tag: Tag, block: Block, value: Any) -> list[int]:
+        """Write a value, and return registers of its block that represent it."""
+        registers, exponent = [0] * block.size, 0
+        if tag.exponent is not None:
+            registers = await self._read_for_write(block)
+            try:
+                exponent = exponent_of(registers[tag.exponent - block.address])
+            except ValueError as error:
+                raise Rejected(f"{tag.key} cannot be written: {error}") from None
+        words = tag.encode(value, exponent)
+        if tag.bit is None:
+            await self._write_words(tag, words)
         else:
-            request = client.write_registers(tag.address, words, device_id=tag.unit)
-        answer = await self._answer(request)
-        if answer is None or (answer.isError() and answer.exception_code not in (1, 2, 3, 6, 10)):
-            raise TimeoutError(f"unit {tag.unit} has not confirmed the setpoint {key}")
-        if answer.isError():
-            raise Rejected(_refusal(tag.unit, answer))
-        (reading,) = await self._poll(Block.of(tag))
-        return reading.value if reading.quality == "good" else tag_value(self._schema, tag.decode(words))
+            await self._write_bit(tag, block, words)
+        first = tag.address - block.address
+        registers[first : first + tag.count] = words
+        return registers
+
+    async def _write_bit(self, tag: Tag, block: Block, words: list[int]) -> None:
+        index, mask = next((index, mask) for index, mask in enumerate(tag.encode(1)) if mask)
+        send = partial(
+            self._connected().mask_write_register,
+            address=tag.address + index,
+            and_mask=mask ^ 0xFFFF,
+            or_mask=words[index],
+        )
+        if not await self._try_write(tag, 22, send):
+            registers = await self._read_for_write(block)
+            registers[index] = registers[index] & ~mask | words[index]
+            await self._write_words(tag, registers)
+
+    async def _read_for_write(self, block: Block) -> list[int]:
+        response = await self._read_block(block)
+        if response is None:
+            raise Rejected(self._record_timeout(block))
+        return list(_words(block, response))
+
+    async def _write_words(self, tag: Tag, words: list[int]) -> None:
+        client = self._connected()
+        functions: dict[int, tuple[Any, Any]] = {16: (client.write_registers, words)}
+        if tag.is_bit:
+            functions = {5: (client.write_coil, bool(words[0])), 15: (client.write_coils, [bool(words[0])])}
+        elif len(words) == 1:
+            functions = {6: (client.write_register, words[0]), **functions}
+        for code, (write, data) in functions.items():
+            if await self._try_write(tag, code, partial(write, tag.address, data)):
+                return
+        # A device that is temporarily locked also reports an illegal function.
+        self._unsupported -= {(tag.unit, code) for code in functions}
+        raise Rejected(
+            f"{tag.key} needs one of the function codes {[*functions]}, "
+            f"which unit {tag.unit} or write_functions excludes"
+        )
+
+    async def _try_write(self, tag: Tag, code: int, send: Callable[..., Awaitable[ModbusPDU]]) -> bool:
+        """Return False if nothing was written because the function code is not available."""
+        if code not in self._write_functions or (tag.unit, code) in self._unsupported:
+            return False
+        response = await self._request(partial(send, device_id=tag.unit))
+        if response is None or (response.isError() and response.exception_code not in _NOT_WRITTEN):
+            raise TimeoutError(
+                f"unit {tag.unit} has not confirmed the setpoint {tag.key} (function code {code})"
+            )
+        if response.exception_code == _ILLEGAL_FUNCTION:
+            self._unsupported.add((tag.unit, code))
+        elif response.isError():
+            raise Rejected(_refusal(tag.unit, response))
+        return not response.isError()
 
     async def ack(self) -> None:
         """Do nothing: a device keeps no readings."""
@@ -255,8 +377,14 @@ class Modbus:
         self._client = None
 
 
-def _bad(block: Block, reason: str) -> list[Reading]:
-    return [Reading(key=tag.key, quality="bad", reason=reason) for tag in block.tags]
+def _words(block: Block, response: ModbusPDU) -> Sequence[int]:
+    """Return the registers or bits of a response. Raises `Rejected` if it lacks those of the block."""
+    if response.isError():
+        raise Rejected(_refusal(block.unit, response))
+    words: Sequence[int] = response.bits[: block.size] if block.is_bit else response.registers
+    if len(words) != block.size:
+        raise Rejected(f"unit {block.unit} responded with the wrong number of registers")
+    return words
 
 
 def _refusal(unit: int, answer: ModbusPDU) -> str:

@@ -15,8 +15,9 @@ import msgspec
 from paho.mqtt import client as paho
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
+from meshfold_connectors.decoder import MessageDecoder
 from meshfold_connectors.endpoint import Endpoint
-from meshfold_connectors.messages import MessageDecoder, name_for, payload_of
+from meshfold_connectors.messages import name_for, payload_of
 from meshfold_connectors.mqtt_connection import PORTS, Broker, MqttConnection
 from meshfold_connectors.tls import Tls
 from meshfold_core.concurrency.scope import Scope
@@ -64,8 +65,8 @@ class MqttSource:
 
     :param url: `mqtt://USER@HOST:PORT`, or `mqtts://` for TLS
     :param topics: the topic filters, which must not overlap
-    :param fields: for JSON messages, the fields that contain the `value`, `key`, `time` and `id`, and the
-        `time_unit` of a numeric time
+    :param fields: expressions that split, filter and convert messages into readings. See
+        `docs/guide/messages.md`. By default, the whole message is the value
     :param retained: whether to ingest retained messages, once, when a filter is first subscribed. Their age
         is unknown unless they have a `time` field
     :param dropped_topic: the topic on which the broker counts the messages that it has dropped for any
@@ -84,7 +85,7 @@ class MqttSource:
         url: str,
         *,
         topics: Sequence[str],
-        fields: Mapping[str, str] | None = None,
+        fields: Mapping[str, Any] | None = None,
         retained: bool = False,
         dropped_topic: str | None = None,
         password: Secret | None = None,
@@ -106,7 +107,7 @@ class MqttSource:
 
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
-        self._schema = setup.route.schema
+        self._decoder.open(setup)
         self._takes_retained = self._retained or setup.is_probe
         client_id = setup.client if setup.is_probe else self._broker.client_id or setup.client
         connection = self._connection = MqttConnection(
@@ -163,7 +164,7 @@ class MqttSource:
         )
         self._unacknowledged = connection.messages
         connection.messages = []
-        items = [reading for message in self._unacknowledged if (reading := self._reading_of(message))]
+        items = [reading for message in self._unacknowledged for reading in self._readings_of(message)]
         offset = None
         if not self._requests:
             offset = msgspec.json.encode(self._session)
@@ -173,14 +174,14 @@ class MqttSource:
         self._gap = ""
         return readings
 
-    def _reading_of(self, message: paho.MQTTMessage) -> Reading | None:
+    def _readings_of(self, message: paho.MQTTMessage) -> list[Reading]:
         topic = message.topic
         payload = bytes(message.payload)
         if topic == self._dropped_topic:
             self._record_dropped(payload)
-            return None
+            return []
         if message.retain and not self._takes_retained:
-            return None
+            return []
         if self._was_offline and message.qos == 0:
             self._was_offline = False
             self._gap = (
@@ -189,8 +190,9 @@ class MqttSource:
             )
         if not self._is_wanted(topic):
             reason = "its topic matches no filter: the session has an earlier subscription"
-            return Reading(key=topic, quality="refused", reason=reason, raw=payload)
-        return self._decoder.decode(self._schema, payload, topic)
+            return [Reading(key=topic, quality="refused", reason=reason, raw=payload)]
+        headers = getattr(message.properties, "UserProperty", None) if self._decoder.reads_headers else None
+        return self._decoder.decode(payload, topic, topic, None, headers)
 
     def _matches(self, topic: str) -> bool:
         return any(paho.topic_matches_sub("/".join(_levels(own)), topic) for own in self._topics)

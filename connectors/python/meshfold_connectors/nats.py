@@ -19,11 +19,13 @@ from nats.errors import SlowConsumerError
 from nats.js import api
 from nats.js.errors import APIError, NoStreamResponseError
 
+from meshfold_connectors.decoder import MessageDecoder
 from meshfold_connectors.endpoint import Endpoint
-from meshfold_connectors.messages import MessageDecoder, name_for, payload_of
+from meshfold_connectors.messages import name_for, payload_of
 from meshfold_connectors.reading_buffer import ReadingBuffer
 from meshfold_connectors.tls import Tls
 from meshfold_core.concurrency.tasks import all_of
+from meshfold_core.durations import instant_ns
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.model.event import Event
 from meshfold_core.ports.connectors import Reading, Readings, Secret, Setup
@@ -125,8 +127,8 @@ class NatsSource:
     :param url: `nats://USER@HOST:PORT`, or `tls://` for TLS
     :param subject: the subject to read, which may contain wildcards
     :param stream: the JetStream stream that stores the subject
-    :param fields: for JSON messages, the fields that contain the `value`, `key`, `time` and `id`, and the
-        `time_unit` of a numeric time
+    :param fields: expressions that split, filter and convert messages into readings. See
+        `docs/guide/messages.md`. By default, the whole message is the value
     :param password: the password of the user in the URL
     :param token: an authentication token, as an alternative to a user and a password
     :param tls: the certificates for a `tls://` URL
@@ -139,7 +141,7 @@ class NatsSource:
         *,
         subject: str,
         stream: str | None = None,
-        fields: Mapping[str, str] | None = None,
+        fields: Mapping[str, Any] | None = None,
         password: Secret | None = None,
         token: Secret | None = None,
         tls: Tls | None = None,
@@ -149,13 +151,13 @@ class NatsSource:
         self.replays = stream is not None
         self._subject = _checked(subject)
         self._stream = stream
-        self._decoder = MessageDecoder(fields)
+        self._decoder = MessageDecoder(fields, ".")
         self._consumer: Any = None
         self._unacknowledged: list[Msg] = []
 
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
-        self._schema = setup.route.schema
+        self._decoder.open(setup)
         self._buffer = ReadingBuffer()
         self._consumer = None
         await self._server.connect(setup, self._on_error)
@@ -190,7 +192,12 @@ class NatsSource:
             self._buffer.fail(error)
 
     async def _on_message(self, message: Msg) -> None:
-        self._buffer.put(self._decoder.decode(self._schema, message.data, message.subject))
+        for reading in self._decode(message, None):
+            self._buffer.put(reading)
+
+    def _decode(self, message: Msg, time_ns: int | None) -> list[Reading]:
+        headers = message.headers.items() if message.headers else None
+        return self._decoder.decode(message.data, message.subject, message.subject, time_ns, headers)
 
     async def read(self) -> Readings:
         """See `Source.read`."""
@@ -204,7 +211,8 @@ class NatsSource:
         if self._seen < max(numbers):
             self._record_removed(await self._stream_info())
             self._seen = max(numbers)
-        readings = Readings(list(map(self._stored_reading, messages)), b"%d" % numbers[-1], self._gap)
+        items = [reading for message in messages for reading in self._stored_readings(message)]
+        readings = Readings(items, b"%d" % numbers[-1], self._gap)
         self._gap = ""
         return readings
 
@@ -225,14 +233,14 @@ class NatsSource:
                 self._record_removed(stream)
                 self._seen = stream.state.last_seq
 
-    def _stored_reading(self, message: Msg) -> Reading:
+    def _stored_readings(self, message: Msg) -> list[Reading]:
         stored = message.metadata
-        reading = self._decoder.decode(self._schema, message.data, message.subject)
-        reading.time = stored.timestamp if reading.time is None else reading.time
-        if reading.id is None:
-            # A recreated stream reuses sequence numbers, so the id includes the timestamp.
-            reading.id = f"{stored.sequence.stream} {stored.timestamp}"
-        return reading
+        readings = self._decode(message, instant_ns(stored.timestamp, "time"))
+        for index, reading in enumerate(readings):
+            if reading.id is None:
+                # A recreated stream reuses sequence numbers, so the id includes the timestamp.
+                reading.id = f"{stored.sequence.stream} {stored.timestamp} {index}"
+        return readings
 
     async def ack(self) -> None:
         """See `Source.ack`."""

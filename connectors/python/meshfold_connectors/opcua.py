@@ -7,13 +7,14 @@ subscription.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import math
 import time
-from collections import deque
 from collections.abc import Iterable, Mapping
 from datetime import UTC
 from typing import Any, Final, cast
 
+import msgspec
 from asyncua import ua
 from asyncua.client.client import Client
 from asyncua.crypto.security_policies import SecurityPolicyBasic256Sha256
@@ -23,14 +24,17 @@ from asyncua.ua.object_ids import ObjectIds
 from cryptography import x509
 
 from meshfold_connectors.allowed_path import AllowedPath
+from meshfold_connectors.decoder import MessageDecoder
 from meshfold_connectors.endpoint import Endpoint
-from meshfold_connectors.messages import tag_value
+from meshfold_connectors.opcua_browse import browse_variables
 from meshfold_connectors.opcua_ids import NodeName
+from meshfold_connectors.opcua_values import ServerTypes
 from meshfold_connectors.reading_buffer import ReadingBuffer
 from meshfold_connectors.tls import Tls
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.durations import Duration, positive_ns
 from meshfold_core.errors import ConfigError, Rejected
+from meshfold_core.operators.message_fields import conversion_shape
 from meshfold_core.ports.connectors import Reading, Readings, Secret, Setup
 
 __all__ = ("OpcUa",)
@@ -40,8 +44,7 @@ __all__ = ("OpcUa",)
 TIMEOUT_S: Final = 10.0
 #: Seconds between two attempts to subscribe to nodes that the server has rejected.
 RESUBSCRIBE_S: Final = 5.0
-#: Nodes that browsing visits, and nodes of one request.
-BROWSED_MAX: Final = 20_000
+#: Nodes of one request.
 REQUEST_MAX: Final = 500
 #: Changes of one node that the server holds between two messages.
 QUEUE_SIZE: Final = 100
@@ -57,6 +60,11 @@ class OpcUa:
     have is reported as bad and retried. The subscription also monitors the server's clock and is recreated if
     that stops arriving. Any time without a subscription is reported as bad quality.
 
+    A structure becomes a record and an array a list, according to the server's `DataTypeDefinition` (OPC UA
+    1.04). An enumeration becomes its number where the schema has a number, and otherwise its name. Times,
+    GUIDs, localized texts and node ids become strings. Any other value, and one that does not fit the route,
+    has bad quality.
+
     Requires the `opcua` extra. Its dependency asyncua is licensed under the LGPL.
 
     >>> from meshfold.connectors import OpcUa
@@ -68,7 +76,8 @@ class OpcUa:
         because a namespace index can change when the server restarts, whereas a URI is resolved on every
         connection. While the server lacks the URI, the key has bad quality and its setpoints are rejected
     :param browse: the node id of a folder, which is browsed on every connection. All variables below it are
-        also read, with their path as the key
+        also read, with their path as the key. That includes the children of variables, but not standard
+        properties such as units
     :param writable: like `nodes`, for variables that also accept setpoints
     :param every: the sampling and publishing interval, in seconds or as a string such as `"500ms"`
     :param password: the password of the user in the URL. It requires `tls`
@@ -113,10 +122,13 @@ class OpcUa:
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
         endpoint = self._endpoint
-        self._schema = setup.route.schema
+        self._shape = conversion_shape(setup.route.schema)
+        self._decoder = MessageDecoder(None)
+        self._decoder.open(dataclasses.replace(setup, on_message=None))
         self._buffer = ReadingBuffer()
         self._client = cast("Any", Client)(f"opc.tcp://{endpoint.address}{endpoint.path}", timeout=TIMEOUT_S)
         client = self._client
+        self._types = ServerTypes(client)
         client.name = setup.client
         client.session_timeout = 60_000
         if endpoint.tls is not None:
@@ -156,35 +168,7 @@ class OpcUa:
         root = self._folder.resolve(namespaces)
         if root is None:
             raise ConfigError(_lacks(self._folder), fix="correct the id of the folder", item="browse")
-        variables: dict[str, NodeName] = {}
-        waiting = deque([("", root)])
-        visited = {root}
-        while waiting:
-            prefix, folder = waiting.popleft()
-            for child in await self._client.get_node(folder).get_children_descriptions():
-                name = NodeName.of_reference(child.NodeId)
-                node = None if name is None else name.resolve(namespaces)
-                # Namespace 0 has the server's own nodes, and properties such as units.
-                if (
-                    name is None
-                    or node is None
-                    or node in visited
-                    or not node.NamespaceIndex
-                    or child.ReferenceTypeId == ua.NodeId(ObjectIds.HasProperty)
-                ):
-                    continue
-                visited.add(node)
-                if child.NodeClass == ua.NodeClass.Variable:
-                    variables[prefix + child.BrowseName.Name] = name
-                elif child.NodeClass == ua.NodeClass.Object:
-                    waiting.append((f"{prefix}{child.BrowseName.Name}/", node))
-            if len(visited) > BROWSED_MAX:
-                raise ConfigError(
-                    f"the folder has more than {BROWSED_MAX} nodes", fix="name a smaller one", item="browse"
-                )
-        if not variables:
-            raise ConfigError(f"the server has no variable below {root.to_string()}", item="browse")
-        return variables
+        return await browse_variables(self._client, root, namespaces)
 
     async def _subscribe(self) -> None:
         """Subscribe to the nodes of the missing keys.
@@ -223,18 +207,32 @@ class OpcUa:
         status = sample.StatusCode or ua.StatusCode()
         if status.value & _OVERFLOW == _OVERFLOW and node.nodeid in self._keys:
             self._buffer.record_gap("the server's queue has overflowed")
-        at = sample.SourceTimestamp or sample.ServerTimestamp
-        at = at and at.replace(tzinfo=UTC)
+        # The start of 1601 is the protocol's null.
+        times = [at for at in (sample.SourceTimestamp, sample.ServerTimestamp) if at and at.year > 1601]
+        at = times[0].replace(tzinfo=UTC) if times else None
         severity = status.value >> 30
         for key in self._keys.get(node.nodeid, ()):
             if severity:
                 quality = "uncertain" if severity == 1 else "bad"
                 reason = ua.StatusCode(status.value & 0xFFFF_0000).name
                 self._buffer.put(Reading(key=key, quality=quality, reason=reason))  # type: ignore[arg-type] # one of the two
-            elif value is None or (isinstance(value, float) and not math.isfinite(value)):
-                self._buffer.put(Reading(key=key, quality="bad", reason=f"its value is {value}"))
             else:
-                self._buffer.put(Reading(tag_value(self._schema, value), key, at))
+                # `read` converts the value, because that may require requests for its type.
+                self._buffer.put(Reading((node.nodeid, value), key, at))
+
+    async def _convert(self, node: Any, value: Any) -> Any:
+        """Return a value in the type of the route. Raises `ValueError` if it has none."""
+        plain = await self._types.convert(node, value, self._shape)
+        if plain is None:
+            raise ValueError("its value is None")
+        if (type(plain), self._shape) in ((float, "number"), (str, "string"), (bytes, "bytes")):
+            return plain
+        if self._shape == "bytes" or (self._shape == "string" and not isinstance(plain, int | float)):
+            raise ValueError(f"its value is a {type(plain).__name__}, which does not fit the route")
+        readings = self._decoder.decode(msgspec.json.encode(plain), "", None)
+        if not readings or readings[0].quality != "good":
+            raise ValueError(readings[0].reason if readings else "it has none of the fields of the schema")
+        return readings[0].value
 
     def status_change_notification(self, change: Any) -> None:
         """Called by the library when the subscription has ended."""
@@ -244,7 +242,15 @@ class OpcUa:
         """See `Source.read`."""
         if self._missing and time.monotonic() > self._resubscribe_s:
             await self._subscribe()
-        return await first_of(self._buffer.take(), self._watch())
+        readings = await first_of(self._buffer.take(), self._watch())
+        for reading in readings.items:
+            try:
+                if reading.quality == "good":
+                    reading.value = await self._convert(*reading.value)
+            except ValueError as error:
+                reading.value = reading.time = None
+                reading.quality, reading.reason = "bad", str(error)
+        return readings
 
     async def _watch(self) -> Readings:
         """Raise when the server is gone. Return nothing when missing nodes should be tried again."""
@@ -280,7 +286,7 @@ class OpcUa:
             raise TimeoutError(f"the server has not confirmed the setpoint {key}: {status.name}")
         if status.value >> 31:
             raise Rejected(f"the server rejected the write to {key}: {status.name}")
-        return tag_value(self._schema, await node.read_value())
+        return await self._convert(node_id, await node.read_value())
 
     async def ack(self) -> None:
         """Do nothing: the server keeps no readings."""

@@ -11,12 +11,12 @@ import termios
 import time
 import tty
 from collections.abc import Mapping
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 import serial
 
+from meshfold_connectors.decoder import MessageDecoder
 from meshfold_connectors.endpoint import Reach
-from meshfold_connectors.messages import MessageDecoder
 from meshfold_connectors.reading_buffer import ReadingBuffer
 from meshfold_core.errors import ConfigError
 from meshfold_core.ports.connectors import Reading, Readings, Setup
@@ -29,7 +29,7 @@ QUIET_S: Final = 0.1
 
 
 class SerialLines:
-    """A source that produces one reading for each line that a serial device sends.
+    """A source that decodes each line that a serial device sends.
 
     A serial port cannot replay data, so any time without the port is reported as bad quality. A line that was
     already being transmitted when the port was opened gets the quality `refused`, because `21.5` may have
@@ -46,8 +46,8 @@ class SerialLines:
     :param baud: the baud rate
     :param end: the line terminator. With the default, a carriage return before it is also removed
     :param key: the key of every reading
-    :param fields: for JSON lines, the fields that contain the `value`, `key`, `time` and `id`, and the
-        `time_unit` of a numeric time
+    :param fields: expressions that split, filter and convert messages into readings. See
+        `docs/guide/messages.md`. By default, the whole message is the value
     :param parity: `N`, `E` or `O`. With parity, a line that contains a corrupted byte or a zero byte gets the
         quality `refused`
     :raises ConfigError: if an argument is invalid
@@ -62,7 +62,7 @@ class SerialLines:
         baud: int,
         end: str = "\n",
         key: str | None = None,
-        fields: Mapping[str, str] | None = None,
+        fields: Mapping[str, Any] | None = None,
         data_bits: Literal[7, 8] = 8,
         parity: Literal["N", "E", "O"] = "N",
         stop_bits: Literal[1, 2] = 1,
@@ -82,7 +82,7 @@ class SerialLines:
 
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
-        self._schema = setup.route.schema
+        self._decoder.open(setup)
         self._buffer = ReadingBuffer()
         self._unfinished = b""
         self._port.open()
@@ -129,7 +129,8 @@ class SerialLines:
         if line and self._damage:
             self._buffer.put(Reading(key=self._key, quality="refused", reason=self._damage, raw=line))
         elif line:
-            self._buffer.put(self._decoder.decode(self._schema, line, self._key, time.time_ns()))
+            for reading in self._decoder.decode(line, self.reaches[0].target, self._key, time.time_ns()):
+                self._buffer.put(reading)
 
     async def read(self) -> Readings:
         """See `Source.read`."""

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Iterable
 from typing import Any
 
 from meshfold.connectors import Reading, Setup, Sink, Source
 from meshfold.core import Event, Graph, Route
 from meshfold_connectors.conformance.harness import NUMBERS, WAIT_S
+from meshfold_connectors.gateway.document import RouteEntry
 
 
 @contextlib.asynccontextmanager
@@ -39,3 +40,16 @@ async def read_until(source: Source, is_enough: Callable[[list[Reading]], object
 def events_of(route: Route[Any], *values: Any, key: str | None = "a") -> list[Event[Any]]:
     graph = Graph()
     return [graph.publish(route, value, key=key) for value in values]
+
+
+def outcomes(readings: Iterable[Reading]) -> dict[str | None, Any]:
+    """Return the value of each key, or its quality and the reason."""
+    return {
+        item.key: item.value if item.quality == "good" else f"{item.quality}: {item.reason}"
+        for item in readings
+    }
+
+
+def declared(schema: Any, **options: Any) -> Route[Any]:
+    """Return a route with a schema in the notation of gateway files."""
+    return RouteEntry(address="gateway/line/values", schema=schema, **options).route()

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use super::document::{self, fields, items, type_of};
 use super::ops::equal;
 use super::rounding::{self, Mode};
-use super::{Fault, MISSING, Op, aggregates, plain};
+use super::{Fault, MISSING, Op, aggregates, plain, strings};
 use crate::number::Number;
 use crate::payload::Payload;
 use crate::value::Value;
@@ -37,7 +37,16 @@ pub(super) fn named(name: &str) -> Option<(RangeInclusive<usize>, Function)> {
         "one_of" => (2..=MANY, |a| {
             Ok(Value::Bool(a[1..].iter().any(|one| equal(one, &a[0]))))
         }),
-        "to_int" => (1..=1, to_int),
+        "split" => (1..=2, strings::split),
+        "strip" => (1..=1, |a| Ok(Value::text(text(&a[0])?.trim()))),
+        "replace" => (3..=3, strings::replace),
+        "slice" => (3..=3, strings::slice),
+        "from_base64" => (1..=1, strings::from_base64),
+        "from_hex" => (1..=1, strings::from_hex),
+        "to_hex" => (1..=1, strings::to_hex),
+        "unpack" => (2..=3, strings::unpack),
+        "bit" => (2..=2, strings::bit),
+        "to_int" => (1..=2, to_int),
         "to_float" => (1..=1, to_float),
         "to_ns" => (1..=1, to_ns),
         "to_bool" => (1..=1, to_bool),
@@ -127,6 +136,9 @@ fn contains(args: &[Value]) -> Result<Value, Fault> {
 }
 
 fn to_int(args: &[Value]) -> Result<Value, Fault> {
+    if let [digits, base] = args {
+        return strings::int_in_base(digits, base);
+    }
     match &args[0] {
         Value::Str(text) => text
             .trim()
@@ -195,7 +207,7 @@ fn from_json(args: &[Value]) -> Result<Value, Fault> {
 }
 
 /// Make an object from names and values in turn.
-fn object(args: &[Value]) -> Result<Value, Fault> {
+pub(super) fn object(args: &[Value]) -> Result<Value, Fault> {
     let field = |pair: &[Value]| match pair {
         [Value::Str(name), value] => Ok((name.clone(), value.clone())),
         _ => Err("the name of a field is not a text"),

@@ -10,7 +10,9 @@ pub(crate) mod document;
 mod functions;
 mod json;
 mod ops;
+mod parsers;
 mod rounding;
+mod strings;
 
 use std::sync::Arc;
 
@@ -22,6 +24,7 @@ pub use functions::Function;
 pub(crate) use functions::{bytes, text};
 pub(crate) use ops::OVERFLOW;
 pub use ops::Op;
+pub use parsers::Parser;
 
 /// Maximum depth of nested expressions.
 const DEPTH_MAX: usize = 64;
@@ -33,6 +36,11 @@ pub type Fault = &'static str;
 pub(crate) const MISSING: Fault = "the field or item is missing";
 
 const NO_FIELDS: Fault = "the value has no fields";
+
+/// Whether a fault means that a field is not there.
+pub(crate) fn is_absent(fault: Fault) -> bool {
+    matches!(fault, MISSING | NO_FIELDS)
+}
 
 /// A compiled expression.
 #[derive(Clone, Debug)]
@@ -55,6 +63,12 @@ pub enum Expr {
     IfElse(Box<[Expr; 3]>),
     /// Whether all fields that an expression reads are there.
     Exists(Box<Expr>),
+    /// The first alternative that is neither missing nor None, or else the last.
+    Coalesce(Vec<Expr>),
+    /// An object, from names and values in turn, without the values that are missing. It is missing if all are.
+    PartialObject(Vec<Expr>),
+    /// A function with compiled constants.
+    Parse(Box<Expr>, Arc<Parser>),
 }
 
 impl<'de> serde::Deserialize<'de> for Expr {
@@ -134,7 +148,12 @@ impl Expr {
             .iter()
             .map(|arg| Self::nested(arg, depth + 1))
             .collect();
-        Self::operation(name, args?).ok_or_else(|| {
+        let mut args = args?;
+        if matches!(name, "to_ns" | "extract") && args.len() > 1 {
+            let parser = Parser::new(name, &args[1..]).map_err(BuildError)?;
+            return Ok(Self::Parse(args.swap_remove(0).into(), parser.into()));
+        }
+        Self::operation(name, args).ok_or_else(|| {
             BuildError(format!(
                 "not an expression: operation {name} with these operands"
             ))
@@ -145,6 +164,10 @@ impl Expr {
         match (name, Op::named(name)) {
             (_, Some(op)) if op.takes(args.len()) => Some(Self::Apply(op, args)),
             ("if_else", _) => args.try_into().ok().map(Self::IfElse),
+            ("coalesce", _) if args.len() > 1 => Some(Self::Coalesce(args)),
+            ("partial_object", _) if args.len().is_multiple_of(2) => {
+                Some(Self::PartialObject(args))
+            }
             ("exists", _) if args.len() == 1 => args.pop().map(Box::new).map(Self::Exists),
             _ => {
                 let (takes, function) = functions::named(name)?;
@@ -185,6 +208,9 @@ impl Expr {
                 Err(MISSING | NO_FIELDS) => Ok(Value::Bool(false)),
                 found => found.map(|_| Value::Bool(true)),
             },
+            Self::Coalesce(args) => coalesce(args, item),
+            Self::PartialObject(args) => partial_object(args, item),
+            Self::Parse(text, parser) => parser.parse(&text.eval(item)?, item.time),
             Self::Apply(Op::And, args) => short(args, item, false),
             Self::Apply(Op::Or, args) => short(args, item, true),
             Self::Apply(op, args) => match args.as_slice() {
@@ -298,6 +324,31 @@ pub(crate) fn truth(value: &Value) -> Result<bool, Fault> {
         Value::Bool(truth) => Ok(*truth),
         _ => Err("the condition is not a bool"),
     }
+}
+
+fn coalesce(args: &[Expr], item: &Item) -> Result<Value, Fault> {
+    let mut result = Err(MISSING);
+    for arg in args {
+        result = arg.eval(item);
+        if !matches!(result, Ok(Value::None) | Err(MISSING | NO_FIELDS)) {
+            break;
+        }
+    }
+    result
+}
+
+fn partial_object(args: &[Expr], item: &Item) -> Result<Value, Fault> {
+    let mut present = Vec::new();
+    for [name, value] in args.as_chunks().0 {
+        match value.eval(item) {
+            Err(MISSING | NO_FIELDS) => {}
+            value => present.extend([name.eval(item)?, value?]),
+        }
+    }
+    if present.is_empty() && !args.is_empty() {
+        return Err(MISSING);
+    }
+    functions::object(&present)
 }
 
 fn short(args: &[Expr], item: &Item, ends: bool) -> Result<Value, Fault> {

@@ -3,7 +3,8 @@
 use serde::Deserialize;
 
 use super::{Behavior, Outcome, Tick, keeps};
-use crate::expr::Expr;
+use crate::expr::{Expr, Fault};
+use crate::operator::Item;
 use crate::value::Value;
 
 #[derive(Deserialize)]
@@ -22,6 +23,9 @@ struct Formula {
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Formulas {
     all: Vec<Formula>,
+    /// The key and the time in ns of the results, if they are not those of the input.
+    key: Option<Expr>,
+    time: Option<Expr>,
     /// The output for the reason why a formula has no value. Without it, the tick fails.
     errors: Option<usize>,
     /// Whether only the first tick emits.
@@ -36,6 +40,22 @@ pub(super) struct Formulas {
 }
 
 impl Formulas {
+    fn origin(&self, tick: &Tick) -> Result<Item, Fault> {
+        let item = &tick.item;
+        let key = match &self.key {
+            Some(key) => Some(
+                key.eval(item)?
+                    .key()
+                    .ok_or("the key is not a string, a number or a bool")?,
+            ),
+            None => item.key.clone(),
+        };
+        match self.time.as_ref().unwrap_or(&Expr::Time).eval(item)? {
+            Value::Int(time) => tick.origin_at(key, time),
+            _ => Err("the time is null"),
+        }
+    }
+
     fn apply(&self, tick: &mut Tick) -> Outcome {
         for formula in &self.all {
             if formula.input.is_some_and(|input| input != tick.port)
@@ -43,7 +63,12 @@ impl Formulas {
             {
                 continue;
             }
-            tick.emit(formula.output, &formula.value.value(&tick.item)?)?;
+            let value = formula.value.value(&tick.item)?;
+            if self.key.is_none() && self.time.is_none() {
+                tick.emit(formula.output, &value)?;
+            } else {
+                tick.emit_from(&self.origin(tick)?, formula.output, &value)?;
+            }
             if formula.last {
                 break;
             }

@@ -6,6 +6,7 @@
 //! is in Python: `meshfold_core.actors.catalog`.
 
 mod collect;
+mod decode;
 mod failed;
 mod formulas;
 mod frames;
@@ -115,6 +116,7 @@ fn behavior(name: &str, with: &Config) -> Result<Box<dyn Behavior>, BuildError> 
     match name {
         "collect" => of::<collect::Collect>(with),
         "cron" => of::<timers::Cron>(with),
+        "decode" => of::<decode::Decode>(with),
         "delay" => of::<timers::Delay>(with),
         "each" => of::<lists::Each>(with),
         "filter_items" => of::<lists::Filter>(with),

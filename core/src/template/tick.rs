@@ -1,6 +1,7 @@
 //! One tick of a template: its input, the time, and the results so far.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -116,6 +117,16 @@ impl Tick<'_> {
     /// Return the causes of this tick without the value, to keep them for a later result.
     pub(super) fn causes(&self) -> Item {
         self.item.clone().made().with(Value::None)
+    }
+
+    /// Return the origin of a result that has its own key and time.
+    pub(super) fn origin_at(&self, key: Option<Arc<str>>, time: i64) -> Result<Item, Fault> {
+        if key != self.item.key && key.as_ref().is_some_and(|key| key.len() > 255) {
+            return Err("the key is longer than 255 bytes");
+        }
+        let mut origin = self.causes();
+        (origin.key, origin.time) = (key, time);
+        Ok(origin)
     }
 
     /// Make earlier events parents of the results.

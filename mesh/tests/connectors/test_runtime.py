@@ -546,7 +546,7 @@ async def test_an_error_for_every_event_uses_up_no_retries(simulated_mesh: Simul
         is_migrated = False
 
         async def open(self, setup: Setup) -> bytes:
-            setup.warnings["slow"] = "sesame is slow"
+            setup.problems.report("slow", f"{setup.reveal('sesame')} is slow", severity="warning")
             return await super().open(setup)
 
         async def write(self, events: Sequence[Event[float]], offset: bytes) -> None:

@@ -7,6 +7,7 @@ parses those tables and builds the routes that they declare.
 from __future__ import annotations
 
 from pathlib import Path
+from types import GenericAlias
 from typing import Any, Final, NotRequired, TypedDict, TypeVar, cast
 
 import msgspec
@@ -50,12 +51,14 @@ class RouteEntry(_Entry, frozen=True, kw_only=True):
 
     Without `latest`, `retention` is seven days by default.
 
-    :param schema: the name of a type, or the type of each field of a record.
-        With `?` a field may be null or missing
+    :param schema: the name of a type, a table with the type of each field, or a list with the type of its
+        items. With `?` after its type or its name, a field may be null or missing
+    :param nullable: whether the whole value may be null, as for a Kafka tombstone
     """
 
     address: str
-    schema: str | dict[str, str]
+    schema: str | dict[str, Any] | list[Any]
+    nullable: bool = False
     unit: str | None = None
     version: int = 1
     retention: str | None = None
@@ -80,20 +83,36 @@ class RouteEntry(_Entry, frozen=True, kw_only=True):
 
     def _schema(self) -> Schema[Any]:
         if self.unit is not None:
-            if self.schema != "float":
-                raise WiringError("only a float has a unit", item="unit")
+            if self.schema != "float" or self.nullable:
+                raise WiringError("only a float that is not nullable has a unit", item="unit")
             return Schema.float(self.unit, version=self.version)
-        if isinstance(self.schema, str):
+        if isinstance(self.schema, str) and not self.nullable:
             kind = _type(self.schema, _VALUE_TYPES)
             return schema_of(kind) if self.version == 1 else Schema.of(kind, version=self.version)
-        make = cast("Any", TypedDict)
-        required = {name: _type(word, _FIELD_TYPES) for name, word in self.schema.items() if word[-1:] != "?"}
-        optional = {
-            name: NotRequired[_type(word[:-1], _FIELD_TYPES) | None]
-            for name, word in self.schema.items()
-            if word[-1:] == "?"
-        }
-        return Schema.json(make("Record", required | optional), version=self.version)
+        kind = _declared_type(self.schema, "Record")
+        return Schema.json(kind | None if self.nullable else kind, version=self.version)
+
+
+def _declared_type(declared: object, name: str) -> Any:
+    match declared:
+        case str(word):
+            kind = _type(word.removesuffix("?"), _FIELD_TYPES)
+            return kind | None if word.endswith("?") else kind
+        case [item]:
+            return GenericAlias(list, _declared_type(item, name))
+        case dict():
+            required: dict[str, Any] = {}
+            optional: dict[str, Any] = {}
+            for index, (field, inner) in enumerate(declared.items()):
+                kind = _declared_type(inner, f"{name}_{index}")
+                if field.endswith("?") or (isinstance(inner, str) and inner.endswith("?")):
+                    optional[field.removesuffix("?")] = NotRequired[kind | None]
+                else:
+                    required[field] = kind
+            return cast("Any", TypedDict)(name, required | optional)
+        case _:
+            fix = 'write a name such as "float", a table of fields, or a list such as ["float"]'
+            raise WiringError(f"{declared!r:.80} is not a type", fix=fix, item="schema")
 
 
 def _type(word: str, types: dict[str, Any]) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from typing import Final, Literal, NamedTuple
 
 from meshfold_core.model.arguments import check_choice
@@ -70,6 +71,7 @@ class Problems:
         self._key = object()
         self._prefix = ""
         self._closed = False
+        self._redact: Callable[[str], str] = str
 
     def report(
         self, subject: str, text: str, *, fix: str = "", severity: Literal["error", "warning"] = "error"
@@ -89,6 +91,7 @@ class Problems:
         :raises WiringError: if the severity is unknown
         """
         check_choice("severity", severity, ("error", "warning"))
+        text, fix = self._redact(text), self._redact(fix)
         problem = OpenProblem(
             _bounded(self._prefix + subject), _bounded(f"{self._prefix}{text}"), _bounded(fix), severity
         )
@@ -141,14 +144,17 @@ class Problems:
         with self._shared.lock:
             return dict(self._shared.evicted)
 
-    def part(self, name: str) -> Problems:
+    def part(self, name: str, redact: Callable[[str], str] | None = None) -> Problems:
         """Return a child registry for a component such as a connector.
 
         The child has its own namespace of subjects, and its name is prefixed to the text of its problems.
+
+        :param redact: removes secrets from the text and the fix of each problem
         """
         part = Problems(self._owner)
         part._shared = self._shared
         part._prefix = f"{self._prefix}{name}: "
+        part._redact = redact or self._redact
         return part
 
     def close(self) -> None:

@@ -12,6 +12,7 @@ import itertools
 import keyword
 import math
 import warnings
+from collections.abc import Mapping
 from typing import Any, Final
 
 from meshfold_core.errors import WiringError
@@ -24,12 +25,20 @@ _CHARACTERS_MAX: Final = 16_384
 #: The least and the greatest number of arguments of each function.
 FUNCTIONS: Final[dict[str, tuple[int, float]]] = {
     **dict.fromkeys(("abs", "sqrt", "floor", "ceil", "trunc", "exists", "length", "lower", "upper"), (1, 1)),
-    **dict.fromkeys(("to_int", "to_float", "to_bool", "to_text", "to_ns"), (1, 1)),
+    **dict.fromkeys(("to_float", "to_bool", "to_text"), (1, 1)),
+    **dict.fromkeys(("strip", "from_base64", "from_hex", "to_hex"), (1, 1)),
     **dict.fromkeys(("to_json", "from_json", "type_of"), (1, 1)),
     **dict.fromkeys(("sum", "product", "mean", "median", "std", "concat", "first", "last", "tail"), (1, 1)),
-    **dict.fromkeys(("contains", "starts_with", "ends_with", "fmod", "merge"), (2, 2)),
+    **dict.fromkeys(("contains", "starts_with", "ends_with", "fmod", "merge", "bit", "extract"), (2, 2)),
     "min": (1, 2),
     "max": (1, 2),
+    "to_int": (1, 2),
+    "split": (1, 2),
+    "to_ns": (1, 3),
+    "unpack": (2, 3),
+    "replace": (3, 3),
+    "slice": (3, 3),
+    "coalesce": (2, math.inf),
     "round": (1, 3),
     "if_else": (3, 3),
     "one_of": (2, math.inf),
@@ -72,12 +81,13 @@ def select(form: Any, step: Any) -> Any:
     return apply("get", form, step)
 
 
-def parse(text: str) -> Any:
+def parse(text: str, names: Mapping[str, Any] | None = None) -> Any:
     """Return the form of a string.
 
+    :param names: the forms of further names that are not fields
     :raises WiringError: if it is not an expression. The fields `line` and `column` count from 1
     """
-    reader = _Reader(text.strip())
+    reader = _Reader(text.strip(), {**_NAMES, **(names or {})})
     if len(text) > _CHARACTERS_MAX:
         raise reader.error(f"more than {_CHARACTERS_MAX} characters", "use several steps")
     try:
@@ -95,7 +105,8 @@ def parse(text: str) -> Any:
 class _Reader:
     """Converts the tree of one string."""
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, names: Mapping[str, Any]) -> None:
+        self._names = names
         self.text = text
         self._nodes = 0
 
@@ -131,9 +142,11 @@ class _Reader:
             case ast.UnaryOp(ast.USub(), ast.Constant(int() | float() as number)):
                 return self._constant(node, -number)
             case ast.Name(name):
-                return _NAMES.get(name, {"field": [name]})
+                return self._names.get(name, {"field": [name]})
             case ast.Attribute(owner, name):
                 return select(self.form(owner, depth + (not isinstance(owner, ast.Name))), name)
+            case ast.Subscript(owner, ast.Slice(start, end, None)):
+                return apply("slice", *(part and self.form(part, depth + 1) for part in (owner, start, end)))
             case ast.Subscript(owner, step):
                 return select(self.form(owner, depth + 1), self.form(step, depth + 1))
             case _:

@@ -10,6 +10,7 @@ from typing import Any, Final, Literal, Protocol, TypeAlias, runtime_checkable
 from meshfold_core.concurrency.scope import error_text
 from meshfold_core.durations import Instant
 from meshfold_core.model.event import Event
+from meshfold_core.model.problems import Problems
 from meshfold_core.model.route import Route
 
 __all__ = ("Reading", "Readings", "Secret", "Setup", "Sink", "Source", "TakesSetpoints")
@@ -85,8 +86,12 @@ class Setup:
     is_probe: bool = False
     #: the connector's counters, to which it may add its own. They outlast the connection
     counters: Counter[str] = field(default_factory=Counter[str])
-    #: warnings by subject. `meshfold status` shows each one until the connector removes it or is stopped
-    warnings: dict[str, str] = field(default_factory=dict[str, str])
+    #: the connector's problems. `meshfold status` shows each one, without the revealed secrets, until the
+    #: connector clears it or is stopped
+    problems: Problems = field(default_factory=lambda: Problems("connector"))
+    #: set by a probe. A source that decodes messages calls it with the topic, the payload and the readings of
+    #: each, and with the reason if there are no readings
+    on_message: Callable[[str, bytes | None, Sequence[Reading], str], None] | None = None
     _secrets: set[str] = field(default_factory=set[str], repr=False)
 
     def reveal(self, secret: Secret) -> str:

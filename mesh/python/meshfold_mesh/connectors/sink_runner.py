@@ -32,7 +32,6 @@ from meshfold_core.errors import ConfigError, DecodeError, Rejected
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.event import Event
 from meshfold_core.ports.connectors import Setup, Sink
-from meshfold_mesh.connectors.connector_warnings import ConnectorWarnings
 from meshfold_mesh.connectors.options import SinkOptions
 from meshfold_mesh.connectors.runner import BACKOFF, CLOSE_S, OPEN_S, client_name, is_cancelled
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
@@ -115,9 +114,8 @@ class _SinkConnection:
         self._scope = scope
         self._task = task
         self._client = client_name(me.name, task.name.consumer, failover=task.options.failover)
-        problems = me.graph.problems.part(f"the sink {task.name.consumer}")
-        scope.defer(problems.close)
-        self._warnings = ConnectorWarnings(problems)
+        self._problems = me.graph.problems.part(f"the sink {task.name.consumer}", self._redact)
+        scope.defer(self._problems.close)
         #: whether the last write has failed for a reason that applies to every event
         self.is_blocked = False
         self._setup = self._new_setup()
@@ -126,13 +124,16 @@ class _SinkConnection:
         task.phase = "connecting"
         scope.defer(self._end)
 
+    def _redact(self, text: str) -> str:
+        return self._setup.redact(text)
+
     def _new_setup(self) -> Setup:
         return Setup(
             self._task.name.consumer,
             self._client,
             self._task.route,
             counters=self._task.tally,
-            warnings=self._warnings.texts,
+            problems=self._problems,
         )
 
     async def connect(self) -> tuple[bytes | None, bool]:
@@ -180,7 +181,6 @@ class _SinkConnection:
             task.tally["rejected"] += len(events) == 1
             raise Rejected(self._setup.describe(error)) from None
         self._recover()
-        self._warnings.report(self._setup)
         task.worked_ms = SystemClock.wall_ns() // 1_000_000
         self._pauses = BACKOFF.delays()
 

@@ -11,7 +11,6 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.ports.connectors import Setup, Source, TakesSetpoints
-from meshfold_mesh.connectors.connector_warnings import ConnectorWarnings
 from meshfold_mesh.connectors.options import SourceOptions
 from meshfold_mesh.connectors.runner import OPEN_S, ConnectorRunner
 from meshfold_mesh.connectors.setpoints import ServeRequests, SetpointWriter
@@ -56,11 +55,14 @@ class SourceRunner(ConnectorRunner):
         self._source = source
         self.options = options
         self._store = SourceStore(me.graph, committer, shares, options, self._tally)
-        self._problems = me.graph.problems.part(self._what)
+        self._setup = Setup(self.name, self._client, self.route)
+        self._problems = me.graph.problems.part(self._what, self._redact)
         self._scope.defer(self._problems.close)
-        self._warnings = ConnectorWarnings(self._problems)
         #: False while readings are being written to disk. Tags do not count as silent during that time.
         self._listens = False
+
+    def _redact(self, text: str) -> str:
+        return self._setup.redact(text)
 
     async def _work(self) -> None:
         options = self.options
@@ -81,13 +83,13 @@ class SourceRunner(ConnectorRunner):
                     self._graph, scope, self._serve, options.setpoints, source, self._tally
                 )
             while True:
-                setup = Setup(
+                setup = self._setup = Setup(
                     self.name,
                     self._client,
                     self.route,
                     store.offset,
                     counters=self._tally,
-                    warnings=self._warnings.texts,
+                    problems=self._problems,
                 )
                 await self._connection(setup, partial(self._use, setup, setpoints), source.close)
                 await self._mark_gap(self._last_error)
@@ -105,7 +107,7 @@ class SourceRunner(ConnectorRunner):
         self._connected()
         self._store.qualities.restart_silence(self._loop.time())
         writing = [] if setpoints is None else [setpoints.serve(setup)]
-        await first_of(self._read(), self._watch(setup), *writing)
+        await first_of(self._read(), self._watch(), *writing)
 
     async def _read(self) -> None:
         loop = self._loop
@@ -128,7 +130,7 @@ class SourceRunner(ConnectorRunner):
             if len(readings.items) < BACKLOG_READINGS:
                 await asyncio.sleep(began_s + self.options.linger_s - loop.time())
 
-    async def _watch(self, setup: Setup) -> None:
+    async def _watch(self) -> None:
         silent_s = self.options.silent_s
         works_s = self._loop.time() + (0.0 if self._source.replays else QUIET_S)
         while True:
@@ -142,7 +144,6 @@ class SourceRunner(ConnectorRunner):
                 )
                 await self._store.save_changes(silent)
             self._report()
-            self._warnings.report(setup)
 
     def _report(self) -> None:
         not_good = {key: state for key, state in self._store.qualities.not_good.items() if key is not None}

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
-from meshfold_connectors.gateway.probe import ProbeResult
+from meshfold_connectors.gateway.probe import ProbedReading, ProbeResult
 from meshfold_connectors.gateway.runner import Gateway
 from meshfold_core.actors.effects import Effects
 from meshfold_core.actors.files.syntax import read_file
@@ -126,20 +126,27 @@ def serve_gateway(gateway: Gateway, open_node: Callable[[], Node], for_s: float 
 
 
 def probe_lines(probed: list[ProbeResult]) -> list[str]:
-    """Return a line for each reading, and for each source without one."""
+    """Return a line for each message, each reading and each warning."""
     lines: list[str] = []
     for source in probed:
-        if source.error:
-            lines.append(f"{source.source}: {source.error}")
-        for reading in source.readings:
-            name = " ".join(filter(None, (source.source, reading.key)))
-            if reading.quality != "good":
-                lines.append(f"{name} is {reading.quality}: {reading.reason}")
-                continue
-            at = (
-                ""
-                if reading.time is None
-                else f"  {datetime.fromtimestamp(reading.time // 10**9, UTC):%FT%TZ}"
+        for message in source.messages:
+            payload = "(tombstone)" if message.payload is None else message.payload
+            lines.append(f"{source.source} received {message.topic}: {payload}")
+            results = (
+                map(_reading_line, message.readings) if message.readings else [f"skipped: {message.reason}"]
             )
-            lines.append(f"{name} = {json.dumps(reading.value, ensure_ascii=False)}{at}")
+            lines += [f"  {result}" for result in results]
+        shown = {_reading_line(reading) for message in source.messages for reading in message.readings}
+        lines += [
+            f"{source.source} {line}" for line in map(_reading_line, source.readings) if line not in shown
+        ]
+        lines += [f"{source.source}: {text}" for text in (*source.warnings, source.error) if text]
     return list(map(printable, lines))
+
+
+def _reading_line(reading: ProbedReading) -> str:
+    key = f"{reading.key} " if reading.key else ""
+    if reading.quality != "good":
+        return f"{key}is {reading.quality}: {reading.reason}"
+    at = "" if reading.time is None else f"  {datetime.fromtimestamp(reading.time // 10**9, UTC):%FT%TZ}"
+    return f"{key}= {json.dumps(reading.value, ensure_ascii=False)}{at}"

@@ -149,7 +149,7 @@ def probe(
     config: Config = None,
     as_json: AsJson = False,
 ) -> None:
-    """Read each source of a gateway once, and print the values.
+    """Read each source of a gateway once, and print its raw messages and its readings.
 
     This needs no mesh, and does not disturb the sessions of a running gateway. Exits with 1 if a source
     returns nothing or the quality of a reading is not good.

@@ -25,6 +25,7 @@ from meshfold_core.actors.catalog.program import Program, require
 from meshfold_core.actors.ports import CAPACITY_EVENTS, In, Out, Var, schema_of
 from meshfold_core.errors import SchemaMismatch, WiringError
 from meshfold_core.operators.expressions import form_of
+from meshfold_core.operators.message_fields import conversion_shape
 from meshfold_core.operators.stage import Port, Stage
 from meshfold_core.schema import Schema
 from meshfold_native import check_stage
@@ -162,6 +163,8 @@ class _Template(NativeActor):
         settings = self._program.settings
         if self._program.behavior != "formulas" or settings.get("once") or "errors" in settings:
             return ()
+        if settings.get("key") is not None:
+            return ()
         formulas = settings["all"]
         if any(formula.when is not True or formula.last or formula.input is not None for formula in formulas):
             return ()
@@ -193,6 +196,8 @@ class _Template(NativeActor):
         inputs: dict[str, dict[str, Any]] = {
             port: {"name": port, "takes": values_taken(word)} for port, word in self._inputs.items()
         }
+        if program.behavior == "decode":
+            own = {**own, "decoder": own["decoder"] | {"shape": conversion_shape(schemas["out"])}}
         if program.gathers and schemas["out"].kind == "numpy":
             own = {**own, "stack": True}
         else:

@@ -209,6 +209,16 @@ def statistics(digits: int | None = None) -> Program:
 
 
 @native("in value or bytes", "out value", expression="sqrt(x ** 2 + y ** 2)")
-def compute(expression_: Expression) -> Program:
-    """Emits the value of an expression."""
-    return formulas(expression(expression_))
+def compute(
+    expression_: Expression, key: Expression | None = None, time: Expression | None = None
+) -> Program:
+    """Emits the value of an expression.
+
+    The result has the key and the time of the input, unless the expressions `key` and `time` compute others.
+    A time is in ns since 1970 or in ISO 8601. `to_ns` converts other formats.
+    """
+    settings = {
+        "key": None if key is None else expression(key),
+        "time": None if time is None else expression(time).to_ns(),
+    }
+    return formulas(expression(expression_), settings=settings)

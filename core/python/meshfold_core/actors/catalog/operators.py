@@ -23,7 +23,10 @@ from meshfold_core.errors import SchemaMismatch
 from meshfold_core.graph import Graph
 from meshfold_core.model.route import Route, route
 from meshfold_core.operators import expressions
+from meshfold_core.operators.expression_check import path_of
+from meshfold_core.operators.expression_form import operation_of
 from meshfold_core.operators.expressions import Aggregate, expression, field, value
+from meshfold_core.operators.message_fields import conversion_shape
 from meshfold_core.operators.pipeline import Pipeline
 from meshfold_core.operators.stage import Fold, Stage, computed
 from meshfold_core.schema import Schema
@@ -49,10 +52,12 @@ class _Operator(NamedTuple):
 
     :param build: appends its stages to a pipeline on the first input. It gets the route of each port
     :param result: the type of `out`, unless a connection gives it another one. None: as the catalog says
+    :param aggregates: the aggregates in the result, by field. A result that is not a record has the name ""
     """
 
     build: Callable[[Pipeline[Any], _Routes], Pipeline[Any]]
     result: Any = None
+    aggregates: Mapping[str, Aggregate[Any]] = {}
 
 
 class _Stages(Pipeline[Any]):
@@ -100,6 +105,17 @@ class _OperatorTemplate(NativeActor):
                 expected="json",
                 found=known["out"].name,
             )
+        for name, aggregate in self._operator.aggregates.items():
+            if _type_at(known.get("out"), (name,) if name else ()) == "integer" and _is_float(
+                aggregate, known.get("in")
+            ):
+                raise SchemaMismatch(
+                    f"the {name or aggregate.what} of {self.added_as}.out is a float, but is declared as an int",
+                    fix="declare it as a float in the route or port that receives it",
+                    route=f"{self.added_as}.out",
+                    expected="float",
+                    found="int",
+                )
         return {} if result is None else {"out": Var("out", default=Any if result is dict else result)}
 
     def native(self) -> Native:
@@ -134,6 +150,33 @@ def _aggregate(text: str) -> Aggregate[Any]:
     require(match and match[1] in _AGGREGATES, f"there is no aggregate {text!r:.80}", fix)
     assert match is not None
     return _AGGREGATES[match[1]](of=expression(match[2]) if match[2] else None)
+
+
+def _type_at(schema: Schema[Any] | None, path: tuple[str | int, ...] | None) -> object:
+    """Return the JSON type that a schema declares for a field, or None if it is not known."""
+    if schema is None or path is None:
+        return None
+    shape = conversion_shape(schema)
+    for step in (*path, None):
+        shape = shape.get("nullable", shape) if isinstance(shape, dict) else shape
+        if step is not None:
+            shape = (
+                shape.get("array") or shape.get("record", {}).get(step) if isinstance(shape, dict) else None
+            )
+    return shape
+
+
+def _is_float(aggregate: Aggregate[Any], values: Schema[Any] | None) -> bool:
+    def gives_float(form: Any) -> bool:
+        name, operands = operation_of(form) or ("", [])
+        if name in ("+", "-", "*", "neg", "abs"):
+            return any(map(gives_float, operands))
+        return name == "/" or isinstance(form, float) or _type_at(values, path_of(form)) == "number"
+
+    operand = value if aggregate.of is None else aggregate.of
+    return aggregate.what in ("mean", "std", "quantile") or (
+        aggregate.what != "count" and gives_float(operand.form)
+    )
 
 
 def _same_duration(saved: str | None, present: str | None) -> bool:
@@ -190,9 +233,11 @@ def window(  # noqa: PLR0917 - these are the settings of the template, which are
         return results.map(record({name: value[place] for place, name in enumerate(named)}))
 
     if not isinstance(aggregate, str):
-        return _Operator(build, dict)
+        return _Operator(build, dict, dict(zip(named, aggregates, strict=True)))
     return _Operator(
-        build, int if aggregate == "count" else Any if aggregate.startswith(("first", "last")) else float
+        build,
+        int if aggregate == "count" else Any if aggregate.startswith(("first", "last")) else float,
+        {"": aggregates[0]},
     )
 
 

@@ -15,6 +15,7 @@ __all__ = ("Formula", "Program", "call", "data", "formulas", "named_outputs", "r
 
 #: The behaviors that keep nothing from one tick to the next.
 _STATELESS: Final = (
+    "decode",
     "delay",
     "each",
     "filter_items",

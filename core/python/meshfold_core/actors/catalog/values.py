@@ -8,6 +8,7 @@ import re
 import zlib
 from typing import Any, Final, Literal
 
+from meshfold_core.actors.catalog.entry import Seconds
 from meshfold_core.actors.catalog.native import native
 from meshfold_core.actors.catalog.program import (
     Program,
@@ -17,13 +18,17 @@ from meshfold_core.actors.catalog.program import (
     record,
     require,
 )
+from meshfold_core.actors.ports import CAPACITY_EVENTS
+from meshfold_core.durations import positive_ns
 from meshfold_core.operators.expression_form import DEPTH_MAX
 from meshfold_core.operators.expression_text import select
 from meshfold_core.operators.expressions import (
     Expr,
+    expression,
     if_else,
     value,
 )
+from meshfold_core.operators.message_fields import MessageFields
 
 __all__ = ()
 
@@ -123,6 +128,32 @@ def parse_json(path: str | None = None) -> Program:
     Invalid JSON, duplicate keys and a missing path are failures.
     """
     return formulas(_at(call("from_json", value), _steps(path or "")))
+
+
+@native(
+    "in value or bytes", "out value, skipped text", fields={"each": "sensors", "key": "id", "value": "temp"}
+)
+def decode(
+    fields: dict[str, Any] | None = None, ahead_max: Seconds = 60.0, behind_max: Seconds = 315_360_000.0
+) -> Program:
+    """Decodes a message into readings, with the same `fields` and conversions as a source.
+
+    For a request of `http_listen` or a response of `http_request`, the message is the body. The topic and the
+    default key are the path of a request, and otherwise the key of the event. `skipped` receives the reason
+    for each item that is filtered out or invalid, and for each dropped field. A malformed message is a
+    failure, as is a time that differs from that of the event by more than `ahead_max` or `behind_max`.
+    """
+    is_http = "exists(body) and exists(headers)"
+    body = "from_base64(body.base64) if exists(body.base64) and length(body) == 1 else body"
+    settings = {
+        "decoder": MessageFields(fields or {}, "/").settings,
+        "payload": expression(f"({body}) if {is_http} else value"),
+        "topic": expression(f"path[1:] if {is_http} and exists(path) else key"),
+        "headers": expression(f"headers if {is_http} else {{}}"),
+        "ahead_max": positive_ns(ahead_max, "ahead_max"),
+        "behind_max": positive_ns(behind_max, "behind_max"),
+    }
+    return Program("decode", settings, window=CAPACITY_EVENTS)
 
 
 @native("in text", "matched bool, matches list, groups object", pattern="(?P<code>E[0-9]+)")

@@ -1,0 +1,104 @@
+"""Decodes the messages of a source into readings. The engine does the work for each message."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from meshfold_connectors.skipped_input import SkippedInput
+from meshfold_core.errors import ConfigError, WiringError
+from meshfold_core.operators.message_fields import MessageFields, conversion_shape
+from meshfold_core.ports.connectors import Reading, Setup
+from meshfold_native import Decoder
+
+__all__ = ("MessageDecoder", "text_or_bytes")
+
+#: How many fields that the schema lacks are named in the warning.
+NAMED_MAX: Final = 16
+
+
+class MessageDecoder:
+    """The decoder of one source. A malformed message gets the quality `refused`.
+
+    :param fields: the expressions that select the readings of a message. See `docs/guide/messages.md`
+    :param separator: the character between the parts of a topic
+    :raises ConfigError: if `fields` is invalid
+    """
+
+    def __init__(self, fields: Mapping[str, Any] | None, separator: str = "/") -> None:
+        try:
+            parsed = MessageFields(fields or {}, separator)
+            self._engine = Decoder(msgspec.json.encode(parsed.settings), Reading, None)
+        except WiringError as error:
+            raise ConfigError(error.what, fix=error.fix, item="fields") from None
+        except ValueError as error:
+            raise ConfigError(f"fields is not valid: {error}", item="fields") from None
+        self._settings = parsed.settings
+        self._used_fields = frozenset[str]() if "value" in parsed.settings else parsed.used_fields
+        self._unknown_fields: set[str] = set()
+        #: False if `decode` does not need the headers
+        self.reads_headers = parsed.reads("headers")
+
+    def open(self, setup: Setup) -> None:
+        """Prepare for the messages of a connection."""
+        schema = setup.route.schema
+        settings = self._settings | {"shape": conversion_shape(schema)}
+        load = None if schema.kind in ("float", "int", "bool", "str") else schema.decode
+        self._engine = Decoder(msgspec.json.encode(settings), Reading, load)
+        self._setup = setup
+        self._skipped = SkippedInput(setup, "skipped")
+        setup.counters["unknown_fields"] += 0
+
+    def decode(
+        self,
+        payload: bytes | None,
+        topic: str,
+        key: str | bytes | None,
+        time_ns: int | None = None,
+        headers: Iterable[tuple[str, str | bytes | None]] | None = None,
+    ) -> list[Reading]:
+        """Return the readings of a message. `key` and `time_ns` are their defaults.
+
+        :param payload: None for a tombstone
+        """
+        document = _headers_json(headers) if headers and self.reads_headers else b"{}"
+        readings, reason, unknown = self._engine.decode(
+            payload, topic, key, document, time_ns, time.time_ns()
+        )
+        if readings:
+            self._skipped.record_reading()
+        else:
+            self._skipped.record_skipped(f"{topic:.100}: {reason}")
+        if unknown and not self._used_fields.issuperset(unknown):
+            self._record_unknown([name[:60] for name in unknown if name not in self._used_fields])
+        if self._setup.on_message is not None:
+            self._setup.on_message(topic, payload, readings, "" if readings else reason or "")
+        return readings
+
+    def _record_unknown(self, names: list[str]) -> None:
+        self._setup.counters["unknown_fields"] += len(names)
+        known = self._unknown_fields
+        if len(known) < NAMED_MAX and not known.issuperset(names):
+            known.update([name for name in names if name not in known][: NAMED_MAX - len(known)])
+            self._setup.problems.report(
+                "unknown fields",
+                f"it drops fields that the schema lacks: {', '.join(map(repr, sorted(known)))}",
+                severity="warning",
+                fix="add them to the schema, or select the others with fields.value",
+            )
+
+
+def text_or_bytes(data: bytes) -> str | bytes:
+    """Return data as a string if it is printable UTF-8, and otherwise unchanged."""
+    text = data.decode(errors="surrogateescape")
+    return text if text.isprintable() else data
+
+
+def _headers_json(headers: Iterable[tuple[str, str | bytes | None]]) -> bytes:
+    values = {name: text_or_bytes(value) if isinstance(value, bytes) else value for name, value in headers}
+    return msgspec.json.encode(
+        {name: value.hex() if isinstance(value, bytes) else value for name, value in values.items()}
+    )

@@ -1,0 +1,181 @@
+"""How the messages of MQTT, Kafka, NATS and serial lines become readings."""
+
+from __future__ import annotations
+
+import json
+import struct
+from datetime import datetime
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from connectors.tests.support.direct import declared
+from meshfold.connectors import Reading, Setup
+from meshfold.core.errors import ConfigError
+from meshfold_connectors.decoder import MessageDecoder
+
+TOPIC = "tele/plug-1/SENSOR"
+ROOM = {"celsius": "float?", "relay?": {"on": "bool"}}
+
+
+def ns(text: str) -> int:
+    return round(datetime.fromisoformat(text).timestamp() * 1000) * 10**6
+
+
+class Device:
+    def __init__(self, schema: Any = "float", *, nullable: bool = False, **fields: Any) -> None:
+        self.setup = Setup("tested", "tested", declared(schema, nullable=nullable))
+        self._decoder = MessageDecoder(fields)
+        self._decoder.open(self.setup)
+
+    def send(self, message: Any, key: str | bytes = TOPIC, **options: Any) -> list[Reading]:
+        payload = message if isinstance(message, bytes | None) else json.dumps(message).encode()
+        return self._decoder.decode(payload, TOPIC, key, **options)
+
+    def warnings(self) -> str:
+        return "".join(self.setup.problems.lines())
+
+
+@pytest.mark.parametrize(
+    ("schema", "value", "message", "expected"),
+    [
+        ("float", None, "219", 219.0),
+        ("float", None, b"\xef\xbb\xbf+021.5\r\n\0", 21.5),
+        ("float", "value / 10", 215, 21.5),
+        ("float", "value / 10", {"value": 215}, 21.5),
+        ("float", "uplink.gateways[0].rssi", {"uplink": {"gateways": [{"rssi": -80}]}}, -80.0),
+        ("float", "replace(split(message, ';')[-1], ',', '.')", b"a;1,5", 1.5),
+        ("float", "extract(message, '([-.0-9]+) kg')", b"ST,GS, 12.5 kg", 12.5),
+        ("int", None, str(2**60 + 1), 2**60 + 1),
+        ("int", None, 3.0, 3),
+        ("int", "unpack('>h', from_base64(data), 1)", {"data": "Af/+"}, -2),
+        ("bool", None, b"OFF", False),
+        ("bool", None, 1, True),
+        ("bool", "bit(to_int(flags, 16), 4)", {"flags": "0x10"}, True),
+        ("str", None, b"1.10", "1.10"),
+        ("bytes", None, b"\xff\0", b"\xff\0"),
+        (["float"], None, ["1", 2], [1.0, 2.0]),
+        ("json", None, b'{"a": -nan, "b": "\\" nan"}', {"a": None, "b": '" nan'}),
+        (ROOM, None, {"celsius": "1.5", "relay": {"on": "ON"}}, {"celsius": 1.5, "relay": {"on": True}}),
+        (ROOM, {"celsius": "t.c", "relay": {"on": "output"}}, {"t": {"c": 1}}, {"celsius": 1.0}),
+    ],
+)
+def test_values_are_converted_to_the_schema(schema: Any, value: Any, message: Any, expected: Any) -> None:
+    (reading,) = Device(schema, value=value).send(message)
+    assert (reading.reason, repr(reading.value)) == ("", repr(expected))
+
+
+@pytest.mark.parametrize(
+    ("schema", "fields", "payload", "outcome"),
+    [
+        ("float", {}, b"1,5", "refused: the value is"),
+        ("int", {}, b"1.5", "not an integer"),
+        ("bool", {}, b"2", "not a bool"),
+        ("float", {}, b"nan", "bad: its value is NaN"),
+        ("float", {"value": "v"}, b'{"v": null}', "bad: its value is null"),
+        ("float", {"value": "v", "valid": "q"}, b'{"v": 0, "q": false}', "bad: valid"),
+        ("float", {"value": "v"}, b'{"v": 1', "not JSON"),
+        ("float", {"value": "v", "where": "exists(v)"}, b'{"v": 1', "not JSON"),
+        ("float", {"value": "v", "key": "name"}, b'{"v": 1}', 'refused: key = "name"'),
+        ("float", {"time": "1704067200"}, b"1", "no time unit"),
+        ("float", {"time": "'2024-01-01T09:00'"}, b"1", "no time zone"),
+        ("float", {"time": "'2024-03-31T02:30'", "time_zone": "Europe/Berlin"}, b"1", "does not exist"),
+        ("float", {"each": "message"}, str([1] * 20_000).encode(), "more than 16384 items"),
+        ("json", {}, b"[" * 100_000, "not JSON"),
+        (ROOM, {}, b'{"relay": {"on": "half"}}', 'refused: relay.on is "half"'),
+        ({"a": "int", "b": "int"}, {}, b'{"a": 1}', "`b`"),
+    ],
+    ids=range(16),
+)
+def test_nothing_is_guessed(schema: Any, fields: Any, payload: bytes, outcome: str) -> None:
+    (reading,) = Device(schema, **fields).send(payload)
+    assert outcome in f"{reading.quality}: {reading.reason}" and reading.raw == payload
+
+
+@pytest.mark.parametrize(
+    ("time", "fields"),
+    [
+        (1704067200.123, {"time_unit": "s"}),
+        ("1704067200123", {"time_unit": "ms"}),
+        (1704067200123000, {"time_unit": "us"}),
+        ("2024-01-01 01:00:00.123+0100", {"time_zone": "Asia/Tokyo"}),
+        ("2024-01-01T09:00:00.123", {"time_zone": "Asia/Tokyo"}),
+        ("01.01.24 00:00:00.123", {"time_format": "%d.%m.%y %H:%M:%S.%f", "time_zone": "UTC"}),
+    ],
+)
+def test_times_are_exact(time: Any, fields: Any) -> None:
+    device = Device(value="1", time="coalesce(at, message_time)", **fields)
+    assert device.send({"at": time})[0].time == ns("2024-01-01T00:00:00.123Z")
+    assert device.send({}, time_ns=7)[0].time == 7
+
+
+def test_a_local_time_that_occurs_twice_is_the_one_near_its_arrival() -> None:
+    device = Device(value="1", time="message", time_zone="Europe/Berlin")
+    for instant in (ns("2024-10-27T00:30Z"), ns("2024-10-27T01:30Z")):
+        assert device.send("2024-10-27T02:30:00", time_ns=instant + 10**9)[0].time == instant
+
+
+def test_each_item_has_its_own_key_time_id_and_quality() -> None:
+    device = Device(
+        each="values", key="topic[1] + '/' + tag", value="v", time="t", time_unit="ns", id="message.n"
+    )
+    items = [{"tag": tag, "v": value, "t": time} for time, (tag, value) in enumerate(["a1", "a2", "bx"])]
+    readings = device.send({"n": 7, "values": items})
+    assert [(item.key, item.value, item.time) for item in readings] == [
+        ("plug-1/a", 1, 0),
+        ("plug-1/a", 2, 1),
+        ("plug-1/b", None, 2),
+    ]
+    assert len({item.id for item in readings}) == 3 and json.loads(readings[2].raw or b"") == items[2]
+
+
+def test_nested_objects_are_split() -> None:
+    device = Device(each=["message", "values"], where="item_key != 'rssi'", time="parent.at", time_unit="ns")
+    readings = device.send(
+        {"x": {"at": 1, "values": {"t": 5, "rssi": 0}}, "y": {"at": 2, "values": {"t": 6}}}, "k"
+    )
+    assert [(item.key, item.value, item.time) for item in readings] == [("k/x/t", 5, 1), ("k/y/t", 6, 2)]
+
+
+def test_other_messages_are_skipped_and_only_a_source_without_readings_warns() -> None:
+    device = Device(ROOM, where="not exists(test)", key="name")
+    assert device.send({"level": "info"}) == [] and "none of the fields" in device.warnings()
+    assert device.send({"celsius": 1, "name": "a"})
+    assert device.send({"celsius": 1, "test": 1}) == device.send(b"") == []
+    assert (device.warnings(), device.setup.counters["skipped"]) == ("", 3)
+    device.send({"name": "a", "lux": 1, "relay": {"on": 1, "watt": 2}})
+    assert "'lux', 'relay.watt'" in device.warnings() and device.setup.counters["unknown_fields"] == 2
+
+
+def test_binary_keys_headers_and_tombstones() -> None:
+    assert Device().send(1, b"\0\xff")[0].key == "00ff"
+    device = Device(
+        ROOM, nullable=True, value="after", key="headers.site + to_text(unpack('>H', message_key))"
+    )
+    (reading,) = device.send(None, b"\0\xff", headers=[("site", b"n"), ("trace", b"\xff"), ("empty", None)])
+    assert (reading.key, reading.value, reading.quality) == ("n255", None, "good")
+    assert "nullable = true" in Device(ROOM).send(None)[0].reason
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"vaule": "a"}, "unknown field `vaule`"),
+        ({"value": "a +"}, "fields.value is not an expression"),
+        ({"time": "t", "time_zone": "Berlin"}, "unknown time zone"),
+        ({"time_unit": "s"}, "set `time`"),
+    ],
+)
+def test_invalid_fields_are_rejected_before_connecting(fields: Any, error: str) -> None:
+    with pytest.raises(ConfigError, match=error):
+        MessageDecoder(fields)
+
+
+@given(st.binary(max_size=12), st.sampled_from("<>"), st.sampled_from("bBhHiIq"), st.integers(-14, 14))
+def test_binary_payloads_are_read_as_in_python(payload: bytes, order: str, code: str, start: int) -> None:
+    readings = Device("int", value=f"unpack('{order}{code}', message_bytes[{start}:])").send(payload)
+    fits = len(payload[start:]) >= struct.calcsize(order + code)
+    expected = struct.unpack_from(order + code, payload[start:]) if fits else ()
+    assert tuple(item.value for item in readings if item.quality == "good") == expected

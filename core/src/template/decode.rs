@@ -1,0 +1,61 @@
+//! `decode`: applies the decoder of the sources to an event, such as an HTTP request.
+
+use serde::Deserialize;
+
+use super::{Behavior, Outcome, Tick};
+use crate::decoder::{Decoder, Failure, Message, to_json};
+use crate::expr::{Expr, bytes, text};
+use crate::value::Value;
+
+const READINGS: usize = 0;
+const SKIPPED: usize = 1;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Decode {
+    decoder: Decoder,
+    payload: Expr,
+    topic: Expr,
+    headers: Expr,
+    /// How far the time of a reading may be from that of its event, in ns.
+    ahead_max: i64,
+    behind_max: i64,
+}
+
+impl Behavior for Decode {
+    fn run(&mut self, tick: &mut Tick) -> Outcome {
+        let payload = self.payload.eval(&tick.item)?;
+        let payload = bytes(&payload)
+            .map(<[u8]>::to_vec)
+            .or_else(|_| to_json(&payload))?;
+        let topic = self.topic.eval(&tick.item)?;
+        let time = tick.item.time;
+        let decoded = self.decoder.decode(&Message {
+            payload: Some(&payload),
+            topic: text(&topic).unwrap_or_default(),
+            key: topic.clone(),
+            headers: self.headers.eval(&tick.item)?,
+            time,
+        });
+        for reading in decoded.readings {
+            let origin = tick.origin_at(reading.key, reading.time.unwrap_or(time))?;
+            if !(-self.behind_max..=self.ahead_max).contains(&origin.time.saturating_sub(time)) {
+                return Err("the time of a reading exceeds ahead_max or behind_max".into());
+            }
+            match reading.value {
+                Ok(value) => tick.emit_from(&origin, READINGS, &value)?,
+                Err(Failure::Refused(reason)) => return Err(reason),
+                Err(Failure::Skipped(reason) | Failure::Bad(reason)) => {
+                    tick.emit_from(&origin, SKIPPED, &Value::text(&reason))?;
+                }
+            }
+        }
+        for name in decoded.unknown {
+            tick.emit(
+                SKIPPED,
+                &Value::text(&format!("the schema has no field {name}")),
+            )?;
+        }
+        Ok(())
+    }
+}
