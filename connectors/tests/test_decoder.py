@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import struct
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -13,6 +13,8 @@ from hypothesis import strategies as st
 
 from connectors.tests.support.direct import declared
 from meshfold.connectors import Reading, Setup
+from meshfold.core import Graph
+from meshfold.core.actors import Network, template
 from meshfold.core.errors import ConfigError
 from meshfold_connectors.decoder import MessageDecoder
 
@@ -179,3 +181,31 @@ def test_binary_payloads_are_read_as_in_python(payload: bytes, order: str, code:
     fits = len(payload[start:]) >= struct.calcsize(order + code)
     expected = struct.unpack_from(order + code, payload[start:]) if fits else ()
     assert tuple(item.value for item in readings if item.quality == "good") == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "config"),
+    [
+        (
+            "compute",
+            {
+                "expression": "{'celsius': to_float(body.celsius)}",
+                "key": "headers.site + path[-1:]",
+                "time": "to_ns(body.at, 's')",
+            },
+        ),
+        ("decode", {"fields": {"key": "headers.site + topic[1]", "time": "at", "time_unit": "s"}}),
+    ],
+)
+def test_an_actor_gives_an_http_request_its_key_and_time(name: str, config: Any) -> None:
+    at_s = int(datetime.now(UTC).timestamp()) - 3600
+    with Graph() as graph:
+        net = Network(graph, "hook")
+        net.add("it", template(name, **config), types={"out": declared(ROOM).schema})
+        net.start()
+        net.publish(
+            "it.in", {"path": "/rooms/7", "headers": {"site": "n"}, "body": {"celsius": "1.5", "at": at_s}}
+        )
+        event = graph.latest(net.route("it.out"))
+    assert event is not None and event.parents
+    assert (event.key, event.time, event.value) == ("n7", at_s * 10**9, {"celsius": 1.5})

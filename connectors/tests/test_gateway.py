@@ -64,6 +64,7 @@ def test_a_plan_says_what_its_file_needs_and_reads_no_secret(tmp_path: Path) -> 
         ('use = "mqtt"', 'use = "mqt"', "did you mean"),
         ('of = "totals"', 'of = "total"', "did you mean totals"),
         ('{ count = "int", sum = "float" }', '"float"', "has records"),
+        ('sum = "float"', 'sum = "int"', "the sum of minute.out is a float"),
         ('sum = "sum"', 'sum = "total"', "there is no aggregate"),
         ('width = "1m"', 'width = "soon"', "width"),
         ('sink = "minute.in"', 'sink = "minute.late"', "not one of the inputs"),

@@ -5,6 +5,7 @@ and takes checkpoints only when it has to.
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from importlib import metadata
@@ -48,7 +49,7 @@ class Counting:
     async def read(self) -> Readings:
         await asyncio.sleep(1)
         self._last += 1
-        readings = [Reading(float(self._last), f"tag-{key}") for key in range(self._keys)]
+        readings = [Reading(self._last, f"tag-{key}") for key in range(self._keys)]
         return Readings(readings, b"%d" % self._last)
 
     async def ack(self) -> None:
@@ -179,3 +180,57 @@ async def test_two_gateways_with_a_failover_source_publish_each_result_once(
         event.value for event in await first.history(route("shared/line/results", float, retention="7d"))
     ]
     assert results[:4] == [1, 2, 3, 4]
+
+
+async def test_an_input_that_nobody_publishes_is_a_warning(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    text = """
+    sources.meter = { use = "counting", into = "raw" }
+    actors.step = { use = "compute", config.expression = "value" }
+    routes.far = { address = "oven/line/heat", schema = "float" }
+    sinks.history = { use = "parquet", of = "far", config.folder = "history" }
+    """
+    await start(simulated_mesh, tmp_path, text)
+    await simulated_mesh.advance(25)
+    assert "reads oven/line/heat, which no node" in (await simulated_mesh.command("status", check=False)).out
+    oven = await simulated_mesh.start("oven")
+    await oven.publish(route("oven/line/heat", float, retention="7d"), 1.0)
+    await simulated_mesh.advance(25)
+    assert "which no node" not in (await simulated_mesh.command("status")).out
+
+
+@pytest.mark.parametrize("mistake", ["", "narrow output", "other width"])
+async def test_a_widened_input_keeps_its_windows_or_can_be_undone(
+    simulated_mesh: SimulatedMesh, tmp_path: Path, mistake: str
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures("not applied|does not fit")
+    floats = f"""{HEAD}
+    sources.meter = {{ use = "counting", into = "raw" }}
+    actors.step = {{ use = "window", config = {{ width = "4s", aggregate = "sum" }} }}
+    """
+    ints = floats.replace('"float"', '"int"')
+    edits = {
+        "": floats,
+        "narrow output": ints.replace('"int"', '"float"', 1),
+        "other width": floats.replace("4s", "5s"),
+    }
+    file = tmp_path / "line.toml"
+    file.write_text(ints)
+    gateways: list[Gateway] = []
+
+    async def run(node: Node, stop: asyncio.Event) -> None:
+        gateways.append(Gateway(file, GatewayEnvironment(Effects())))
+        await gateways[-1].run(node, stop)
+
+    hub, _ = await mesh.start("panel", ("gateway", run))
+    for text in (edits[mistake], ints if mistake else floats):
+        await mesh.advance(10)
+        await mesh.stop("gateway")
+        file.write_text(text)
+        await mesh.restart("gateway")
+    await mesh.advance(20)
+    assert [gateway.refusal is not None for gateway in gateways] == [False, bool(mistake), False]
+    sums = [event.value for event in await hub.history(route("gateway/line/results", float, retention="7d"))]
+    assert len(sums) > 5 and sum(sums) in itertools.accumulate(range(100))

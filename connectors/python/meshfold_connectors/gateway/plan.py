@@ -326,10 +326,10 @@ class Plan:
         return [beside(route) for route in routes for beside in (quality_route, refused_route)]
 
     @property
-    def read(self) -> list[Route[Any]]:
-        """The routes of other nodes that the actors get."""
+    def inputs(self) -> list[Route[Any]]:
+        """The routes of other nodes that the actors and the sinks read."""
         own = {route.address for route in (*self.written.values(), *self._beside_sources())}
-        names = {link.source for link in self.links}
+        names = {link.source for link in self.links} | {sink.of for sink in self.document.sinks.values()}
         return [route for name, route in self.routes.items() if name in names and route.address not in own]
 
     @property
@@ -360,7 +360,7 @@ class Plan:
         connectors = self.connectors
         owned = [route.text for route in (*self.written.values(), *self._beside_sources())]
         owned += [entry.setpoints for entry in self.document.sources.values() if entry.setpoints]
-        read = [*self.read, *(planned.route for planned in connectors.values() if planned.kind == "sink")]
+        read = [*self.inputs, *(planned.route for planned in connectors.values() if planned.kind == "sink")]
         with_failover = [name for name, planned in connectors.items() if planned.options["failover"]]
         rules = {
             "publishes": owned,

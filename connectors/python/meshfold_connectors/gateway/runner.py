@@ -18,11 +18,12 @@ import contextlib
 from pathlib import Path
 from typing import Final
 
+from meshfold_connectors.gateway.input_check import check_inputs
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan, PlannedConnector
 from meshfold_connectors.gateway.referenced_files import digest_of
 from meshfold_connectors.gateway.saved_version import SavedVersion, Version
 from meshfold_core.actors.files.syntax import read_file
-from meshfold_core.concurrency.tasks import all_of, wait_for_event
+from meshfold_core.concurrency.tasks import all_of, first_of, wait_for_event
 from meshfold_core.errors import MeshfoldError, SchemaMismatch, TransportTimeout, WiringError
 from meshfold_core.logs import get_logger
 from meshfold_core.model.problems import Problems
@@ -250,7 +251,9 @@ class Gateway:
             for pack in getattr(self._environment.packs, "used_unsigned", ()):
                 node.admin.record_unsigned_pack(pack)
             if has_started:
-                await self._follow(node, installation, stop)
+                await first_of(
+                    self._follow(node, installation, stop), check_inputs(node, lambda: self.plan.inputs)
+                )
         finally:
             await installation.stop()
         self._needs_restart = not stop.is_set()

@@ -110,7 +110,7 @@ class _OperatorTemplate(NativeActor):
                 aggregate, known.get("in")
             ):
                 raise SchemaMismatch(
-                    f"the {name or aggregate.what} of {self.added_as}.out is a float, but is declared as an int",
+                    f"the {name or aggregate.what} of {self.added_as}.out is a float, but declared as int",
                     fix="declare it as a float in the route or port that receives it",
                     route=f"{self.added_as}.out",
                     expected="float",

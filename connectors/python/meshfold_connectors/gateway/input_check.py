@@ -1,0 +1,41 @@
+"""Warns about the inputs of a gateway that no node has ever published, such as a mistyped address."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Any, Final, NoReturn
+
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.model.route import Route
+from meshfold_mesh.node import Node
+from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
+
+__all__ = ("check_inputs",)
+
+INTERVAL_S: Final = 10.0
+_SUBJECT: Final = "gateway inputs"
+
+
+async def check_inputs(node: Node, inputs: Callable[[], list[Route[Any]]]) -> NoReturn:
+    """Keep the warning up to date. The voters are queried only about routes that have not been found yet."""
+    found: set[str] = set()
+    while True:
+        await asyncio.sleep(INTERVAL_S)
+        missing: list[str] = []
+        for route in inputs():
+            if route.address in found or route.placeholders:
+                continue
+            # Other components report missing voters and grants.
+            with contextlib.suppress(MeshfoldError):
+                if (await node.admin.query(DURABLE_STATE, RouteStateQuery(route.address))).state is None:
+                    missing.append(route.text)
+                else:
+                    found.add(route.address)
+        if missing:
+            text = f"the gateway reads {', '.join(missing)}, which no node has stored events on"
+            fix = "compare the address with `meshfold route ls`, or start the producer"
+            node.graph.problems.report(_SUBJECT, text, fix=fix, severity="warning")
+        else:
+            node.graph.problems.clear(_SUBJECT)
