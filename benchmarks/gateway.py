@@ -41,6 +41,7 @@ use = "mqtt"
 into = "weights"
 config.url = "mqtt://127.0.0.1:1883"
 config.topics = ["line-7/+/weight"]
+behind_max = false
 config.fields = { value = "grams", id = "id", time = "at", time_unit = "ms" }
 [sinks.history]
 use = "postgres"

@@ -30,7 +30,7 @@ class Device:
     def __init__(self, schema: Any = "float", *, nullable: bool = False, **fields: Any) -> None:
         self.setup = Setup("tested", "tested", declared(schema, nullable=nullable))
         self._decoder = MessageDecoder(fields)
-        self._decoder.open(self.setup)
+        self._decoder.bind(self.setup)
 
     def send(self, message: Any, key: str | bytes = TOPIC, **options: Any) -> list[Reading]:
         payload = message if isinstance(message, bytes | None) else json.dumps(message).encode()
@@ -123,7 +123,10 @@ def test_each_item_has_its_own_key_time_id_and_quality() -> None:
     device = Device(
         each="values", key="topic[1] + '/' + tag", value="v", time="t", time_unit="ns", id="message.n"
     )
-    items = [{"tag": tag, "v": value, "t": time} for time, (tag, value) in enumerate(["a1", "a2", "bx"])]
+    items = [
+        {"tag": tag, "v": value, "t": time}
+        for time, (tag, value) in enumerate(zip("aab", "12x", strict=True))
+    ]
     readings = device.send({"n": 7, "values": items})
     assert [(item.key, item.value, item.time) for item in readings] == [
         ("plug-1/a", 1, 0),

@@ -27,7 +27,7 @@ def recipe(title: str) -> list[str]:
 
 async def probed(text: str, url: str) -> ProbeResult:
     # The samples have fixed dates.
-    text = re.sub("config.url = .*", f'config.url = "{url}"\nbehind_max = "11000d"', text)
+    text = re.sub("config.url = .*", f'config.url = "{url}"\nbehind_max = false', text)
     plan = Plan(Path("gateway.toml"), text.encode(), GatewayEnvironment(Effects(), enforces=False))
     assert not plan.errors
     (result,) = await probe(plan, WAIT_S)

@@ -64,7 +64,7 @@ def test_a_plan_says_what_its_file_needs_and_reads_no_secret(tmp_path: Path) -> 
         ('use = "mqtt"', 'use = "mqt"', "did you mean"),
         ('of = "totals"', 'of = "total"', "did you mean totals"),
         ('{ count = "int", sum = "float" }', '"float"', "has records"),
-        ('sum = "float"', 'sum = "int"', "the sum of minute.out is a float"),
+        ('sum = "float"', 'sum = "int"', "minute.out is a float"),
         ('sum = "sum"', 'sum = "total"', "there is no aggregate"),
         ('width = "1m"', 'width = "soon"', "width"),
         ('sink = "minute.in"', 'sink = "minute.late"', "not one of the inputs"),
@@ -203,7 +203,7 @@ name = "line"
 connections = [{ source = "numbers", sink = "five.in" }, { source = "five.out", sink = "sums" }]
 routes.numbers = { address = "gateway/line/numbers", schema = "float" }
 routes.sums = { address = "gateway/line/sums", schema = "float" }
-sources.counter = { use = "counter", into = "numbers", linger = "40ms" }
+sources.counter = { use = "counter", into = "numbers", behind_max = false, linger = "40ms" }
 actors.five = { use = "window", config = { width = "5s", aggregate = "sum" } }
 sinks.memory = { use = "memory", of = "sums", config.name = "first" }
 """

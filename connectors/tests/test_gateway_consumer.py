@@ -233,4 +233,4 @@ async def test_a_widened_input_keeps_its_windows_or_can_be_undone(
     await mesh.advance(20)
     assert [gateway.refusal is not None for gateway in gateways] == [False, bool(mistake), False]
     sums = [event.value for event in await hub.history(route("gateway/line/results", float, retention="7d"))]
-    assert len(sums) > 5 and sum(sums) in itertools.accumulate(range(100))
+    assert len(sums) > 5 and sum(sums) in list(itertools.accumulate(range(100)))

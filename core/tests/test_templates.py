@@ -103,8 +103,8 @@ def test_every_native_template_has_all_kinds_of_cases() -> None:
 
 
 @pytest.mark.covers("R42")
-def test_the_catalog_describes_64_templates_whose_examples_can_be_added() -> None:
-    assert (len(templates()), len(INFOS), len(CASES)) == (64, 64, 59)
+def test_the_catalog_describes_65_templates_whose_examples_can_be_added() -> None:
+    assert (len(templates()), len(INFOS), len(CASES)) == (65, 65, 60)
     assert msgspec.to_builtins(INFOS["branch"].parameters) == (
         {"name": "when", "type": "Expression", "default": None, "required": True},
     )

@@ -42,7 +42,7 @@ class MessageDecoder:
         #: False if `decode` does not need the headers
         self.reads_headers = parsed.reads("headers")
 
-    def open(self, setup: Setup) -> None:
+    def bind(self, setup: Setup) -> None:
         """Prepare for the messages of a connection."""
         schema = setup.route.schema
         settings = self._settings | {"shape": conversion_shape(schema)}

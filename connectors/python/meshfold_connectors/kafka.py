@@ -170,7 +170,7 @@ class KafkaSource:
 
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
-        self._decoder.open(setup)
+        self._decoder.bind(setup)
         #: the next offset, by topic and partition
         self._offsets = msgspec.json.decode(setup.offset or b"{}", type=dict[str, dict[int, int]])
         self._assigned: set[tuple[str, int]] = set()

@@ -107,7 +107,7 @@ class MqttSource:
 
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
-        self._decoder.open(setup)
+        self._decoder.bind(setup)
         self._takes_retained = self._retained or setup.is_probe
         client_id = setup.client if setup.is_probe else self._broker.client_id or setup.client
         connection = self._connection = MqttConnection(

@@ -157,7 +157,7 @@ class NatsSource:
 
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
-        self._decoder.open(setup)
+        self._decoder.bind(setup)
         self._buffer = ReadingBuffer()
         self._consumer = None
         await self._server.connect(setup, self._on_error)

@@ -124,7 +124,7 @@ class OpcUa:
         endpoint = self._endpoint
         self._shape = conversion_shape(setup.route.schema)
         self._decoder = MessageDecoder(None)
-        self._decoder.open(dataclasses.replace(setup, on_message=None))
+        self._decoder.bind(dataclasses.replace(setup, on_message=None))
         self._buffer = ReadingBuffer()
         self._client = cast("Any", Client)(f"opc.tcp://{endpoint.address}{endpoint.path}", timeout=TIMEOUT_S)
         client = self._client

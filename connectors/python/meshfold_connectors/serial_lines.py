@@ -82,7 +82,7 @@ class SerialLines:
 
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
-        self._decoder.open(setup)
+        self._decoder.bind(setup)
         self._buffer = ReadingBuffer()
         self._unfinished = b""
         self._port.open()

@@ -133,8 +133,9 @@ class SourceEntry(_Entry, frozen=True, kw_only=True):
     failover: bool = False
     linger: str | float | None = None
     silent_after: str | float | None = None
-    ahead_max: str | float | None = None
-    behind_max: str | float | None = None
+    #: false removes the limit, because TOML has no null
+    ahead_max: str | float | bool | None = None
+    behind_max: str | float | bool | None = None
     ids_max: int | None = None
     setpoints: str | None = None
 

@@ -170,6 +170,7 @@ class Plan:
             for option, given in structs.asdict(entry).items()
             if given is not None and option not in ("use", "config", "into", "of")
         }
+        options |= {limit: None for limit in ("ahead_max", "behind_max") if options.get(limit) is False}
         if address := options.get("setpoints"):
             options["setpoints"] = WriteBinding.logical(
                 *path_parts([address]), schema=route.schema, acknowledged=True
