@@ -19,7 +19,7 @@ from meshfold.core.errors import ConfigError
 from meshfold_connectors.decoder import MessageDecoder
 
 TOPIC = "tele/plug-1/SENSOR"
-ROOM = {"celsius": "float?", "relay?": {"on": "bool"}}
+ROOM = {"celsius": "float?", "valve?": {"on": "bool"}}
 
 
 def ns(text: str) -> int:
@@ -60,8 +60,8 @@ class Device:
         ("bytes", None, b"\xff\0", b"\xff\0"),
         (["float"], None, ["1", 2], [1.0, 2.0]),
         ("json", None, b'{"a": -nan, "b": "\\" nan"}', {"a": None, "b": '" nan'}),
-        (ROOM, None, {"celsius": "1.5", "relay": {"on": "ON"}}, {"celsius": 1.5, "relay": {"on": True}}),
-        (ROOM, {"celsius": "t.c", "relay": {"on": "output"}}, {"t": {"c": 1}}, {"celsius": 1.0}),
+        (ROOM, None, {"celsius": "1.5", "valve": {"on": "ON"}}, {"celsius": 1.5, "valve": {"on": True}}),
+        (ROOM, {"celsius": "t.c", "valve": {"on": "output"}}, {"t": {"c": 1}}, {"celsius": 1.0}),
     ],
 )
 def test_values_are_converted_to_the_schema(schema: Any, value: Any, message: Any, expected: Any) -> None:
@@ -86,7 +86,7 @@ def test_values_are_converted_to_the_schema(schema: Any, value: Any, message: An
         ("float", {"time": "'2024-03-31T02:30'", "time_zone": "Europe/Berlin"}, b"1", "does not exist"),
         ("float", {"each": "message"}, str([1] * 20_000).encode(), "more than 16384 items"),
         ("json", {}, b"[" * 100_000, "not JSON"),
-        (ROOM, {}, b'{"relay": {"on": "half"}}', 'refused: relay.on is "half"'),
+        (ROOM, {}, b'{"valve": {"on": "half"}}', 'refused: valve.on is "half"'),
         ({"a": "int", "b": "int"}, {}, b'{"a": 1}', "`b`"),
     ],
     ids=range(16),
@@ -150,8 +150,8 @@ def test_other_messages_are_skipped_and_only_a_source_without_readings_warns() -
     assert device.send({"celsius": 1, "name": "a"})
     assert device.send({"celsius": 1, "test": 1}) == device.send(b"") == []
     assert (device.warnings(), device.setup.counters["skipped"]) == ("", 3)
-    device.send({"name": "a", "lux": 1, "relay": {"on": 1, "watt": 2}})
-    assert "'lux', 'relay.watt'" in device.warnings() and device.setup.counters["unknown_fields"] == 2
+    device.send({"name": "a", "lux": 1, "valve": {"on": 1, "watt": 2}})
+    assert "'lux', 'valve.watt'" in device.warnings() and device.setup.counters["unknown_fields"] == 2
 
 
 def test_binary_keys_headers_and_tombstones() -> None:

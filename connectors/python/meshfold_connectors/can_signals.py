@@ -78,9 +78,11 @@ class SignalDatabase:
             value = signal.raw_to_scaled(raw, decode_choices=False)
             reading = Reading(value, f"{message.name}.{name}{suffix}", time_ns, raw=data)
             if group and _is_reserved(signal, raw):
-                reading.quality, reading.reason = "bad", f'{raw:#x} means "error" or "not available" in J1939'
+                reading.quality = "bad"
+                reading.reason = f'{raw:#x} means "error" or "not available" in J1939'
             elif not _is_in_range(signal, value):
-                reading.quality, reading.reason = "bad", f"{value} is outside its range"
+                reading.quality = "bad"
+                reading.reason = f"{value} is outside its range"
             readings.append(reading)
         return readings
 

@@ -143,7 +143,8 @@ class RecentPoints:
             self._older, self._newer = self._newer, {}
         overwrites = False
         for name, text in point.fields.items():
-            cell, value = hash((point.series, point.time_ns, name)), hash(text)
+            cell = hash((point.series, point.time_ns, name))
+            value = hash(text)
             overwrites |= self._newer.get(cell, self._older.get(cell, value)) != value
             self._newer[cell] = value
         return overwrites

@@ -300,7 +300,8 @@ class Modbus:
 
     async def _write_tag(self, tag: Tag, block: Block, value: Any) -> list[int]:
         """Write a value, and return registers of its block that represent it."""
-        registers, exponent = [0] * block.size, 0
+        registers = [0] * block.size
+        exponent = 0
         if tag.exponent is not None:
             registers = await self._read_for_write(block)
             try:

@@ -22,7 +22,9 @@ class Block:
 
     def __init__(self, *tags: Tag) -> None:
         self.tags = tags
-        self.unit, self.table, self.is_bit = tags[0].unit, tags[0].table, tags[0].is_bit
+        self.unit = tags[0].unit
+        self.table = tags[0].table
+        self.is_bit = tags[0].is_bit
         self.address = min(tag.span.start for tag in tags)
         self.size = max(tag.span.stop for tag in tags) - self.address
         self._plan = [
@@ -78,7 +80,9 @@ def blocks_of(tags: Iterable[Tag], size_max: int = REGISTERS_MAX) -> list[Block]
     :raises ConfigError: if a tag does not fit into one request
     """
     groups: list[list[Tag]] = []
-    table, start, stop = None, 0, 0
+    table = None
+    start = 0
+    stop = 0
     for tag in sorted(tags, key=lambda tag: (tag.unit, tag.table, tag.span.start)):
         span = tag.span
         if len(span) > size_max:
@@ -88,7 +92,9 @@ def blocks_of(tags: Iterable[Tag], size_max: int = REGISTERS_MAX) -> list[Block]
             raise ConfigError(what, fix="check its addresses, and registers_max", item="tags")
         if table != (tag.unit, tag.table) or span.start > stop or span.stop - start > size_max:
             groups.append([])
-            table, start, stop = (tag.unit, tag.table), span.start, span.stop
+            table = (tag.unit, tag.table)
+            start = span.start
+            stop = span.stop
         groups[-1].append(tag)
         stop = max(stop, span.stop)
     return [Block(*group) for group in groups]

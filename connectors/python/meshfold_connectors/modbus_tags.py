@@ -156,7 +156,9 @@ class Tag(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
         """
         if self.type == "string":
             return lambda raw, _: _text(raw)
-        missing, scale, offset = self._missing_values(), self.scale, self.offset
+        missing = self._missing_values()
+        scale = self.scale
+        offset = self.offset
         bit = 0 if self.is_bit else self.bit
         is_scaled = self._is_scaled
         exponent_index = None if self.exponent is None else self.exponent - first_address

@@ -249,7 +249,8 @@ class OpcUa:
                     reading.value = await self._convert(*reading.value)
             except ValueError as error:
                 reading.value = reading.time = None
-                reading.quality, reading.reason = "bad", str(error)
+                reading.quality = "bad"
+                reading.reason = str(error)
         return readings
 
     async def _watch(self) -> Readings:

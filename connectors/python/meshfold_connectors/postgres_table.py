@@ -97,7 +97,8 @@ class Table:
     async def _wider_type(
         self, connection: Any, column: Any, wanted: str, rows: Sequence[Mapping[str, Any]]
     ) -> str | None:
-        name, actual = quoted(column["name"]), column["type"]
+        name = quoted(column["name"])
+        actual = column["type"]
         if wanted == _FLOAT and actual in _INTEGER_BITS:
             inexact = f"SELECT EXISTS (SELECT FROM {self._name} WHERE abs({name}::numeric) > {2**53})"
             return "numeric" if await connection.fetchval(inexact) else _FLOAT

@@ -20,19 +20,19 @@ _SUBJECT: Final = "gateway inputs"
 
 async def check_inputs(node: Node, inputs: Callable[[], list[Route[Any]]]) -> NoReturn:
     """Keep the warning up to date. The voters are queried only about routes that have not been found yet."""
-    found: set[str] = set()
+    stored_addresses: set[str] = set()
     while True:
         await asyncio.sleep(INTERVAL_S)
         missing: list[str] = []
         for route in inputs():
-            if route.address in found or route.placeholders:
+            if route.address in stored_addresses or route.placeholders:
                 continue
             # Other components report missing voters and grants.
             with contextlib.suppress(MeshfoldError):
                 if (await node.admin.query(DURABLE_STATE, RouteStateQuery(route.address))).state is None:
                     missing.append(route.text)
                 else:
-                    found.add(route.address)
+                    stored_addresses.add(route.address)
         if missing:
             text = f"the gateway reads {', '.join(missing)}, which no node has stored events on"
             fix = "compare the address with `meshfold route ls`, or start the producer"
