@@ -16,13 +16,13 @@ import meshfold as mf
 from meshfold.core import Address, Event, Graph
 from meshfold.core.errors import ConfigError, GrantDenied, TransportTimeout, WiringError
 from meshfold.testing import CommandFailed, SimulatedMesh
+from meshfold_mesh.protocol.link_token import SiteToken
 from meshfold_mesh.rules import parse_rules
 from meshfold_mesh.sites.folder import LinkFolder
 from meshfold_mesh.sites.journal import open_journal
 from meshfold_mesh.telemetry.metrics import render
 from meshfold_mesh.voter.grants.rule_grants import RuleGrants
 from meshfold_mesh.voter.links import link_handlers
-from meshfold_mesh.voter.links.link_token import SiteToken
 from meshfold_security import Issuer
 from meshfold_security.tunnel import Card, LinkKey
 
@@ -435,3 +435,4 @@ async def test_a_site_at_its_quota_does_not_fill_the_journal(
     with open_journal(LinkFolder(centre.folder("link-1"), "north").journal) as journal:
         channel = journal.incoming[pictures.address]
     assert 10**6 < channel.head.size_bytes - channel.floor.size_bytes + channel.early.size_bytes < 2.5 * 10**6
+    assert any("@north" in line and "journal" in line for line in (await centre.status()).warnings)

@@ -11,21 +11,29 @@ import pytest
 
 import meshfold as mf
 from mesh.tests.support import node_parts
-from meshfold.core.errors import ConfigError, GrantDenied
+from meshfold.core.errors import ConfigError, FrameRejected, GrantDenied
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.log import Retention
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.invites import Invites
-from meshfold_mesh.protocol.links import LINK_PLAN, LinkPlanQuery
+from meshfold_mesh.protocol.link_token import SiteToken
+from meshfold_mesh.protocol.links import LINK_PLAN, LINK_VOTERS_CHANGED, LinkPlanQuery, ReportRevocations
 from meshfold_mesh.protocol.members import INVITE_PUT
+from meshfold_mesh.protocol.site_names import mirror_of
+from meshfold_mesh.sites.folder import LinkFolder
+from meshfold_mesh.sites.journal import open_journal
+from meshfold_mesh.sites.messages import Bundle
+from meshfold_mesh.sites.mirror import wrap
 from meshfold_mesh.sites.relay_client import RelayPlan, with_servers
 from meshfold_mesh.sites.relay_connection import subject_prefix
 from meshfold_mesh.voter.control import Control
-from meshfold_mesh.voter.links.link_token import SiteToken
 from meshfold_mesh.voter.members.invite_log import INVITES
 from meshfold_security import unseal_secret
 from meshfold_security.join import JoinToken
 from meshfold_security.link_keys import check_endorsement, link_seed, token_secret
+from meshfold_security.site_voters import SiteVoters
 from meshfold_security.tunnel import Card, LinkKey
+from meshfold_security.voucher import Voucher
 
 ORDERS = mf.route("office/fleet/orders", str, retention="7d")
 FUEL = mf.route("engine/fuel/used", int, retention="7d")
@@ -120,6 +128,69 @@ async def test_no_secret_of_a_removed_voter_leads_to_a_later_key_or_token(
     async with mf.Node.open("operator", state_dir=mesh.folder("hub")) as operator:
         with pytest.raises(GrantDenied):
             await operator.admin.query(INVITE_PUT, invites.offer(forged.id))
+
+
+def sent_bundles(site: SimulatedMesh, to: str, address: str) -> list[Bundle]:
+    with open_journal(LinkFolder(site.folder("link-1"), to).journal) as journal:
+        channel = journal.outgoing[address]
+        return [journal.bundle(channel, number + 1) for number in range(channel.head.bundles)]
+
+
+async def test_the_removal_of_a_voter_reaches_a_linked_site_after_the_events_that_it_vouched_for(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    harbour = simulated_mesh
+    ship = await harbour.add_site("ship-1")
+    await harbour.link(ship, routes=["office/>"], back=["engine/>"])
+    office, _ = await harbour.start("office", "hub-2")
+    engine = await ship.start("engine")
+    await change_voter(harbour, "add", "hub-2")
+    await harbour.command("leader control --step-down")
+    thief = Thief(harbour.folder("hub-2"), tmp_path / "stolen")
+    known_voters = node_parts.parts_of(office).trust.known_voters
+    old_list = known_voters.current
+    orders: list[str] = []
+    fuel: list[int] = []
+    engine.on(ORDERS.at_site("local"), name="orders")(lambda order: orders.append(order))
+    office.on(FUEL.at_site("ship-1"), name="fuel")(lambda litres: fuel.append(litres))
+    await engine.publish(FUEL, 1, until="replicated")
+    with harbour.disconnect("relay"):
+        await office.publish(ORDERS, "before", until="broker")
+        await harbour.advance(5)
+        await change_voter(harbour, "remove", "hub-2")
+    await harbour.advance(50)
+    await office.publish(ORDERS, "after")
+    await engine.publish(FUEL, 2)
+    await harbour.until(lambda: (orders, fuel) == (["before", "after"], [1, 2]))
+
+    # The ship no longer sends keys that the thief can decrypt, or knows already.
+    before, after = (Voucher.check(bundle.voucher) for bundle in sent_bundles(ship, "local", FUEL.address))
+    stolen = [thief.authority.issuer.enrol_private], mirror_of(FUEL.addr, "ship-1").addr
+    assert before.open(*stolen) and before.vector < after.vector
+    with pytest.raises(FrameRejected):
+        after.open(*stolen)
+
+    # Even with the help of the ship's link node, the thief cannot undo that, or add an event.
+    link = ship.node("link-1")
+    assert link is not None and old_list is not None and known_voters.current is not None
+    earlier, forged = (
+        ReportRevocations("local", SiteVoters.write(thief.authority.issuer, voters))
+        for voters in (old_list, known_voters.current)
+    )
+    await link.admin.query(LINK_VOTERS_CHANGED, earlier)
+    with pytest.raises(FrameRejected):
+        await link.admin.query(LINK_VOTERS_CHANGED, forged)
+    bundle = sent_bundles(harbour, "ship-1", ORDERS.address)[0]
+    assert Voucher.check(bundle.voucher).issuer == thief.authority.issuer.certificate
+    log = node_parts.parts_of(link).store.routes.log
+    mirror = mirror_of(ORDERS.addr, "local")
+
+    async def inject() -> None:
+        await log.declare(mirror, "at_least_once", Retention())
+        await log.append(mirror, wrap(1, bundle, payloads=True))
+
+    await link._reply(inject())
+    await harbour.until(lambda: node_parts.parts_of(engine).diagnostics.refusals.rejected.get("revoked"))
 
 
 @pytest.mark.slow

@@ -48,6 +48,7 @@ class Revocations(NamedTuple):
 
     #: the fingerprint of the mesh that signed it
     fingerprint: str
+    issuer: IssuerCertificate
     former: list[FormerProducer]
 
     @staticmethod
@@ -73,5 +74,7 @@ class Revocations(NamedTuple):
         issuer.verify(cluster=issuer.cluster, root_pub=issuer.root_pub)
         verify(issuer.identity_pub, DOMAIN, body, raw[-SIGNATURE_BYTES:])
         return cls(
-            Trust(issuer.cluster, issuer.root_pub, signed_data.grant_root).fingerprint, signed_data.former
+            Trust(issuer.cluster, issuer.root_pub, signed_data.grant_root).fingerprint,
+            issuer,
+            signed_data.former,
         )

@@ -1,12 +1,15 @@
 """Encrypted tunnels between the two ends of a site link, which belong to different meshes.
 
 The handshake is `Noise_IK_25519_ChaChaPoly_SHA256`, implemented by the Rust crate `snow`. The joining end is
-the initiator. Each end knows the other's static key in advance, and nothing depends on a wall clock. Messages
+the initiator. Each end knows the other's static key in advance, and the wall clocks need not agree. Messages
 may be lost or reordered, and each is accepted at most once.
+
+Anyone can replay a hello. As in WireGuard, a timestamp tells the newest hello from earlier ones, so that
+replays cannot displace it. An earlier hello can still lead to a session, because clocks can be set back.
 
 Message layouts, with sizes in bytes:
 
-    hello:       0x81 | Noise message 1, with the payload: conversation 8 | application
+    hello:       0x81 | Noise message 1, with the payload: conversation 8 | timestamp 8 | application
     reply:       0x82 | Noise message 2, with the payload: conversation 8 | reason for a rejection
     knock:       0x83, with which the inviting end requests a hello
     message:     length of the counter 1 | counter | Noise transport message, with the counter as its nonce
@@ -21,6 +24,7 @@ import hmac
 import itertools
 import os
 import struct
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -67,6 +71,7 @@ ANSWERED_MAX: Final = 4
 HELLO_BYTES_MAX: Final = 4096
 REFUSAL_CHARACTERS_MAX: Final = 300
 CONVERSATION_BYTES: Final = 8
+_HELLO_HEAD: Final = struct.Struct(">8sQ")
 _NO_CONVERSATION: Final = bytes(CONVERSATION_BYTES)
 _APPLICATION: Final = struct.Struct(">32s16s32s32s32s")
 
@@ -179,7 +184,7 @@ def _read_hello(key: LinkKey, hello: bytes) -> tuple[NoiseHandshake, bytes]:
     handshake = key.handshake(None)
     fits = hello.startswith(HELLO) and len(hello) <= HELLO_BYTES_MAX
     payload = handshake.read(hello[1:]) if fits else None
-    if payload is None or len(payload) < CONVERSATION_BYTES:
+    if payload is None or len(payload) < _HELLO_HEAD.size:
         raise FrameRejected("tag", "not a hello for this end")
     check_x25519_public(handshake.theirs())
     return handshake, payload
@@ -191,7 +196,7 @@ def read_application(key: LinkKey, hello: bytes) -> Application:
     :raises FrameRejected: with reason `tag`, `key` or `decode` if the message has none
     """
     handshake, payload = _read_hello(key, hello)
-    application = payload[CONVERSATION_BYTES:]
+    application = payload[_HELLO_HEAD.size :]
     if len(application) < _APPLICATION.size:
         raise FrameRejected("decode", "a hello without an application")
     node_pub, cluster, identity_root, grant_root, proof = _APPLICATION.unpack_from(application)
@@ -206,6 +211,8 @@ class _Session:
     conversation: bytes
     made_ms: int
     reply: bytes
+    #: of its hello, at the inviting end
+    timestamp: int = 0
     #: the highest counter that was opened, and one bit for it and for each below it
     top: int = 0
     seen: int = 1
@@ -224,7 +231,7 @@ class _Session:
 class Tunnel(ForkGuarded):
     """One end of a tunnel between two pinned keys.
 
-    A rejected message changes nothing. Times are those of a monotonic clock.
+    A message that is not authentic changes nothing. Times are those of a monotonic clock.
 
     :param joins: whether this end begins the handshakes
     :param application: from `write_application`, for an inviting end that does not know this one yet
@@ -253,6 +260,9 @@ class Tunnel(ForkGuarded):
         self._hello: tuple[bytes, NoiseHandshake] | None = None
         #: at the inviting end, by hello: sessions that the other end has not used yet
         self._answered: dict[bytes, _Session] = {}
+        #: the timestamp of the newest hello, and that hello until its session is used
+        self._timestamp = 0
+        self._newest = b""
 
     @property
     def connected(self) -> bool:
@@ -280,43 +290,56 @@ class Tunnel(ForkGuarded):
             hello: session for hello, session in self._answered.items() if session.made_ms >= oldest_ms
         }
 
-    def call(self) -> bytes:
+    def call(self, wall_ms: int = 0) -> bytes:
         """Return the message that starts a handshake. Resend it until a session is established."""
         self.check_fork()
         if not self.joins:
             return KNOCK
         if self._hello is None:
             handshake = self._key.handshake(self.theirs.tunnel_pub)
-            self._hello = HELLO + handshake.write(self.conversation + self._application), handshake
+            self._timestamp = max(self._timestamp + 1, wall_ms)
+            head = _HELLO_HEAD.pack(self.conversation, self._timestamp)
+            self._hello = HELLO + handshake.write(head + self._application), handshake
         return self._hello[0]
 
-    def greet(self, message: bytes, now_ms: int) -> bytes | None:
+    def greet(
+        self, message: bytes, now_ms: int, may_reply: Callable[[bool], bool] = lambda is_newest: True
+    ) -> bytes | None:
         """Process a handshake message. Return the reply to a hello, or None for a reply.
 
         The inviting end starts to use a session only after the joining end has used it.
 
-        :raises FrameRejected: with reason `tag` or `key`; `member` for the hello of another key
+        :param may_reply: called for each authentic hello, with whether it is the newest and still unused
+        :raises FrameRejected: with reason `tag` or `key`; `member` for the hello of another key; `limit` if
+            `may_reply` returns False
         """
         self.check_fork()
         if self.joins:
             self._take_reply(message, now_ms)
             return None
         if message not in self._answered:
-            self._answer(message, now_ms)
+            self._answer(message, now_ms, may_reply)
+        elif not may_reply(message == self._newest):
+            raise FrameRejected("limit", "too many hellos")
         return self._answered[message].reply
 
-    def _answer(self, hello: bytes, now_ms: int) -> None:
+    def _answer(self, hello: bytes, now_ms: int, may_reply: Callable[[bool], bool]) -> None:
         handshake, payload = _read_hello(self._key, hello)
         if handshake.theirs() != self.theirs.tunnel_pub:
             raise FrameRejected("member", "the hello of another end")
-        conversation = payload[:CONVERSATION_BYTES]
+        conversation, timestamp = _HELLO_HEAD.unpack_from(payload)
+        if timestamp > self._timestamp:
+            self._timestamp = timestamp
+            self._newest = hello
+        if not may_reply(hello == self._newest):
+            raise FrameRejected("limit", "too many hellos")
         known = (self.conversation, *(session.conversation for session in self._answered.values()))
         if conversation not in known or conversation == _NO_CONVERSATION:
             conversation = os.urandom(CONVERSATION_BYTES)
         reply = REPLY + handshake.write(conversation)
-        self._answered[hello] = _Session(handshake.finish(), conversation, now_ms, reply)
+        self._answered[hello] = _Session(handshake.finish(), conversation, now_ms, reply, timestamp)
         if len(self._answered) > ANSWERED_MAX:
-            del self._answered[next(iter(self._answered))]
+            del self._answered[next(oldest for oldest in self._answered if oldest != self._newest)]
 
     def _take_reply(self, reply: bytes, now_ms: int) -> None:
         if self._current is not None and reply == self._current.reply:
@@ -334,6 +357,8 @@ class Tunnel(ForkGuarded):
         self._previous = self._current if session.conversation == self.conversation else None
         self._current = session
         self.conversation = session.conversation
+        if not self.joins and session.timestamp == self._timestamp:
+            self._newest = b""
         # The other end may have switched to a later session of this conversation.
         later = itertools.dropwhile(lambda item: item[1] is not session, self._answered.items())
         self._answered = {

@@ -56,6 +56,7 @@ class Voucher:
 
     #: the fingerprint of the mesh that signed it
     fingerprint: str
+    issuer: IssuerCertificate
     address: Address
     producer: Identity
     vector: Vector
@@ -116,6 +117,7 @@ class Voucher:
         verify(issuer.identity_pub, DOMAIN, body, raw[len(body) : -BOX_BYTES])
         return cls(
             Trust(issuer.cluster, issuer.root_pub, signed_data.grant_root).fingerprint,
+            issuer,
             address,
             Identity.parse(signed_data.producer),
             unpack_vector(signed_data.key_epochs),

@@ -41,6 +41,8 @@ class InvocationRequest(Record, frozen=True, omit_defaults=True):
     deadline_ms: _Milliseconds
     #: the caller's span, as in the W3C header
     traceparent: Annotated[str, msgspec.Meta(max_length=55)] = ""
+    #: the site on whose behalf a link node calls. It is ignored for any other caller
+    site: Annotated[str, msgspec.Meta(max_length=32)] = ""
 
 
 class InvocationOutcome(Record, frozen=True, omit_defaults=True):

@@ -108,3 +108,25 @@ WATCHES: Final = _of_role(Limit("watches", "open watches", 32, total=256))
 
 
 # Another site.
+
+#: Calls, write requests, queries and parts of payloads.
+SITE_CALLS: Final = _of_link(Limit("calls", "calls", 500, per_s=500))
+#: A large call counts once for each `SITE_CALL_BYTES` of its request.
+SITE_OPEN_CALLS: Final = _of_link(Limit("pending_calls", "pending calls", 256))
+SITE_CALL_BYTES: Final = 32 * 1024
+#: Received bytes that are not in the store yet. The link's `store` replaces this amount.
+SITE_JOURNAL: Final = Limit(
+    "journal_bytes", "bytes in the journal", 1024 * _MIB, fix="check the store, or raise `store` of its link"
+)
+_RELAY_FIX: Final = "check who can connect to the relay"
+#: Replies to the newest hello of a site. Earlier hellos have their own budget, since anyone can replay them.
+SITE_HANDSHAKES: Final = Limit("handshakes", "handshakes", 32, per_s=0.1, fix=_RELAY_FIX)
+REPLAYED_HANDSHAKES: Final = Limit("replayed_handshakes", "handshakes", 16, per_s=0.01, fix=_RELAY_FIX)
+#: Queries to the voters about a site that is not linked. Sites without a valid token also share one budget.
+SITE_ADMISSIONS: Final = Limit(
+    "admissions", "attempts to join", 8, per_s=0.1, fix=f"invite it again, stop it, or {_RELAY_FIX}"
+)
+#: The party is a token.
+OPEN_ADMISSIONS: Final = Limit("open_admissions", "pending attempts to join", 16, total=32)
+#: Changes of a site's voters, each of which can rotate the keys of the routes that it receives.
+SITE_VOTER_CHANGES: Final = Limit("voter_changes", "changes of its voters", 16, per_s=0.001)

@@ -30,6 +30,8 @@ __all__ = (
     "LINK_REVOKED",
     "LINK_SHOW",
     "LINK_SITES",
+    "LINK_VOTERS",
+    "LINK_VOTERS_CHANGED",
     "LINK_WITHDRAW",
     "SITES_MAX",
     "SITE_PAYLOAD",
@@ -163,6 +165,8 @@ class PlannedLink(Record, frozen=True):
     card: Card
     #: whether the table has a valid token
     invites: bool
+    #: the ids in hex of the tokens that can admit another site
+    tokens: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
         return "PlannedLink(REDACTED)"
@@ -201,7 +205,7 @@ class SiteQuery(Record, frozen=True):
 
 
 class SignedRevocations(Record, frozen=True):
-    """A record of `meshfold_security.revocations`; empty if nothing is revoked."""
+    """A record of `meshfold_security.revocations` or `site_voters`; empty if nothing is revoked."""
 
     statement: bytes
 
@@ -272,6 +276,9 @@ LINK_PLAN: Final = _call("link_plan", LinkPlanQuery, LinkPlan)
 LINK_ADMIT: Final = _call("link_admit", AdmitSite, SiteRow)
 LINK_REVOCATIONS: Final = _call("link_revocations", SiteQuery, SignedRevocations)
 LINK_REVOKED: Final = _call("link_revoked", ReportRevocations, Empty)
+#: These two carry a `SiteVoters` statement, which revokes former voters.
+LINK_VOTERS: Final = _call("link_voters", Empty, SignedRevocations)
+LINK_VOTERS_CHANGED: Final = _call("link_voters_changed", ReportRevocations, Empty)
 
 LINK_SHOW: Final = _call("link_show", SiteQuery, LinkReport, "node")
 SITE_WRITE: Final = _call("site_write", SiteWrite, SiteWritten, "node", repeatable=False)

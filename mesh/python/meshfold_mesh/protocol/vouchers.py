@@ -31,6 +31,8 @@ class VouchRequest(ChangeRequest, frozen=True):
     voucher: bytes = b""
     #: the schema id of the frames, which the voucher will describe
     schema_id: bytes = b""
+    #: the number of the voter list; a new one needs a new voucher, because its signer may have been removed
+    voters: int = 0
 
 
 class VouchResponse(Record, frozen=True):

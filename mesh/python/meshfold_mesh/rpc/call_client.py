@@ -80,6 +80,8 @@ class _Request:
     obstacle: str = "no reachable node serves it"
     #: for a call at another site: the node that runs the links
     runner: Identity | None = None
+    #: for a call on behalf of another site: its name
+    site: str = ""
 
 
 class CallClient:
@@ -152,7 +154,12 @@ class CallClient:
         self._seek_owner(address)
         now_s = asyncio.get_running_loop().time()
         request = _Request(
-            route, invocation.request, invocation.traceparent, now_s + timeout_s, is_granted=True
+            route,
+            invocation.request,
+            invocation.traceparent,
+            now_s + timeout_s,
+            is_granted=True,
+            site=invocation.site,
         )
         return await self._outcome(self._called_of(route), request, now_s + search_s)
 
@@ -242,7 +249,9 @@ class CallClient:
         left_s = max(0.0, request.end_s - asyncio.get_running_loop().time())
         deadline_ms = clock.now_ms() + server.ahead_ms + round(1000 * left_s)
         address = request.route.request.address
-        invocation = InvocationRequest(address, request.value, left_s, deadline_ms, request.traceparent)
+        invocation = InvocationRequest(
+            address, request.value, left_s, deadline_ms, request.traceparent, request.site
+        )
         server.open_calls += 1
         try:
             if self._me.is_ours(server.identity):

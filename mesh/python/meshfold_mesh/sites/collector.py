@@ -198,6 +198,7 @@ class FrameCollector:
                 token,
                 theirs,
                 header.schema_id,
+                self._trust.known_voters.number,
             )
             try:
                 voucher = await self._vouchers.write(query)

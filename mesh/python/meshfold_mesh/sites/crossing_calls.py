@@ -7,13 +7,16 @@ these values in plaintext.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import contextlib
+from collections.abc import AsyncGenerator, Mapping
 from functools import partial
 from typing import Final
+from weakref import WeakValueDictionary
 
 from msgspec import structs
 
-from meshfold_core.errors import GrantDenied, TransportTimeout, WiringError
+from meshfold_core.concurrency.fair_semaphore import FairSemaphore
+from meshfold_core.errors import BudgetExceeded, GrantDenied, TransportTimeout, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.payloads.reference import Reference
@@ -38,6 +41,9 @@ PART_BYTES: Final = 64 * 1024
 #: The fraction of the timeout in which the remote site must find a server. The remainder leaves time to
 #: report to the caller that the call did not run.
 SEARCH_SHARE: Final = 0.8
+#: The concurrent write requests to one owner, and payload requests to one producer. Sites take turns, because
+#: the recipient charges all of them to this node.
+REQUESTS_EACH_MAX: Final = 32
 
 
 class CrossingCalls:
@@ -50,6 +56,7 @@ class CrossingCalls:
         self._parts = parts
         self._clock = parts.me.clock
         self._links = links
+        self._slots: WeakValueDictionary[str | bytes, FairSemaphore] = WeakValueDictionary()
         parts.responder.serve(INVOKE, self._pass_call)
         parts.responder.serve(SITE_WRITE, self._pass_write)
         parts.responder.serve(SITE_PAYLOAD, self._pass_payload)
@@ -89,6 +96,8 @@ class CrossingCalls:
         try:
             request = structs.replace(invocation, address=address.at_home.text)
             outcome = await self._link_to(address).exchange.ask(_CALL, request, left_s)
+        except BudgetExceeded:
+            outcome = InvocationOutcome("busy", 0)
         except TransportTimeout as error:
             outcome = InvocationOutcome("cancelled" if error.fields.get("may_have_run") else "not_served", 0)
         return structs.replace(outcome, now_ms=self._clock.now_ms())
@@ -131,18 +140,32 @@ class CrossingCalls:
 
     async def _call(self, link: SiteLink, invocation: InvocationRequest, left_s: float) -> InvocationOutcome:
         address = self._served(link, invocation.address, "query")
+        invocation = structs.replace(invocation, site=link.name)
         return await self._parts.calls().pass_on(address, invocation, left_s, SEARCH_SHARE * left_s)
 
     async def _write(self, link: SiteLink, request: SiteWrite, left_s: float) -> SiteWritten:
         address = self._served(link, request.address, "write")
-        return await self._parts.writes.pass_on(address, request, left_s)
+        async with self._turn(link, address.owner, left_s) as timeout_s:
+            return await self._parts.writes.pass_on(address, request, timeout_s)
+
+    @contextlib.asynccontextmanager
+    async def _turn(self, link: SiteLink, recipient: str | bytes, left_s: float) -> AsyncGenerator[float]:
+        """Wait for a site's turn to send a request, and yield the seconds that are left then."""
+        slots = self._slots.setdefault(recipient, FairSemaphore(REQUESTS_EACH_MAX))
+        began_ms = self._clock.mono_ms()
+        await slots.acquire(link.party)
+        try:
+            yield max(0.0, left_s - (self._clock.mono_ms() - began_ms) / 1000)
+        finally:
+            slots.release(link.party)
 
     async def _fetch(self, link: SiteLink, request: SiteChunk, left_s: float) -> ChunkPart:
         address = Address.parse(request.query.route)
         if not covers_for_site(link.table.payloads, link.name, address.text):
             fix = f"at that site, add it to `payloads` of [links.{link.table.name}]"
             raise _denied(link.name, "PAYLOAD_OPEN", address, fix)
-        part = await self._parts.payloads.ask_producer(request.producer, request.query, left_s)
+        async with self._turn(link, request.producer, left_s) as timeout_s:
+            part = await self._parts.payloads.ask_producer(request.producer, request.query, timeout_s)
         return ChunkPart(part.data[:PART_BYTES], part.more or len(part.data) > PART_BYTES)
 
 

@@ -74,6 +74,7 @@ class Endpoint:
     :param refusal: returns why a route is currently rejected, or an empty string if it is accepted
     :param new_id: returns 8 random bytes
     :param quota_bytes: see `ChannelReceiver`
+    :param may_reply: see `Tunnel.greet`
     """
 
     def __init__(
@@ -86,6 +87,7 @@ class Endpoint:
         refusal: Callable[[str], str],
         new_id: Callable[[], bytes],
         quota_bytes: int | None = None,
+        may_reply: Callable[[bool], bool] = lambda is_newest: True,
     ) -> None:
         self._tunnel = tunnel
         self._journal = journal
@@ -96,7 +98,7 @@ class Endpoint:
         self._quota_bytes = quota_bytes
         self._totals = journal.totals
         self._meter = BudgetMeter(journal.totals, rules.budget)
-        self._connection = PeerConnection(tunnel, journal.totals, self._meter, rules.interval_ms)
+        self._connection = PeerConnection(tunnel, journal.totals, self._meter, rules.interval_ms, may_reply)
         self._conversation = self._new_conversation()
         self._prune_ms = 0
         #: when the budget last held something back

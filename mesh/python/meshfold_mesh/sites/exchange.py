@@ -17,9 +17,11 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import ConfigError, FrameRejected, MeshfoldError, TransportTimeout, WouldBlock
+from meshfold_core.errors import BudgetExceeded, ConfigError, FrameRejected, MeshfoldError, TransportTimeout
 from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX
+from meshfold_mesh.protocol.limits import SITE_CALL_BYTES, SITE_CALLS, SITE_OPEN_CALLS
 from meshfold_mesh.protocol.remote_errors import ErrorRecord
 from meshfold_mesh.sites.rpc_messages import RpcMessage
 
@@ -29,9 +31,6 @@ RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
 T = TypeVar("T")
 
-#: The maximum concurrent requests from the remote site, and their total size.
-OPEN_MAX: Final = 256
-OPEN_BYTES_MAX: Final = 8 * 1024 * 1024
 _RESPONSE: Final = "answer"
 
 
@@ -69,7 +68,9 @@ class SiteExchange:
     :param post: see `RunningEnd.post`
     """
 
-    def __init__(self, scope: Scope, clock: HybridClock, site: str, post: Callable[..., bool]) -> None:
+    def __init__(
+        self, scope: Scope, clock: HybridClock, budgets: Budgets, site: str, post: Callable[..., bool]
+    ) -> None:
         self._scope = scope
         self._clock = clock
         self._site = site
@@ -78,8 +79,9 @@ class SiteExchange:
         self._numbers = itertools.count(int.from_bytes(os.urandom(7)))
         self._waiting: dict[int, asyncio.Future[_Envelope]] = {}
         self._served: dict[str, tuple[SiteCall[Any, Any], Callable[[Any, float], Awaitable[Any]]]] = {}
-        self._open = 0
-        self._open_bytes = 0
+        self._party = f"@{site}"
+        self._rate = budgets.create(SITE_CALLS)
+        self._open = budgets.create(SITE_OPEN_CALLS)
 
     def serve(
         self, call: SiteCall[RequestT, ResponseT], handler: Callable[[RequestT, float], Awaitable[ResponseT]]
@@ -125,15 +127,17 @@ class SiteExchange:
         if rpc.kind == _RESPONSE:
             if (waiting := self._waiting.get(envelope.id)) is not None and not waiting.done():
                 waiting.set_result(envelope)
-        elif self._open >= OPEN_MAX or self._open_bytes + len(rpc.body) > OPEN_BYTES_MAX:
-            busy = WouldBlock("the other site has too many pending requests", route="")
-            self._post(_RESPONSE, _encode(envelope.id, None, ErrorRecord.of(busy)))
+            return
+        load = 1 + len(rpc.body) // SITE_CALL_BYTES
+        try:
+            self._rate.charge(self._party)
+            self._open.charge(self._party, load)
+        except BudgetExceeded as error:
+            self._post(_RESPONSE, _encode(envelope.id, None, ErrorRecord.of(error)))
         else:
-            self._open += 1
-            self._open_bytes += len(rpc.body)
-            self._scope.isolate("answering the other site", self._respond(rpc, envelope))
+            self._scope.isolate("answering the other site", self._respond(rpc, envelope, load))
 
-    async def _respond(self, rpc: RpcMessage, envelope: _Envelope) -> None:
+    async def _respond(self, rpc: RpcMessage, envelope: _Envelope, load: int) -> None:
         left_s = min(((rpc.deadline_ms or 0) - self._clock.mono_ms()) / 1000, TIMEOUT_S_MAX)
         try:
             if rpc.kind not in self._served:
@@ -151,5 +155,4 @@ class SiteExchange:
         except MeshfoldError as error:
             self._post(_RESPONSE, _encode(envelope.id, None, ErrorRecord.of(error)))
         finally:
-            self._open -= 1
-            self._open_bytes -= len(rpc.body)
+            self._open.release(self._party, load)

@@ -75,9 +75,11 @@ class LinkFleet:
     async def follow(self, plan: LinkPlan) -> None:
         """Start and stop links and relay clients to match `plan`."""
         tables = {(link.table.name, link.key_id): link for link in plan.links}
-        # Ignore `invites`: issuing a token must not restart the links of sites that have already joined.
+        # Issuing a token must not restart the links of sites that have already joined.
         wanted = {
-            site.name: PlannedEnd(structs.replace(tables[site.link, site.key_id], invites=False), site)
+            site.name: PlannedEnd(
+                structs.replace(tables[site.link, site.key_id], invites=False, tokens=()), site
+            )
             for site in plan.sites
             if (site.link, site.key_id) in tables
         }
@@ -105,6 +107,7 @@ class LinkFleet:
                     on_problem=self._show_relay_problems,
                     on_admitted=self._on_admitted,
                 )
+            self._clients[relay_plan].tokens = tables[relay_plan.link, relay_plan.key_id].tokens
         for name, planned in wanted.items():
             if name not in self._managed:
                 client = self._clients[relay_of[name]]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import replace
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
@@ -18,6 +19,7 @@ from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
 from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.enrolment.link_grants import carried, carries, selects
+from meshfold_mesh.protocol.limits import REPLAYED_HANDSHAKES, SITE_HANDSHAKES, SITE_JOURNAL
 from meshfold_mesh.protocol.link_report import LinkReport
 from meshfold_mesh.protocol.link_table import LinkTable
 from meshfold_mesh.protocol.links import LinkedSite, PlannedLink
@@ -29,6 +31,7 @@ from meshfold_mesh.sites.folder import LinkSettings
 from meshfold_mesh.sites.importer import ChannelImporter
 from meshfold_mesh.sites.journal import CHANNELS_MAX, LinkJournal
 from meshfold_mesh.sites.parts import LinkParts
+from meshfold_mesh.sites.receiver import BEHIND
 from meshfold_mesh.sites.relay_connection import RelayConnection
 from meshfold_mesh.sites.report import describe
 from meshfold_mesh.sites.rpc_messages import RpcMessage
@@ -56,13 +59,13 @@ class PlannedEnd(NamedTuple):
     site: LinkedSite
 
 
-def _journal_quota_bytes(table: LinkTable) -> int | None:
+def _journal_quota_bytes(table: LinkTable) -> int:
     """Return the journal's quota.
 
     The remote site and each site that it forwards have separate quotas in the store, but share the journal.
     """
     if table.store_bytes is None:
-        return None
+        return SITE_JOURNAL.amount
     return max(JOURNAL_QUOTA_BYTES_MIN, table.store_bytes * (1 + len(table.origins)))
 
 
@@ -95,6 +98,12 @@ class SiteLink:
             channel for name, channel in journal.outgoing.items() if not self.sends(address_of(name))
         ]
         journal.totals.problems.clear()
+        #: its name in budgets
+        self.party = f"@{site.name}"
+        budgets = parts.me.budgets
+        self._journal_budget = budgets.create(replace(SITE_JOURNAL, amount=_journal_quota_bytes(link.table)))
+        self._handshakes = budgets.create(SITE_HANDSHAKES)
+        self._replayed_handshakes = budgets.create(REPLAYED_HANDSHAKES)
         self.end = RunningEnd(
             scope,
             parts.me.clock,
@@ -112,9 +121,15 @@ class SiteLink:
             refusal=self.refusal,
             on_rpc=self._take,
             on_step=self._after_step,
-            quota_bytes=_journal_quota_bytes(link.table),
+            quota_bytes=self._journal_budget.limit_of(self.party),
+            may_reply=self._may_reply,
         )
-        self.exchange = SiteExchange(scope, parts.me.clock, site.name, self.end.post)
+        self.exchange = SiteExchange(scope, parts.me.clock, budgets, site.name, self.end.post)
+
+    def _may_reply(self, is_newest: bool) -> bool:
+        if is_newest:
+            return self._handshakes.try_charge(self.party)
+        return self._replayed_handshakes.try_charge(f"a relay client that replays {self.party}")
 
     def report(self, sender: Identity) -> LinkReport:
         """Return the link's state, listing only the routes whose metadata `sender` may read."""
@@ -233,6 +248,9 @@ class SiteLink:
 
     def _after_step(self) -> None:
         self._import()
+        if any(channel.refused == BEHIND for channel in self.journal.incoming.values()):
+            # The receiver enforces the quota. This names the site in `status`.
+            self._journal_budget.allows(self.party, self.journal.waiting_bytes())
         waits = any(channel.backlog for channel in self._withdrawn)
         self.set_problem("backlog", "it contains routes that are no longer in `sends`" if waits else "")
 

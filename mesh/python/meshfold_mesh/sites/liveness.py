@@ -45,6 +45,10 @@ class Liveness:
         if self._unanswered_ms is None:
             self._unanswered_ms = now_ms
 
+    def is_overdue(self, now_ms: int, response_timeout_ms: int) -> bool:
+        """Return whether the response to a probe should have arrived by now."""
+        return self._unanswered_ms is not None and now_ms >= self._unanswered_ms + response_timeout_ms
+
     def offline_ms(self, response_timeout_ms: int) -> int | None:
         """Return the time from which the peer counts as offline, or None if no probe is unanswered.
 

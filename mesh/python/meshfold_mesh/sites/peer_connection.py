@@ -6,6 +6,7 @@ both discard the messages in flight.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -22,10 +23,10 @@ from meshfold_security.tunnel import KNOCK, Tunnel, is_handshake
 
 __all__ = ("PeerConnection",)
 
-#: The maximum handshake replies that wait for the next round.
-REPLIES_MAX: Final = 4
 #: The minimum intervals between handshakes that an unauthenticated party on the path can trigger.
 KNOCK_INTERVALS: Final = 2
+#: After this many such handshakes in one conversation, another one also needs an unanswered probe.
+KNOCKS_MAX: Final = 3
 #: The age at which the peer's clock is read again.
 READING_MS: Final = 300 * 1000
 #: A segment is deflated if none of its messages is larger. Larger ones are mostly ciphertext.
@@ -46,7 +47,15 @@ class _SegmentBuffer:
 class PeerConnection:
     """One end of the connection. Each round is `start`, any number of `send` calls, and `finish`."""
 
-    def __init__(self, tunnel: Tunnel, totals: LinkTotals, meter: BudgetMeter, interval_ms: int) -> None:
+    def __init__(
+        self,
+        tunnel: Tunnel,
+        totals: LinkTotals,
+        meter: BudgetMeter,
+        interval_ms: int,
+        may_reply: Callable[[bool], bool],
+    ) -> None:
+        self._may_reply = may_reply
         self._tunnel = tunnel
         self._totals = totals
         self._meter = meter
@@ -69,6 +78,7 @@ class PeerConnection:
 
     def _begin(self) -> None:
         self._conversation = self._tunnel.conversation
+        self._knocks_left = KNOCKS_MAX
         self._outbound = OutboundStream()
         self._inbound = InboundStream()
         self._buffer = _SegmentBuffer()
@@ -102,8 +112,8 @@ class PeerConnection:
     def _greet(self, message: bytes, now: Now) -> None:
         tunnel = self._tunnel
         rekey_ms = tunnel.rekey_ms
-        reply = tunnel.greet(message, now.mono_ms)
-        if reply is not None and len(self._replies) < REPLIES_MAX:
+        reply = tunnel.greet(message, now.mono_ms, self._may_reply)
+        if reply is not None:
             self._replies[reply] = None
         if tunnel.refusal:
             self._totals.their_problems = {"admission": tunnel.refusal}
@@ -158,7 +168,7 @@ class PeerConnection:
         due_ms = liveness.due_ms(
             min(at_ms for at_ms in wanted_ms if at_ms is not None), self._response_timeout_ms
         )
-        if self._knocked:
+        if self._knocked and self._knocks_left:
             return min(due_ms, (liveness.called_ms or 0) + KNOCK_INTERVALS * self._interval_ms)
         return due_ms
 
@@ -182,24 +192,27 @@ class PeerConnection:
         self._may_send_control = online and self._meter.allows_control()
         if not tunnel.connected:
             self._ping = None
-        if self._may_send_control:
-            for reply in self._replies:
-                self._emit(reply, control=True)
+        if online:
+            # Replies have their own budget, so that replayed hellos take nothing from events and receipts.
+            self._out += self._replies
+            self._totals.sent_bytes += sum(map(len, self._replies))
         self._replies = {}
         if (self._may_send_control or not online) and (is_back or now.mono_ms >= self._call_due_ms()):
-            self._liveness.called(now.mono_ms)
             if online:
                 self._call(now)
+            self._liveness.called(now.mono_ms)
         if online and tunnel.connected:
             self._repair(now)
 
     def _call(self, now: Now) -> None:
         tunnel = self._tunnel
-        if self._knocked or now.mono_ms >= (tunnel.rekey_ms or 0):
-            self._emit(tunnel.call(), control=True)
+        is_overdue = self._liveness.is_overdue(now.mono_ms, self._response_timeout_ms)
+        if (self._knocked and (self._knocks_left or is_overdue)) or now.mono_ms >= (tunnel.rekey_ms or 0):
+            self._emit(tunnel.call(now.wall_ms), control=True)
+            self._knocks_left = max(0, self._knocks_left - self._knocked)
+            self._knocked = False
         if tunnel.connected:
             self._ping = False
-        self._knocked = False
 
     def _repair(self, now: Now) -> None:
         meter = self._meter

@@ -27,7 +27,7 @@ from meshfold_mesh.sites.messages import (
 )
 from meshfold_mesh.sites.rules import LinkRules
 
-__all__ = ("ChannelReceiver",)
+__all__ = ("BEHIND", "ChannelReceiver")
 
 #: The bytes of early bundles that a full channel still accepts, because they may already be in flight.
 SPARE_BYTES: Final = 2 * IN_FLIGHT_BYTES_MAX
@@ -42,7 +42,7 @@ STORED_REPORT_INTERVALS: Final = 30
 #: rejected.
 IN_ORDER_SHARE: Final = 0.5
 EARLY_SHARE: Final = 0.75
-_BEHIND: Final = "the receiving mesh has not stored the earlier events yet"
+BEHIND: Final = "the receiving mesh has not stored the earlier events yet"
 
 
 class ChannelReceiver:
@@ -90,7 +90,7 @@ class ChannelReceiver:
             )
         unstored_bytes = channel.head.size_bytes - self._journal.stored_offset(channel).size_bytes
         is_full = unstored_bytes > self._rules.retention_bytes or (unstored_bytes > 0 and self._exceeds(1))
-        return _BEHIND if is_full or route in self._overflowed else ""
+        return BEHIND if is_full or route in self._overflowed else ""
 
     def answer(self, offer: Offer, statement: bytes, wall_ms: int) -> ChannelReceipt:
         """Return the receipt for an offer. Commit before sending it.
@@ -110,7 +110,7 @@ class ChannelReceiver:
         channel = channel or journal.add_channel(route, offer.channel, outgoing=False, latest=offer.latest)
         self._told.setdefault(route, (None, 0))
         jumps = channel.id != offer.channel or channel.head.bundles < floor.bundles
-        channel.refused = refused or (_BEHIND if jumps and channel.done < channel.head.bundles else "")
+        channel.refused = refused or (BEHIND if jumps and channel.done < channel.head.bundles else "")
         if jumps and not channel.refused:
             self._jump(channel, offer, statement)
             journal.close_up(channel)

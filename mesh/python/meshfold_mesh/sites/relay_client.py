@@ -6,6 +6,7 @@ joined.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final, NamedTuple
@@ -13,7 +14,9 @@ from typing import Final, NamedTuple
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import ConfigError, FrameRejected, MeshfoldError, WiringError
 from meshfold_core.logs import get_logger
+from meshfold_mesh.protocol.limits import OPEN_ADMISSIONS, SITE_ADMISSIONS
 from meshfold_mesh.protocol.link_table import LinkTable
+from meshfold_mesh.protocol.link_token import SiteIntroduction
 from meshfold_mesh.protocol.links import LINK_ADMIT, AdmitSite, LinkedSite, LinkPlan, PlannedLink
 from meshfold_mesh.sites.link import RETRY_S
 from meshfold_mesh.sites.listener import serve
@@ -24,8 +27,8 @@ from meshfold_security.tunnel import Application, Card, LinkKey, read_applicatio
 
 __all__ = ("RelayClient", "RelayPlan", "trusted_relays", "with_servers")
 
-#: The maximum sites that wait for the voters' decision at a time. Others repeat their hello.
-ADMITTING_MAX: Final = 16
+#: The party of all sites whose token is not valid. They only learn why they are rejected.
+UNINVITED: Final = "a site without a valid token"
 #: The maximum distinct rejections that are logged in one run.
 LOGGED_MAX: Final = 256
 
@@ -116,6 +119,10 @@ class RelayClient:
         self._on_problem = on_problem
         self._on_admitted = on_admitted
         self._admitting: set[str] = set()
+        self._attempts = parts.me.budgets.create(SITE_ADMISSIONS, f"the link {plan.link}")
+        self._open = parts.me.budgets.shared(OPEN_ADMISSIONS)
+        #: see `PlannedLink.tokens`
+        self.tokens: Collection[str] = ()
         #: by caller: the hellos of admitted sites, until their ends start
         self._hellos: dict[str, bytes] = {}
         self._logged: set[str] = set()
@@ -164,18 +171,27 @@ class RelayClient:
         return self._hellos.pop(caller(card), None)
 
     def _on_unknown_site(self, name: str, hello: bytes) -> None:
-        if self._plan.theirs is not None or name in self._admitting or len(self._admitting) >= ADMITTING_MAX:
+        if self._plan.theirs is not None or name in self._admitting:
             return
         try:
             application = read_application(self._key, hello)
+            introduction = SiteIntroduction.parse(application.introduction)
         except FrameRejected as error:
             self._parts.diagnostics.refusals.reject(error.reason, f"the link {self._plan.link}")
             return
-        if caller(application.card) == name:
+        token = introduction.token_id.hex()
+        group = token if token in self.tokens else UNINVITED
+        # A site that finds no room repeats its hello.
+        if caller(application.card) != name or not self._open.has_room(group):
+            return
+        # The name is only a claim, and hellos with an earlier token can be replayed.
+        party = f"@{re.sub('[^a-z0-9-]', '?', introduction.name)} (key {name}, token {token[:8]})"
+        if self._attempts.try_charge(party) and (group != UNINVITED or self._attempts.try_charge(UNINVITED)):
             self._admitting.add(name)
-            self.scope.isolate("admitting a site", self._admit(name, hello, application))
+            self._open.add(group)
+            self.scope.isolate("admitting a site", self._admit(name, group, hello, application))
 
-    async def _admit(self, name: str, hello: bytes, application: Application) -> None:
+    async def _admit(self, name: str, group: str, hello: bytes, application: Application) -> None:
         try:
             await self._parts.voter_client.ask(
                 LINK_ADMIT, AdmitSite(self._plan.link, hello, self._plan.key_id)
@@ -189,3 +205,4 @@ class RelayClient:
                 _log.warning("the link %s rejected a site: %s", self._plan.link, error)
         finally:
             self._admitting.discard(name)
+            self._open.release(group)

@@ -1,14 +1,15 @@
-"""Propagates the revocation of producers across a link, in both directions.
+"""Propagates the revocation of producers and voters across a link, in both directions.
 
 Events that a producer stored while it was authorised must remain readable, so a revocation follows those
 events. It is sent once the peer has confirmed them, and is passed to the remote voters once they are in the
-mirror. Any later event from that producer is rejected.
+mirror. Any later event from that producer is rejected. The same holds for the events that a removed voter has
+vouched for.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
@@ -17,6 +18,8 @@ from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.links import (
     LINK_REVOCATIONS,
     LINK_REVOKED,
+    LINK_VOTERS,
+    LINK_VOTERS_CHANGED,
     ReportRevocations,
     SignedRevocations,
     SiteQuery,
@@ -26,11 +29,14 @@ from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.exchange import SiteCall
 from meshfold_mesh.sites.link import SiteLink
 from meshfold_mesh.sites.parts import LinkParts
+from meshfold_mesh.sites.receiver import BEHIND
 from meshfold_security.revocations import Revocations
+from meshfold_security.site_voters import SiteVoters
 
 __all__ = ("CrossingRevocations",)
 
 _REVOKED: Final = SiteCall("revoked", SignedRevocations, Empty)
+_VOTERS: Final = SiteCall("voters", SignedRevocations, Empty)
 #: The polling intervals in seconds: for policy changes, and for channels that have not caught up yet.
 LOOK_S: Final = 5.0
 WAIT_S: Final = 0.5
@@ -48,6 +54,8 @@ class CrossingRevocations:
     def serve(self, link: SiteLink) -> None:
         """Send and receive the revocations of a link while it runs."""
         link.exchange.serve(_REVOKED, partial(self._take, link))
+        link.exchange.serve(_VOTERS, partial(self._take_voters, link))
+        link.scope.spawn("reporting the voters", self._report_voters(link))
         if link.settings.rules.routes:
             link.scope.spawn("telling revocations", self._report_forever(link))
 
@@ -72,6 +80,36 @@ class CrossingRevocations:
             except MeshfoldError as error:
                 link.set_problem("revocations", "" if error.retryable else str(error))
 
+    async def _report_voters(self, link: SiteLink) -> None:
+        known = self._parts.trust.known_voters
+        reported = None
+        while True:
+            state = known.number, link.end.conversations
+            # Meanwhile the exporters append what they have collected with the vouchers of earlier voters.
+            await asyncio.sleep(LOOK_S)
+            if state == reported or not known.number or not link.end.present:
+                continue
+            try:
+                signed = await self._parts.voter_client.ask(LINK_VOTERS, NOTHING)
+                if signed.statement:
+                    if SiteVoters.check(signed.statement, link.settings.ours).voters.number != state[0]:
+                        continue
+                    await _wait_until_sent(link)
+                    await link.exchange.ask(_VOTERS, signed, TELL_S)
+                reported = state
+                link.set_problem("voters")
+            except MeshfoldError as error:
+                link.set_problem("voters", "" if error.retryable else str(error))
+
+    async def _take_voters(self, link: SiteLink, signed: SignedRevocations, left_s: float) -> Empty:
+        await _wait_until_stored(
+            channel for name, channel in link.journal.incoming.items() if not link.refusal(name)
+        )
+        await self._parts.voter_client.ask(
+            LINK_VOTERS_CHANGED, ReportRevocations(link.name, signed.statement)
+        )
+        return NOTHING
+
     async def _wait_for_earlier_events(self, link: SiteLink, routes: set[str]) -> None:
         began_s = asyncio.get_running_loop().time()
         for route in sorted(routes):
@@ -81,14 +119,31 @@ class CrossingRevocations:
 
     async def _take(self, link: SiteLink, signed: SignedRevocations, left_s: float) -> Empty:
         routes = {producer.route for producer in Revocations.check(signed.statement).former}
-        marks = [
-            (channel, channel.head.bundles)
-            for name, channel in link.journal.incoming.items()
-            if address_of(name) in routes
-        ]
-        await _until(lambda: all(channel.done >= min(last, channel.head.bundles) for channel, last in marks))
+        await _wait_until_stored(
+            channel for name, channel in link.journal.incoming.items() if address_of(name) in routes
+        )
         await self._parts.voter_client.ask(LINK_REVOKED, ReportRevocations(link.name, signed.statement))
         return NOTHING
+
+
+async def _wait_until_stored(channels: Iterable[Channel]) -> None:
+    """Wait until the bundles that have arrived so far are in the mirrors."""
+    marks = [(channel, channel.head.bundles) for channel in channels]
+    await _until(lambda: all(channel.done >= min(last, channel.head.bundles) for channel, last in marks))
+
+
+async def _wait_until_sent(link: SiteLink) -> None:
+    """Wait until the peer has the bundles in the journal, except those that either site's rules hold back."""
+    marks = [
+        (channel, channel.head.bundles)
+        for name, channel in link.journal.outgoing.items()
+        if link.sends(address_of(name))
+    ]
+    await _until(
+        lambda: all(
+            _has_sent(channel, last) or channel.refused not in ("", BEHIND) for channel, last in marks
+        )
+    )
 
 
 def _has_sent(channel: Channel, bundles: int) -> bool:

@@ -32,7 +32,7 @@ STEP_S: Final = 0.01
 class RunningEnd:
     """Runs one end until its scope closes. A journal error fails the scope.
 
-    :param may_leave: see `Endpoint`, also for `refusal` and `quota_bytes`
+    :param may_leave: see `Endpoint`, also for `refusal`, `quota_bytes` and `may_reply`
     :param on_rpc: called with each RPC message from the peer
     :param on_step: called after each commit of the journal
     """
@@ -51,6 +51,7 @@ class RunningEnd:
         on_rpc: Callable[[RpcMessage], object],
         on_step: Callable[[], object],
         quota_bytes: int | None = None,
+        may_reply: Callable[[bool], bool] = lambda is_newest: True,
     ) -> None:
         journal.run_clock(clock.mono_ms)
         self._clock = clock
@@ -66,6 +67,7 @@ class RunningEnd:
             refusal=refusal,
             new_id=partial(os.urandom, 8),
             quota_bytes=quota_bytes,
+            may_reply=may_reply,
         )
         self._woken = asyncio.Event()
         self._inbox: deque[bytes] = deque()

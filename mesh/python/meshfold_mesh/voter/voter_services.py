@@ -251,11 +251,13 @@ class VoterServices:
         from meshfold_mesh.voter.links.site_handlers import SiteHandlers
 
         parts = (self._parts.me.clock, self._parts.trust.book, self._parts.diagnostics.audit, self.control)
-        sites = SiteHandlers(*parts)
+        sites = SiteHandlers(*parts, self._parts.me.budgets)
         leader.serve(SITE_VOUCH, sites.vouch)
         leader.serve(SITE_OPEN, sites.open)
         leader.serve(links.LINK_REVOCATIONS, sites.revocations)
         leader.serve(links.LINK_REVOKED, sites.revoked)
+        leader.serve(links.LINK_VOTERS, sites.voters)
+        leader.serve(links.LINK_VOTERS_CHANGED, sites.voters_changed)
         self._links = LinkHandlers(*parts)
         leader.serve(links.LINK_INVITE, self._links.invite)
         leader.serve(links.LINK_WITHDRAW, self._links.withdraw)

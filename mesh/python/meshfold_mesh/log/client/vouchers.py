@@ -67,7 +67,7 @@ class Vouchers:
         answer = await self._query(SITE_OPEN, query)
         self._asked_ns.setdefault(query, max(stored_ns, time.time_ns()))
         if answer.revoked_ns is not None and stored_ns > answer.revoked_ns:
-            raise FrameRejected("revoked", "the other site had revoked the producer")
+            raise FrameRejected("revoked", "the other site had revoked the producer, or removed the voter")
         return answer.keys
 
     async def _query(self, call: Call[Q, T], query: Q) -> T:

@@ -33,6 +33,7 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.invocations import InvocationOutcome, InvocationRequest
 from meshfold_mesh.protocol.limits import OPEN_CALLS, REQUEST_BYTES
 from meshfold_mesh.protocol.raised_errors import RaisedError
+from meshfold_mesh.protocol.site_names import LINK_PREFIX
 from meshfold_mesh.rpc.call_route import CallRoute
 from meshfold_mesh.rpc.call_values import ValueReader, serving_for, typed_value
 from meshfold_mesh.telemetry import Recorder
@@ -110,6 +111,8 @@ class CallServer(Bridge):
         self._trust.admit_request(caller, self.route, size_bytes)
         party = self._me.budgets.party_of(caller.name)
         load = 1 + size_bytes // REQUEST_BYTES
+        if invocation.site and party.startswith(LINK_PREFIX):
+            party = f"@{invocation.site}"
         if self._me.clock.now_ms() >= invocation.deadline_ms:
             return self._decline("late")
         if not self._budget.try_charge(party, load):

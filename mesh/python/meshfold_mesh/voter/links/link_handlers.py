@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import os
 from typing import Final
 
@@ -16,6 +17,7 @@ from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.authorization import require_action, require_admin
 from meshfold_mesh.protocol.call import Empty
 from meshfold_mesh.protocol.link_table import LinkTable, for_site
+from meshfold_mesh.protocol.link_token import SiteIntroduction, SiteToken
 from meshfold_mesh.protocol.links import (
     SITES_MAX,
     AdmitSite,
@@ -35,7 +37,6 @@ from meshfold_mesh.protocol.links import (
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION, SPANS
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.links.link_registry import IssuedToken, LinkRegistry
-from meshfold_mesh.voter.links.link_token import SiteIntroduction, SiteToken
 from meshfold_mesh.voter.policy.enrol_keys import FIRST_ID
 from meshfold_mesh.voter.policy.policy_rules import topmost
 from meshfold_security import GrantStore, Identity, Issuer
@@ -340,9 +341,15 @@ class LinkHandlers:
         control = self._control
         now_ms = self._clock.now_ms()
         keys = self._enrol_keys
-        tokens = [token for token in self._registry.tokens().values() if token.until_ms >= now_ms]
-        inviting = sorted({(token.link, token.key_id) for token in tokens if keys.has(token.key_id)})
-        version = f"{control.rules.revision.revision} {self._registry.sites_version} {inviting}"
+        tokens = {name: token for name, token in self._registry.tokens().items() if token.until_ms >= now_ms}
+        unspent = {
+            name: (token.link, token.key_id)
+            for name, token in tokens.items()
+            if len(token.sites) < token.uses
+        }
+        inviting = sorted({(token.link, token.key_id) for token in tokens.values() if keys.has(token.key_id)})
+        state = control.rules.revision.revision, self._registry.sites_version, inviting, unspent
+        version = hashlib.sha256(repr(state).encode()).hexdigest()[:32]
         nodes = [
             member
             for member in await control.members.all()
@@ -358,7 +365,8 @@ class LinkHandlers:
             for key_id in [key_id for link, key_id in used if link == table.name] or [FIRST_ID]:
                 issuer = keys.issuer(key_id)
                 ours = link_seed(issuer, table.name), _card(issuer, table.name)
-                links.append(PlannedLink(table, key_id, *ours, (table.name, key_id) in inviting))
+                ids = tuple(name for name, end in unspent.items() if end == (table.name, key_id))
+                links.append(PlannedLink(table, key_id, *ours, (table.name, key_id) in inviting, ids))
         return LinkPlan(version, len(nodes) > 1, links, sites)
 
 

@@ -5,10 +5,12 @@
 | `site/NAME` | a site that is or was linked |
 | `token/ID` | a token that was written here, and who has used it |
 | `revoked/NAME` | the producers that a site has revoked, and when this one learned of it |
+| `voters/FINGERPRINT` | the last voter lists of another mesh, and when this one learned of them |
 """
 
 from __future__ import annotations
 
+from itertools import takewhile
 from typing import Final, TypeVar
 
 import msgspec
@@ -16,8 +18,9 @@ import msgspec
 from meshfold_consensus import RaftLog
 from meshfold_core.errors import VersionConflict
 from meshfold_mesh.protocol.links import LinkedSite
+from meshfold_security import IssuerCertificate
 
-__all__ = ("IssuedToken", "LinkRegistry", "Revoked")
+__all__ = ("IssuedToken", "LinkRegistry", "RemoteVoters", "Revoked")
 
 T = TypeVar("T")
 
@@ -41,6 +44,24 @@ class IssuedToken(msgspec.Struct, frozen=True):
     key_id: int
     #: the sites that it has admitted
     sites: tuple[str, ...] = ()
+
+
+class RemoteVoters(msgspec.Struct, frozen=True, array_like=True):
+    """A voter list of another mesh."""
+
+    number: int
+    issued_ms: int
+    #: the identity keys of the voters' issuers
+    issuers: tuple[bytes, ...]
+    enrol_pub: bytes
+    #: the time in ns after which no voucher of an excluded issuer may be used
+    since_ns: int
+    #: whether a removed voter may still know the keys of the routes that the mesh receives
+    must_rotate: bool
+
+    def excludes(self, issuer: IssuerCertificate) -> bool:
+        """Return whether an issuer had been removed, as opposed to being listed or added later."""
+        return issuer.identity_pub not in self.issuers and issuer.not_before_ms <= self.issued_ms
 
 
 class LinkRegistry:
@@ -86,6 +107,24 @@ class LinkRegistry:
     def revoked(self, site: str) -> Revoked:
         """What a site has revoked."""
         return self._get(f"revoked/{site}", Revoked) or {}
+
+    def voters(self, fingerprint: str) -> list[RemoteVoters]:
+        """Return the known voter lists of another mesh, oldest first."""
+        return self._get(f"voters/{fingerprint}", list[RemoteVoters]) or []
+
+    def voters_pub(self, site: LinkedSite) -> bytes:
+        """Return the newest key for which vouchers to a site are encrypted."""
+        lists = self.voters(site.card.fingerprint)
+        return lists[-1].enrol_pub if lists else site.voters_pub
+
+    def removed_ns(self, fingerprint: str, issuer: IssuerCertificate) -> int | None:
+        """Return since when an issuer of another mesh is rejected, or None if it is not."""
+        excluding = takewhile(lambda voters: voters.excludes(issuer), reversed(self.voters(fingerprint)))
+        return min((voters.since_ns for voters in excluding), default=None)
+
+    async def put_voters(self, fingerprint: str, lists: list[RemoteVoters]) -> None:
+        """Save the voter lists of another mesh."""
+        await self._log.put(f"{PREFIX}voters/{fingerprint}", msgspec.msgpack.encode(lists))
 
     async def put_site(self, site: LinkedSite, before: LinkedSite | None) -> None:
         """Save a site whose record was `before`.

@@ -5,29 +5,40 @@ The leader issues vouchers for the remote site's voters, and decrypts their vouc
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from typing import Final
 
-from meshfold_core.errors import FrameRejected, GrantDenied, WiringError
+from msgspec import structs
+
+from meshfold_core.errors import FrameRejected, GrantDenied, NoQuorum, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.audit_log import AuditLog
+from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.member.enrolment.link_grants import carries, selects
 from meshfold_mesh.protocol.call import NOTHING, Empty
+from meshfold_mesh.protocol.limits import SITE_VOTER_CHANGES
 from meshfold_mesh.protocol.links import LinkedSite, ReportRevocations, SignedRevocations, SiteQuery
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, SPANS, is_mirror, mirror_of
+from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.protocol.vouchers import OpenVoucher, VoucherKeys, VouchRequest, VouchResponse
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.links.link_handlers import require_link_node
-from meshfold_mesh.voter.links.link_registry import LinkRegistry
+from meshfold_mesh.voter.links.link_registry import LinkRegistry, RemoteVoters
+from meshfold_mesh.voter.policy.policy_rules import topmost
+from meshfold_mesh.voter.policy.policy_store import NEXT_KEY, VOTERS_KEY
 from meshfold_mesh.voter.state.credential_renewal import is_revoked
 from meshfold_mesh.voter.store.catalog import StoreCatalog
 from meshfold_mesh.voter.store.schemas import description_of
 from meshfold_security import GrantStore, Identity
 from meshfold_security.capability import matches
 from meshfold_security.epochs import unpack_vector
+from meshfold_security.key_tree import path_of
 from meshfold_security.revocations import FORMER_MAX, FormerProducer, Revocations
+from meshfold_security.site_voters import SiteVoters
+from meshfold_security.voter_list import VoterList
 from meshfold_security.voucher import Voucher
 
 __all__ = ("SiteHandlers",)
@@ -36,12 +47,18 @@ __all__ = ("SiteHandlers",)
 BROKER_AHEAD_MS: Final = 30_000
 #: The maximum former producers that are remembered per site. The oldest are evicted.
 REVOKED_MAX: Final = 2 * FORMER_MAX
+#: The maximum voter lists that are remembered per site. The newest one excludes all former voters.
+VOTER_LISTS_MAX: Final = 8
 
 
 class SiteHandlers:
     """Serves the queries about vouchers on the leading voter."""
 
-    def __init__(self, clock: HybridClock, book: GrantStore, audit: AuditLog, control: Control) -> None:
+    def __init__(
+        self, clock: HybridClock, book: GrantStore, audit: AuditLog, control: Control, budgets: Budgets
+    ) -> None:
+        self._voter_changes = budgets.create(SITE_VOTER_CHANGES)
+        self._changing = asyncio.Lock()
         self._clock = clock
         self._registry = LinkRegistry(control.log)
         self._book = book
@@ -57,7 +74,7 @@ class SiteHandlers:
             if is_mirror(address.text):
                 enrol_keys = self._control.enrol_keys.all()
                 voucher = self._checked(query.voucher, address).forward(
-                    enrol_keys, address, recipient.voters_pub
+                    enrol_keys, address, self._registry.voters_pub(recipient)
                 )
             else:
                 voucher = self._write(address, query, recipient)
@@ -106,7 +123,7 @@ class SiteHandlers:
             writer.identity,
             query.key_epochs,
             token=route.token if route.delivery == "latest" else None,
-            voters_pub=recipient.voters_pub,
+            voters_pub=self._registry.voters_pub(recipient),
             mirror=mirror_of(address, recipient.our_name).addr,
             description=description_of(query.schema_id, route.schemas),
         )
@@ -136,7 +153,9 @@ class SiteHandlers:
         revoked = self._registry.revoked(mirror.variant).get(
             _key(voucher.address.text, voucher.producer.tag), ()
         )
-        revoked_ns = min((at_ns for epochs, at_ns in revoked if voucher.vector < epochs), default=None)
+        times_ns = [at_ns for epochs, at_ns in revoked if voucher.vector < epochs]
+        removed_ns = self._registry.removed_ns(voucher.fingerprint, voucher.issuer)
+        revoked_ns = min(filter(None, (*times_ns, removed_ns)), default=None)
         return VoucherKeys({key_class: keys[key_class] for key_class in wanted}, revoked_ns=revoked_ns)
 
     def _fingerprints(self, name: str) -> set[str]:
@@ -196,6 +215,8 @@ class SiteHandlers:
         site = self._registry.site(query.site)
         if site is None or said.fingerprint != site.card.fingerprint:
             raise FrameRejected("cluster", "the revocations are from another mesh")
+        if self._registry.removed_ns(said.fingerprint, said.issuer) is not None:
+            raise FrameRejected("revoked", "a removed voter has signed the revocations")
         before = self._registry.revoked(site.name)
         revoked = dict(before)
         at_ns = (self._clock.now_ms() + BROKER_AHEAD_MS) * 10**6
@@ -208,6 +229,55 @@ class SiteHandlers:
                 revoked[_key(route, tag)] = [*known[:1], (epochs, at_ns)]
         if revoked != before:
             await self._registry.put_revoked(site.name, dict(list(revoked.items())[-REVOKED_MAX:]))
+        return NOTHING
+
+    async def voters(self, sender: Identity, query: Empty) -> SignedRevocations:
+        """Handle `link_voters`. The statement is empty if the voters have never changed.
+
+        :raises NoQuorum: during a change, because the enrol key may not have been replaced yet
+        """
+        require_link_node(self._book, sender)
+        values = self._control.log.state.values
+        if NEXT_KEY in values:
+            raise NoQuorum("the voters are changing", fix="try again shortly", group=GROUP)
+        if VOTERS_KEY not in values:
+            return SignedRevocations(b"")
+        keys = self._control.enrol_keys
+        return SignedRevocations(
+            SiteVoters.write(keys.issuer(keys.current_id), VoterList.parse(values[VOTERS_KEY].value))
+        )
+
+    async def voters_changed(self, sender: Identity, query: ReportRevocations) -> Empty:
+        """Handle `link_voters_changed`. An earlier list is ignored.
+
+        :raises FrameRejected: if that site has not signed the statement
+        :raises BudgetExceeded: if its voters change too often
+        """
+        require_link_node(self._book, sender)
+        site = self._registry.site(query.site)
+        if site is None:
+            raise FrameRejected("cluster", "the voter list is from another mesh")
+        voters, enrol_pub = SiteVoters.check(query.statement, site.card)
+        async with self._changing:
+            known = self._registry.voters(site.card.fingerprint)
+            if not known or known[-1].number < voters.number:
+                self._voter_changes.charge(f"@{site.name}")
+                issuers = tuple(voter.certificate.identity_pub for voter in voters.voters)
+                since_ns = (self._clock.now_ms() + BROKER_AHEAD_MS) * 10**6
+                must_rotate = enrol_pub != self._registry.voters_pub(site) or any(
+                    earlier.must_rotate for earlier in known[-1:]
+                )
+                known.append(
+                    RemoteVoters(voters.number, voters.issued_ms, issuers, enrol_pub, since_ns, must_rotate)
+                )
+                del known[:-VOTER_LISTS_MAX]
+                await self._registry.put_voters(site.card.fingerprint, known)
+                self._audit.record(f"@{site.name}", "voters", site.name, True, f"voter list {voters.number}")
+            if known[-1].must_rotate:
+                if paths := topmost(map(path_of, self._leaving(site))):
+                    await self._control.policy_store.revoke_and_rotate(set(), paths, members=False)
+                known[-1] = structs.replace(known[-1], must_rotate=False)
+                await self._registry.put_voters(site.card.fingerprint, known)
         return NOTHING
 
 
