@@ -228,7 +228,7 @@ async def test_a_bearers_login_is_refused_by_the_server_and_by_whoever_is_sent_o
             "exp": int(time.time()) + 600,
             "nats": nats,
         }
-        bearer = _sign(claims, authority._signing_key, "account")
+        bearer = _sign(claims, authority.broker_keys().current.account, "account")
         assert mesh.context is not None
         # Signed by the mesh's own key, and still no login: it would work for whoever sees it.
         client = NatsTransport(
@@ -236,10 +236,16 @@ async def test_a_bearers_login_is_refused_by_the_server_and_by_whoever_is_sent_o
         )
         assert await refused(client)
         endless = _sign(
-            {**claims, "exp": 0, "nats": {**nats, "bearer_token": False}}, authority._signing_key, "account"
+            {**claims, "exp": 0, "nats": {**nats, "bearer_token": False}},
+            authority.broker_keys().current.account,
+            "account",
         )
         late = mint_user(
-            authority._signing_key, public, name="l", permissions=OPEN, expires_s=int(time.time()) + 10**7
+            authority.broker_keys().current.account,
+            public,
+            name="l",
+            permissions=OPEN,
+            expires_s=int(time.time()) + 10**7,
         )
         kept = (folder.path / "login.jwt").read_text()
         for jwt, reason in ((bearer, "format"), (endless, "time"), (late, "time"), ("junk", "time")):

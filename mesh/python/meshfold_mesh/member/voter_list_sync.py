@@ -59,13 +59,14 @@ class VoterListSync:
 
         With a login from a version that had no voter lists, this waits for the next login.
         """
-        await self._subscribe()
+        await self.subscribe()
         self._scope.when("saving", self._changed, self.save, problem="the voter list cannot be saved")
         # Let a write in progress finish.
         self._scope.defer(self._saving.acquire)
         self._connection.transport.on_event(self._on_transport_event)
 
-    async def _subscribe(self) -> None:
+    async def subscribe(self) -> None:
+        """Receive the list from now on, and request it. Idempotent."""
         try:
             for tag in () if self.subscribed else (None, self._me.identity.tag):
                 await self._connection.transport.subscribe(
@@ -78,7 +79,7 @@ class VoterListSync:
 
     def _on_transport_event(self, event: TransportEvent) -> None:
         if event.kind == "connected":
-            self._scope.isolate("subscribing", self._subscribe())
+            self._scope.isolate("subscribing", self.subscribe())
 
     def _digest(self) -> bytes:
         return hashlib.sha256(self._known.state().encode()).digest()

@@ -96,6 +96,7 @@ class LocalMesh:
         assert self.server is not None
         port = self.server.port
         self.server.stop()
+        self._authority = AuthorityFolder.open(self.state_dir / "authority")
         self._start_server(port)
         return port
 

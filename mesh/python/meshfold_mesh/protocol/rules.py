@@ -43,6 +43,8 @@ class Revision(Record, frozen=True):
     #: the name of the node that applied it, and when, as Unix time in milliseconds
     applied_by: str = ""
     applied_ms: int = 0
+    #: whether this revision or an earlier one says `closed = true`
+    closed: bool = False
 
 
 class PermissionsChange(Record, frozen=True):

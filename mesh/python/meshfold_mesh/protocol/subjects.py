@@ -144,7 +144,7 @@ class Subjects:
 
     def enrol_inbox(self, token_id: bytes) -> str:
         """The inbox prefix for the responses to a token's join requests."""
-        return f"_MF.e-{token_id.hex()}"
+        return f"_MF.e.{token_id.hex()}"
 
     def address_of(self, frame_class: str, subject: str) -> Address:
         """Return the route in a subject.

@@ -42,6 +42,8 @@ class VoterStatus(Record, frozen=True):
     applied: Count | None
     leads: bool
     trouble: str
+    #: the version of its signing keys for the NATS server
+    broker_keys: Count = 0
 
 
 class VoterRow(Record, frozen=True):

@@ -60,13 +60,18 @@ def parse_rules(text: str, source: str = "rules.toml") -> MeshRules:
 
 class _Parser(Document):
     def rules(self, document: dict[str, Any]) -> MeshRules:
-        self.table((), document, ("roles", "nodes", "links", "checks"))
+        self.table((), document, ("closed", "roles", "nodes", "links", "checks"))
+        if not self.typed(("closed",), document.get("closed", True), bool):
+            raise self.error(("closed",), "rules cannot open a mesh", "remove this line")
         tables = self.table(("roles",), document.get("roles", {}))
         nodes = self.table(("nodes",), document.get("nodes", {}), tables)
         roles = (self._role(name, table, nodes.get(name, [])) for name, table in tables.items())
         links = self.table(("links",), document.get("links", {}))
         rules = MeshRules(
-            self._text, tuple(roles), links=tuple(parse_link(self, *link) for link in links.items())
+            self._text,
+            tuple(roles),
+            links=tuple(parse_link(self, *link) for link in links.items()),
+            closed="closed" in document,
         )
         self._check_sizes(rules)
         notes = [f"no node has the role {role.name}" for role in rules.roles if not role.nodes]

@@ -130,6 +130,8 @@ class MeshRules:
     links: tuple[LinkTable, ...] = ()
     #: the raised budgets of all roles and links, sorted
     budgets: tuple[RaisedBudget, ...] = ()
+    #: whether applying them closes an open mesh
+    closed: bool = False
 
     def link(self, name: str) -> LinkTable | None:
         """The table of `[links]` with a name."""

@@ -18,7 +18,7 @@ from meshfold_mesh.base.files import read_named_text
 from meshfold_mesh.transport.broker.jwt import key_text
 from meshfold_mesh.transport.tls_files import TlsFiles
 
-__all__ = ("Login", "check_login", "jwt_expiry_s", "jwt_issued_s", "login_faults", "read_seed")
+__all__ = ("Login", "check_login", "jwt_expiry_s", "jwt_issued_s", "jwt_issuer", "login_faults", "read_seed")
 
 _CREDS = re.compile(
     r"-{3,}BEGIN NATS USER JWT-{3,}\s*(?P<jwt>[\w.-]+)\s*-{3,}END NATS USER JWT-{3,}"
@@ -144,6 +144,11 @@ def jwt_issued_s(jwt: str) -> int:
     """Return a JWT's issue time as Unix time in seconds, or 0 if it is malformed."""
     issued = _claims(jwt).get("iat")
     return issued if isinstance(issued, int) else 0
+
+
+def jwt_issuer(jwt: str) -> str:
+    """Return the public key that has signed a JWT, or an empty string if it is malformed."""
+    return str(_claims(jwt).get("iss", ""))
 
 
 def login_faults(jwt: str) -> list[str]:

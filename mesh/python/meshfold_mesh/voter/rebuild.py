@@ -36,6 +36,7 @@ from meshfold_mesh.member.enrolment import (
 )
 from meshfold_mesh.member.enrolment.voter_state import VOTER_LIST_FILE, VoterState
 from meshfold_mesh.member.known_voters import KnownVoters
+from meshfold_mesh.voter.grants.broker_key_rotation import ROTATION_KEY, with_generation
 from meshfold_mesh.voter.members.invite_log import INVITES
 from meshfold_mesh.voter.policy.enrol_keys import CURRENT_KEY
 from meshfold_mesh.voter.policy.policy_rules import shreddable_below
@@ -115,6 +116,7 @@ def rebuild(
         # The original of a backup may have started again. Inserting an incarnation keeps this copy from being
         # treated as its clone.
         files.begin(own.keys, context.cluster, os.urandom(8), now_ms << 16)
+        authority.save_recovery_login(lock)
         write_group(folder / "raft", raft_id(identity.tag), state, term + 1)
         known.take(VoterState(voters.encode()))
         write_private(files.folder / VOTER_LIST_FILE, known.state().encode())
@@ -208,6 +210,7 @@ def _rewrite(state: KeyValueStore, record: PolicyRecord, voters: VoterList, enro
     values = {key: saved.value[:8] for key, saved in state.snapshot(INVITES).items()}
     values |= {POLICY_KEY: record.encode(), VOTERS_KEY: voters.encode(), NEXT_KEY: voters.encode()}
     values[CURRENT_KEY] = b"%d" % enrol_key_id
+    values[ROTATION_KEY] = with_generation(state.values, enrol_key_id)
     commands = [Command(Op.PUT, key, value) for key, value in values.items()]
     commands += [Command(Op.DELETE, key) for key in state.snapshot(KEYS)]
     # Each earlier rebuild may have skipped ahead of the clock.

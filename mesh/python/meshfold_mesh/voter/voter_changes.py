@@ -46,6 +46,7 @@ from meshfold_mesh.protocol.voters import (
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.grants.broker_key_rotation import ROTATION_KEY, with_generation
 from meshfold_mesh.voter.grants.former_issuers import FormerIssuers
 from meshfold_mesh.voter.policy.policy_store import NEXT_KEY, VOTERS_KEY
 from meshfold_mesh.voter.raft.transport import raft_id
@@ -175,6 +176,9 @@ class VoterChanges:
             await store.publish()
             if len(decided.voters) <= len(decided.previous):
                 await store.rotate_all()
+                await log.put(
+                    ROTATION_KEY, with_generation(log.state.values, self._control.enrol_keys.current_id)
+                )
             self._check_term(term)
             await log.delete(NEXT_KEY)
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import FrameRejected, MeshfoldError
+from meshfold_core.errors import ConfigError, FrameRejected, MeshfoldError
 from meshfold_core.model.registry import Action
 from meshfold_core.ports.control_log import LogStatus
 from meshfold_core.ports.transport import TransportEvent
@@ -17,6 +18,7 @@ from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.protocol.voters import VOTER_APPOINT, VOTER_STATE, AppointIssuer, VoterStatus
 from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.grants.account_updates import update_outdated_servers
 from meshfold_mesh.voter.members.expected_members import ExpectedMembers
 from meshfold_mesh.voter.raft.files import erase_keys, group_folder
 from meshfold_mesh.voter.voter_services import VoterParts, VoterServices
@@ -24,6 +26,10 @@ from meshfold_security import Identity, PolicyRecord
 from meshfold_security.voter_list import VoterList
 
 __all__ = ("VoterRole",)
+
+#: How often a starting voter tries to get a rejected login accepted, and the seconds between attempts.
+RECOVERY_ATTEMPTS: Final = 10
+RECOVERY_PAUSE_S: Final = 0.5
 
 
 class VoterRole:
@@ -68,6 +74,8 @@ class VoterRole:
         """
         if self._me.quiet:
             return
+        if self._trust.is_voter and self._transport.narrow:
+            await self._recover_login()
         if self._trust.is_voter:
             await self._open_services()
         self._wake.set()
@@ -76,6 +84,28 @@ class VoterRole:
         )
         # Let a change in progress finish.
         self._scope.defer(self._changing.acquire)
+
+    async def _recover_login(self) -> None:
+        """Handle a server that rejects this voter's keys: it is outdated, or the voter was removed.
+
+        :raises ConfigError: if neither is the case
+        """
+        await self._voter_list.subscribe()
+        for _ in range(RECOVERY_ATTEMPTS):
+            if not self._is_replica:
+                await self._follow()
+                return
+            await update_outdated_servers(self._me.context, AuthorityFolder.open(self._authority_dir))
+            await self._transport.renew()
+            if not self._transport.narrow:
+                return
+            await asyncio.sleep(RECOVERY_PAUSE_S)
+        raise ConfigError(
+            f"the NATS server rejects the login that the voter {self._me.name} has signed for itself",
+            fix="check its clock, and start the other voters. If its folder is an old copy,"
+            " see `meshfold voter rebuild`",
+            item="login",
+        )
 
     async def start(self) -> None:
         """Start the services that need keys, now and whenever they are opened."""
@@ -175,6 +205,7 @@ class VoterRole:
             applied=None if control is None else control.log.state.applied,
             leads=control is not None and control.leads,
             trouble=self._trouble if control is None else control.log.trouble() or "",
+            broker_keys=0 if control is None else control.authority.broker_keys().version,
         )
 
     async def appoint(self, sender: Identity, request: AppointIssuer) -> Empty:

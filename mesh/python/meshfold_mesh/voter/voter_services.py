@@ -25,6 +25,7 @@ from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold_mesh.voter.backup_schedule import BackupSchedule
 from meshfold_mesh.voter.control import Control, LeaderHandlers
 from meshfold_mesh.voter.earlier_key_handlers import EarlierKeyHandlers
+from meshfold_mesh.voter.grants.broker_key_rotation import BrokerKeyRotation
 from meshfold_mesh.voter.grants.former_issuers import FormerIssuers
 from meshfold_mesh.voter.grants.grant_cleanup import delete_ended_grants
 from meshfold_mesh.voter.grants.grant_expiry import GrantExpiry
@@ -199,6 +200,16 @@ class VoterServices:
             parts.me, known, parts.policy_sync.voter_list, self.control.log, parts.clock_check
         )
         scope.every("renewing the issuers", LEAD_S, renewal.renew_if_due, quiet=TRANSIENT)
+        BrokerKeyRotation(
+            scope,
+            me=parts.me,
+            known_voters=known,
+            transport=parts.connection.transport,
+            requester=parts.requester,
+            control=self.control,
+            revoker=self.login_revoker,
+            notify=self._grants.notify,
+        ).start()
         scope.every("former issuers", FOLDER_S, self._issuers.revoke_due, quiet=TRANSIENT)
         scope.every("restored members", EXPECTED_S, self.restores.record, quiet=TRANSIENT)
         scope.every("expected members", EXPECTED_S, self.expected.record, quiet=TRANSIENT)

@@ -348,7 +348,6 @@ def invite(
         else capabilities_for(wanted, is_open=authority.is_open, operator=operator),
         url=_url_of(nats or chosen.url),
         expires_ms=now_ms + int(parse_duration(for_, "--for") * 1000),
-        site=chosen.site,
         uses=uses,
     )
     _query_voters(chosen, lambda node: node.admin.query(INVITE_PUT, invites.offer(token.id)))

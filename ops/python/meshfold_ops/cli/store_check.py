@@ -77,8 +77,6 @@ async def _server_config(context: Context) -> _ServerConfig | None:
     if context.authority_dir is None or context.login is not None:
         return None
     login = AuthorityFolder.open(context.authority_dir).system_login(inbox, SETTINGS)
-    if login is None:
-        return None
     transport = NatsTransport(context.url, name="doctor", login=login.over(context.tls), inbox_prefix=inbox)
     try:
         await transport.connect()

@@ -16,6 +16,7 @@ from meshfold_ops.cli.options import AsJson, Invocation, on_mesh
 from meshfold_ops.cli.support import emit, parse_duration, say
 
 if TYPE_CHECKING:
+    from meshfold_mesh.member.context import Context
     from meshfold_mesh.member.enrolment import RootLock
     from meshfold_mesh.node import Node
     from meshfold_mesh.voter.voter_admin import VoterAdmin
@@ -61,6 +62,8 @@ def _change(
     passphrase_file: Path | None,
     key_file: Path | None,
     wait: str,
+    *,
+    removes: bool = False,
 ) -> None:
     from meshfold_mesh.member.enrolment import AuthorityFolder
     from meshfold_ops.cli.issuer_context import issuing_context
@@ -75,6 +78,29 @@ def _change(
         return await node.admin.list_voters()
 
     call.emit(dataclasses.replace(call, context=str(chosen.path)).run(operation), _lines)
+    if removes:
+        say(_server_steps(chosen))
+
+
+def _server_steps(context: Context) -> str:
+    """Return what the operator must do at the NATS servers after a voter was removed."""
+    from meshfold_mesh.voter.grants.broker_key_rotation import ACCOUNTS_CONF
+
+    if context.login is not None:
+        return (
+            "Meshfold does not manage the logins of this NATS server. Revoke the credentials that the\n"
+            "removed voter used, and give new ones to the nodes that shared them."
+        )
+    replaced = "The running NATS servers stop accepting the removed voter's keys within a minute."
+    if context.embedded:
+        return replaced
+    return (
+        f"{replaced}\nTo keep it that way when a server restarts:\n"
+        "1. Wait a minute, and check that `meshfold status` reports no problem.\n"
+        f"2. Copy the line `resolver_preload` from {ACCOUNTS_CONF} in the folder of a remaining voter\n"
+        "   to the configuration of each server. The Helm chart does this for its own servers.\n"
+        "3. If the servers form a cluster, change the password of its routes, and restart them."
+    )
 
 
 @app.command()
@@ -124,7 +150,7 @@ def remove(
 
     Example: meshfold voter remove hub-2 --key-file ./root.key
     """
-    _change(call, lambda admin: admin.remove(name), passphrase_file, key_file, wait)
+    _change(call, lambda admin: admin.remove(name), passphrase_file, key_file, wait, removes=True)
 
 
 @app.command()
@@ -143,7 +169,7 @@ def replace(
 
     Example: meshfold voter replace hub-2 hub-4 --key-file ./root.key
     """
-    _change(call, lambda admin: admin.replace(old, new), passphrase_file, key_file, wait)
+    _change(call, lambda admin: admin.replace(old, new), passphrase_file, key_file, wait, removes=True)
 
 
 @app.command()

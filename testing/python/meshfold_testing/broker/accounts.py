@@ -63,7 +63,7 @@ class Accounts:
         if account.revokes(login):
             raise ValueError("the login is revoked")
         verify(login.key, signature, nonce.encode())
-        return account, login
+        return account, account.claims.apply_scope(login)
 
     def update(self, key: str, jwt: str) -> None:
         """Replace the claims of an account, even by older ones. An unknown account is skipped.

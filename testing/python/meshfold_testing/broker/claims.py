@@ -14,6 +14,8 @@ import msgspec
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
+from meshfold_mesh.transport.broker.jwt import SCOPE_ID
+
 __all__ = ("Claims", "Responses", "SubjectRule", "read_claims", "verify")
 
 #: JWTs that are not verified again.
@@ -34,9 +36,20 @@ class Responses(msgspec.Struct, frozen=True):
     life_ns: int = msgspec.field(name="ttl")
 
 
+class _Template(msgspec.Struct, frozen=True):
+    pub: SubjectRule
+    sub: SubjectRule
+
+
+class _ScopedKey(msgspec.Struct, frozen=True):
+    key: str
+    template: _Template
+
+
 class _Details(msgspec.Struct, frozen=True):
     type: str
-    signing_keys: tuple[str, ...] = ()
+    signing_keys: tuple[str | _ScopedKey, ...] = ()
+    tags: tuple[str, ...] = ()
     #: user key -> seconds since 1970
     revocations: dict[str, int] = {}
     issuer_account: str = ""
@@ -58,7 +71,29 @@ class Claims(msgspec.Struct, frozen=True):
 
     def trusts(self, signer: str) -> bool:
         """Whether a key may sign for this operator or account."""
-        return signer == self.key or signer in self.nats.signing_keys
+        return signer == self.key or signer in self.nats.signing_keys or self._scope(signer) is not None
+
+    def _scope(self, signer: str) -> _Template | None:
+        scoped = (key for key in self.nats.signing_keys if isinstance(key, _ScopedKey))
+        return next((key.template for key in scoped if key.key == signer), None)
+
+    def apply_scope(self, login: Claims) -> Claims:
+        """Return a login of this account with the permissions of its signing key, if that is scoped.
+
+        :raises ValueError: if such a login claims permissions of its own, or has no id
+        """
+        template = self._scope(login.issuer)
+        if template is None:
+            return login
+        details = login.nats
+        ids = [tag.removeprefix("id:") for tag in details.tags if tag.startswith("id:")]
+        if not ids or (details.pub, details.sub, details.resp) != (SubjectRule(), SubjectRule(), None):
+            raise ValueError("the login does not fit the scope of its signing key")
+        pub, sub = (
+            SubjectRule(tuple(subject.replace(SCOPE_ID, value) for subject in rule.allow for value in ids))
+            for rule in (template.pub, template.sub)
+        )
+        return msgspec.structs.replace(login, nats=msgspec.structs.replace(details, pub=pub, sub=sub))
 
 
 def _decode(text: str) -> bytes:

@@ -23,7 +23,6 @@ import threading
 import time
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
-from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -33,6 +32,14 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshfold_core.errors import ConfigError
 from meshfold_core.formats import Format
 from meshfold_mesh.base.files import as_config_error, write_private
+from meshfold_mesh.member.enrolment.broker_keys import (
+    BrokerKeys,
+    Generation,
+    LoginScope,
+    derive,
+    scope_templates,
+)
+from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.transport import Login
 from meshfold_mesh.transport.broker import (
     BrokerAccounts,
@@ -41,6 +48,8 @@ from meshfold_mesh.transport.broker import (
     mint_account,
     mint_user,
 )
+from meshfold_mesh.transport.broker.jwt import SYSTEM, key_text, public_key
+from meshfold_mesh.transport.login import jwt_issuer
 from meshfold_security import Authority, Issuer, seal_secret, unseal_secret
 from meshfold_security.backup import backup_key_record
 from meshfold_security.issuer_validity import ISSUER_VALIDITY_MS
@@ -53,10 +62,12 @@ SECRET_BYTES: Final = 4 * 32
 #: The maximum lifetime of a login, except for narrow logins.
 LOGIN_S_MAX: Final = 86_400
 SYSTEM_LOGIN_S: Final = 60
-#: The issuer's keys besides `account.key`, which signs users. One signs updated accounts, and the other logs
-#: in to install them.
+#: How long after a rebuild its voter can update a server that accepts none of the keys in its folder.
+RECOVERY_LOGIN_S: Final = 7 * 86_400
+#: Files in `issuer/`. The operator's signing key signs accounts, which only a system login can install.
 OPERATOR_KEY: Final = "operator.key"
-SYSTEM_KEY: Final = "system.key"
+BROKER_KEYS: Final = "broker.key"
+RECOVERY_LOGIN: Final = "recovery.key"
 BACKUP_KEY: Final = "backup.pub"
 #: The fields of `BrokerAccounts` that `broker.json` has in hex.
 _HEX_FIELDS: Final = ("account_pub", "system_pub")
@@ -73,9 +84,8 @@ _COPIED: Final = (
     "access",
     "broker.json",
     BACKUP_KEY,
-    "issuer/account.key",
     f"issuer/{OPERATOR_KEY}",
-    f"issuer/{SYSTEM_KEY}",
+    f"issuer/{BROKER_KEYS}",
     "root.sealed",
 )
 
@@ -122,11 +132,11 @@ class _Revoked(msgspec.Struct, forbid_unknown_fields=True):
 class AuthorityFolder:
     """A mesh's authority. Anyone who can read the folder can admit nodes; the root key stays encrypted."""
 
-    def __init__(self, path: Path, issuer: Issuer, accounts: BrokerAccounts, signing_key: bytes) -> None:
+    def __init__(self, path: Path, issuer: Issuer, accounts: BrokerAccounts) -> None:
         self.path = path
         self.issuer = issuer
         self.accounts = accounts
-        self._signing_key = signing_key
+        self._operator_key = load_secret(path / "issuer" / OPERATOR_KEY)
         self._revoked = _Revoked()
         #: prevents a thread that reads the file from undoing a revocation that another thread is about to
         #: write
@@ -139,7 +149,7 @@ class AuthorityFolder:
         """The mesh's id."""
         return self.issuer.cluster
 
-    @cached_property
+    @property
     def is_open(self) -> bool:
         """Whether every node may read everything and lead every election, regardless of the rules.
 
@@ -147,6 +157,10 @@ class AuthorityFolder:
         """
         path = self.path / "access"
         return path.exists() and path.read_bytes() == b"open"
+
+    def mark_closed(self) -> None:
+        """Record that the rules have closed the mesh, so that new nodes get only their own routes."""
+        write_private(self.path / "access", b"closed")
 
     @classmethod
     def found(
@@ -166,28 +180,29 @@ class AuthorityFolder:
             (path / "invites").mkdir(exist_ok=True, mode=0o700)
         path.chmod(0o700)
         authority = Authority.generate(cluster)
-        keys = [Ed25519PrivateKey.generate().private_bytes_raw() for _ in range(5)]
-        operator, account, signing, operator_signing, system = keys
-        signing_pub = Ed25519PrivateKey.from_private_bytes(signing).public_key().public_bytes_raw()
+        operator, account, operator_signing, first = (os.urandom(32) for _ in range(4))
+        # The accounts' own keys cannot be replaced, so only the root key gives access to them.
         accounts = BrokerAccounts.mint(
-            operator, account, (signing_pub,), operator_signing=operator_signing, system_key=system
+            operator, account, operator_signing=operator_signing, system_key=derive(account, "system account")
         )
         issuer = Issuer.generate(authority, not_before_ms=now_ms, not_after_ms=now_ms + ISSUER_VALIDITY_MS)
         Format.AUTHORITY_FOLDER.mark_folder(path)
         write_private(path / "cluster", cluster)
         write_private(path / "access", b"open" if is_open else b"closed")
         write_private(path / BACKUP_KEY, backup_key_record(authority))
-        _write_broker(path, accounts)
         issuer.save(path / "issuer")
-        save_secret(path / "issuer" / "account.key", signing)
         save_secret(path / "issuer" / OPERATOR_KEY, operator_signing)
-        save_secret(path / "issuer" / SYSTEM_KEY, system)
+        write_private(
+            path / "issuer" / BROKER_KEYS, msgspec.msgpack.encode(BrokerKeys((Generation.of(first),)))
+        )
+        folder = cls(path, issuer, accounts)
+        folder._write_accounts()
         # Written last, because its presence marks the folder as complete.
         sealed = seal_secret(
             authority.secret() + operator + account, passphrase=lock.passphrase, key=lock.key
         )
         write_private(path / "root.sealed", sealed)
-        return cls(path, issuer, accounts, signing)
+        return folder
 
     @classmethod
     def open(cls, path: Path) -> AuthorityFolder:
@@ -203,7 +218,8 @@ class AuthorityFolder:
             accounts = msgspec.convert(fields | keys, BrokerAccounts)
         except (OSError, ValueError, msgspec.MsgspecError) as error:
             raise ConfigError(f"{path / 'broker.json'} cannot be used: {error}", item=str(path)) from None
-        folder = cls(path, issuer, accounts, load_secret(path / "issuer" / "account.key"))
+        folder = cls(path, issuer, accounts)
+        folder.broker_keys()
         folder._read_revoked()
         return folder
 
@@ -268,32 +284,45 @@ class AuthorityFolder:
 
         :raises ConfigError: if the lock is the wrong one
         """
+        return Authority.from_secret(self.cluster, self._unseal(lock))
+
+    def _unseal(self, lock: RootLock) -> bytes:
         with as_config_error("read the root key"):
             sealed = (self.path / "root.sealed").read_bytes()
         secret = unseal_secret(sealed, passphrase=lock.passphrase, key=lock.key)
         if len(secret) != SECRET_BYTES:
             raise ConfigError("the encrypted root key has an unknown format", item=str(self.path))
-        return Authority.from_secret(self.cluster, secret)
+        return secret
+
+    def mint_scoped_login(
+        self, login_pub: bytes, scope: LoginScope, scope_id: bytes, *, name: str, expires_s: int | None
+    ) -> str:
+        """Sign a login that outlasts revoked grants and removed voters, but not its node's retirement."""
+        return mint_user(
+            derive(self._operator_key, scope),
+            login_pub,
+            name=name,
+            permissions=scope_id.hex(),
+            expires_s=expires_s,
+            account_pub=self.accounts.account_pub,
+            issued_s=FOR_GOOD_S,
+        )
 
     def mint_login(
         self, login_pub: bytes, *, name: str, permissions: Permissions, expires_s: int | None
     ) -> str:
-        """Sign a login for the broker. The broker rejects it if the node was retired.
-
-        :param expires_s: None for a narrow login, which only permits requesting a new one from the voters,
-            and is valid until the node is retired
-        """
+        """Sign a login for the broker. The broker rejects it if the node was retired."""
         self._read_revoked()
         # The issue time is after that of the last revocation, so that the new login is accepted.
         until_s = self._revoked.logins.get(login_pub.hex(), 0)
         return mint_user(
-            self._signing_key,
+            self.broker_keys().current.account,
             login_pub,
             name=name,
             permissions=permissions,
             expires_s=expires_s,
             account_pub=self.accounts.account_pub,
-            issued_s=FOR_GOOD_S if expires_s is None else max(int(time.time()), until_s + 1),
+            issued_s=max(int(time.time()), until_s + 1),
         )
 
     @property
@@ -303,8 +332,8 @@ class AuthorityFolder:
 
     @property
     def revokes_logins(self) -> bool:
-        """Whether any login is revoked, in which case a restarted server must be updated."""
-        return bool(self._revoked.logins or self._revoked.retired)
+        """Whether any login or signing key is revoked, in which case a restarted server must be updated."""
+        return bool(self._revoked.logins or self._revoked.retired) or self.broker_keys().version > 0
 
     @property
     def retired(self) -> dict[bytes, int]:
@@ -348,39 +377,94 @@ class AuthorityFolder:
                 {key: ends_s for key, ends_s in gone.items() if ends_s >= ended_s or key in last_gone},
             )
             write_private(self.path / "revoked.json", msgspec.json.encode(self._revoked))
-        if not self.accounts.system_jwt:
-            return
-        signing_pub = Ed25519PrivateKey.from_private_bytes(self._signing_key).public_key().public_bytes_raw()
-        recorded = {bytes.fromhex(key): until_s for key, until_s in self._revoked.logins.items()}
-        named = recorded | self._spared | dict.fromkeys(self.retired, FOR_GOOD_S)
-        told = {key: until_s for key, until_s in named.items() if until_s}
-        account_jwt = mint_account(
-            load_secret(self.path / "issuer" / OPERATOR_KEY), self.accounts.account_pub, (signing_pub,), told
-        )
-        self.accounts = replace(self.accounts, account_jwt=account_jwt)
-        _write_broker(self.path, self.accounts)
+        self._write_accounts()
 
-    def system_login(self, inbox: str, subject: str = "") -> Login | None:
-        """Return a one-minute login that may update the account on a server, or send to `subject`.
+    def _write_accounts(self) -> None:
+        with self._revoked_lock:
+            trusted = self.broker_keys().trusted
+            recorded = {bytes.fromhex(key): until_s for key, until_s in self._revoked.logins.items()}
+            named = recorded | self._spared | dict.fromkeys(self.retired, FOR_GOOD_S)
+            templates = scope_templates(Subjects(self.cluster))
+            account_jwt = mint_account(
+                self._operator_key,
+                self.accounts.account_pub,
+                tuple(public_key(keys.account) for keys in trusted),
+                {key: until_s for key, until_s in named.items() if until_s},
+                scopes={
+                    public_key(derive(self._operator_key, scope)): template
+                    for scope, template in templates.items()
+                },
+            )
+            signing = tuple(public_key(keys.system) for keys in trusted)
+            system_jwt = mint_account(self._operator_key, self.accounts.system_pub, signing, name=SYSTEM)
+            self.accounts = replace(self.accounts, account_jwt=account_jwt, system_jwt=system_jwt)
+            _write_broker(self.path, self.accounts)
 
-        Return None if the mesh has no system account.
+    def broker_keys(self) -> BrokerKeys:
+        """Read the signing keys for the NATS server, which another process may have replaced.
+
+        :raises ConfigError: if their file is missing or damaged
         """
-        if not self.accounts.system_jwt:
-            return None
-        key = Ed25519PrivateKey.generate()
+        path = self.path / "issuer" / BROKER_KEYS
+        try:
+            return msgspec.msgpack.decode(path.read_bytes(), type=BrokerKeys)
+        except (OSError, msgspec.MsgspecError) as error:
+            raise ConfigError(f"{path} cannot be used: {error}", item=str(path)) from None
+
+    def use_broker_keys(self, keys: BrokerKeys) -> None:
+        """Save signing keys unless the folder has newer ones, and write the accounts that trust them."""
+        if keys.version > self.broker_keys().version:
+            write_private(self.path / "issuer" / BROKER_KEYS, msgspec.msgpack.encode(keys))
+        self._read_revoked()
+        self._write_accounts()
+
+    def has_signer_of(self, jwt: str) -> bool:
+        """Return whether this folder has the key that signed a login. That of a removed voter may not."""
+        signers = (key_text("account", public_key(keys.account)) for keys in self.broker_keys().generations)
+        return jwt_issuer(jwt) in signers
+
+    def system_login(self, inbox: str, subject: str = "", generation: Generation | None = None) -> Login:
+        """Return a one-minute login that may update the accounts on a server, or send to `subject`."""
+        signer = (generation or self.broker_keys().current).system
+        return _login(self._system_user(signer, inbox, subject, SYSTEM_LOGIN_S))
+
+    def _system_user(self, signer: bytes, inbox: str, subject: str, valid_s: int) -> bytes:
+        """Return a new private key, followed by its JWT."""
+        key = os.urandom(32)
+        accounts = self.accounts
+        updates = tuple(map(account_update_subject, (accounts.account_pub, accounts.system_pub)))
         jwt = mint_user(
-            load_secret(self.path / "issuer" / SYSTEM_KEY),
-            key.public_key().public_bytes_raw(),
+            signer,
+            public_key(key),
             name="issuer",
-            permissions=Permissions(
-                (subject or account_update_subject(self.accounts.account_pub),), (f"{inbox}.>",)
-            ),
-            expires_s=int(time.time()) + SYSTEM_LOGIN_S,
+            permissions=Permissions((subject,) if subject else updates, (f"{inbox}.>",)),
+            expires_s=int(time.time()) + valid_s,
+            account_pub=None if public_key(signer) == accounts.system_pub else accounts.system_pub,
         )
-        return Login(jwt=lambda: jwt, sign=key.sign)
+        return key + jwt.encode()
+
+    def save_recovery_login(self, lock: RootLock) -> None:
+        """Save a system login that a server accepts even if its keys are newer than this folder."""
+        signer = derive(self._unseal(lock)[-32:], "system account")
+        write_private(
+            self.path / "issuer" / RECOVERY_LOGIN, self._system_user(signer, "_MF", "", RECOVERY_LOGIN_S)
+        )
+
+    def recovery_login(self) -> Login | None:
+        """Return the login of `save_recovery_login`, unless it was erased."""
+        path = self.path / "issuer" / RECOVERY_LOGIN
+        return _login(path.read_bytes()) if path.exists() else None
+
+    def erase_recovery_login(self) -> None:
+        """Erase the login of `save_recovery_login`, if it exists."""
+        destroy(self.path / "issuer" / RECOVERY_LOGIN)
 
     def __repr__(self) -> str:
         return f"AuthorityFolder({self.path}, REDACTED)"
+
+
+def _login(user: bytes) -> Login:
+    return Login(jwt=user[32:].decode, sign=Ed25519PrivateKey.from_private_bytes(user[:32]).sign)
 
 
 def _write_broker(path: Path, accounts: BrokerAccounts) -> None:

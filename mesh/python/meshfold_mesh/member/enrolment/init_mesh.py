@@ -207,7 +207,7 @@ def _write_voter_folder(folder: Path, authority: AuthorityFolder, context: Conte
     )
     save_grants(folder, (grant,))
     login = sign_login(authority, identity, (grant,), subjects, context.voters, now_ms)
-    narrow = narrow_login(authority, identity, subjects, context.voters)
+    narrow = narrow_login(authority, identity)
     write_private(folder / "login.jwt", login.encode())
     write_private(folder / "narrow.jwt", narrow.encode())
     member = MemberFile.of(context.mesh, context.url, context.site, trust, context.voters)

@@ -21,9 +21,9 @@ from meshfold_core.errors import ConfigError, FrameRejected
 from meshfold_mesh.base.files import as_config_error, write_private
 from meshfold_mesh.member.enrolment.authority_folder import AuthorityFolder
 from meshfold_mesh.protocol.members import InviteRow, PutInvite
-from meshfold_mesh.protocol.subjects import Subjects, cluster_text
+from meshfold_mesh.protocol.subjects import cluster_text
 from meshfold_mesh.rules.reserved_names import reject_reserved_name
-from meshfold_mesh.transport.broker import Permissions
+from meshfold_mesh.transport.broker.jwt import public_key
 from meshfold_security import Capability, IssuerCertificate
 from meshfold_security.join import SECRET_BYTES, JoinToken
 
@@ -82,7 +82,6 @@ class Invites:
         capabilities: tuple[Capability, ...],
         url: str,
         expires_ms: int,
-        site: str = "local",
         uses: int = 1,
     ) -> JoinToken:
         """Create a token for a node of that name, or for `uses` nodes whose names begin with it.
@@ -117,24 +116,13 @@ class Invites:
             fleet=uses > 1,
         )
         key = os.urandom(32)
-        token = msgspec.structs.replace(token, login_key=key, login_jwt=self._login(token, key, site))
+        jwt = self._authority.mint_scoped_login(
+            public_key(key), "join", token.id, name=f"join {name}", expires_s=expires_ms // 1000
+        )
+        token = msgspec.structs.replace(token, login_key=key, login_jwt=jwt)
         capability_list = [(int(capability.actions), capability.pattern) for capability in capabilities]
         self.save(Invite(token, capability_list, uses))
         return token
-
-    def _login(self, token: JoinToken, key: bytes, site: str) -> str:
-        """Sign a login that can only send join requests with this token."""
-        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-
-        subjects = Subjects(token.cluster, site)
-        return self._authority.mint_login(
-            Ed25519PrivateKey.from_private_bytes(key).public_key().public_bytes_raw(),
-            name=f"join {token.name}",
-            permissions=Permissions(
-                pub=(subjects.enrol(token.id),), sub=(f"{subjects.enrol_inbox(token.id)}.>",)
-            ),
-            expires_s=token.expires_ms // 1000,
-        )
 
     def find(self, token_id: bytes) -> Invite | None:
         """Return the invite of a token, or None.

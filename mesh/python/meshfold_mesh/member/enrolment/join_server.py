@@ -27,6 +27,7 @@ from meshfold_mesh.member.enrolment.local_enrolment import (
     GRANT_MS,
     IDENTITY_MS,
     capabilities_for,
+    closed_counterpart,
     narrow_login,
     sign_login,
 )
@@ -224,7 +225,8 @@ class JoinServer:
         """
         if invite.token.fleet and invite.capabilities:
             return list(capabilities_for(name, is_open=self._authority.is_open))
-        return [Capability(Action(actions), pattern) for actions, pattern in invite.capabilities]
+        invited = [Capability(Action(actions), pattern) for actions, pattern in invite.capabilities]
+        return invited if self._authority.is_open else list(closed_counterpart(name, invited) or invited)
 
     def _admit(self, invite: Invite, request: JoinRequest) -> Admission:
         token = invite.token
@@ -248,7 +250,7 @@ class JoinServer:
         )
         voters, _ = self._registry.voters()
         login = sign_login(self._authority, identity, grants, self._subjects, voters, now_ms)
-        narrow = narrow_login(self._authority, identity, self._subjects, voters)
+        narrow = narrow_login(self._authority, identity)
         trust = issuer.trust
         document = JoinDocument(
             member=MemberFile.of(token.mesh, token.url or self._url, self._subjects.site, trust, voters),

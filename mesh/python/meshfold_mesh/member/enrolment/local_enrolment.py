@@ -10,6 +10,7 @@ grants.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 
 from meshfold_consensus import election_address
@@ -31,6 +32,7 @@ from meshfold_mesh.member.enrolment.grant_files import (
 )
 from meshfold_mesh.member.enrolment.permissions import permissions
 from meshfold_mesh.member.enrolment.restart_state import RestartState
+from meshfold_mesh.member.enrolment.voter_state import ever_changed
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION, MIRRORS, SPANS
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.rules.reserved_names import RESERVED_NAMES, reject_reserved_name
@@ -75,20 +77,30 @@ class LocalEnrolmentStore:
         """Return a login that is signed again on each connect."""
         identity = read_identity(self._folder)
         assert identity is not None
-        return Login(
-            jwt=lambda: sign_login(
+        saved = self._folder / "login.jwt"
+
+        def jwt() -> str:
+            if saved.exists() and not self._authority.has_signer_of(text := saved.read_text()):
+                return text
+            return sign_login(
                 self._authority, identity, read_grants(self._folder), subjects, voters(), now_ms()
-            ),
-            sign=self._keys.login_sign,
-        )
+            )
+
+        # Only in a mesh with a voter list can the keys of this folder have been replaced without it.
+        may_be_outdated = ever_changed(self._folder.parents[1])
+        narrow = partial(narrow_login, self._authority, identity) if may_be_outdated else None
+        return Login(jwt=jwt, narrow=narrow, sign=self._keys.login_sign)
 
     def save(self, grants: Iterable[Grant], trust: Trust) -> bool:
         """Save grants. Return whether any was new."""
         return save_grants(self._folder, grants)
 
     def save_logins(self, login_jwt: str, narrow_jwt: str, grace_s: int, *, has_login: bool) -> bool:
-        """Do nothing: this machine signs its own logins."""
-        return False
+        """Save a login only if this machine cannot sign it itself, because its voter was removed."""
+        if not login_jwt or self._authority.has_signer_of(login_jwt):
+            return False
+        write_private(self._folder / "login.jwt", login_jwt.encode())
+        return True
 
     def save_identity(self, identity: Identity) -> None:
         """Save a renewed identity."""
@@ -140,20 +152,13 @@ def sign_login(
     )
 
 
-def narrow_login(
-    authority: AuthorityFolder, identity: Identity, subjects: Subjects, voters: Sequence[bytes]
-) -> str:
+def narrow_login(authority: AuthorityFolder, identity: Identity) -> str:
     """Sign a narrow login, which only permits requesting a new login from the voters.
 
     It never expires, and is identical each time.
     """
-    # A voter's narrow login does not have a voter's permissions.
-    others = [voter for voter in voters if identity.node_pub not in voter]
-    return authority.mint_login(
-        identity.login_pub,
-        name=identity.name,
-        permissions=permissions(identity, (), subjects, others),
-        expires_s=None,
+    return authority.mint_scoped_login(
+        identity.login_pub, "narrow", identity.tag, name=identity.name, expires_s=None
     )
 
 
@@ -247,6 +252,12 @@ def capabilities_for(name: str, *, is_open: bool, operator: bool = False) -> tup
     # Its events, and its keys in the control log.
     own = (f"{start}.{escape_token(name)}.>" for start in ("read.logical", "state.internal"))
     return (*(Capability(READING, pattern) for pattern in own), *ownership_of(name))
+
+
+def closed_counterpart(name: str, capabilities: Sequence[Capability]) -> tuple[Capability, ...] | None:
+    """Return what replaces capabilities when a mesh is closed, or None if they stay."""
+    closed = capabilities_for(name, is_open=False)
+    return closed if closed != tuple(capabilities) == capabilities_for(name, is_open=True) else None
 
 
 def ownership_of(name: str) -> tuple[Capability, ...]:

@@ -13,7 +13,7 @@ from meshfold_mesh.protocol.subjects import GROUP, Subjects
 from meshfold_mesh.transport.broker import Permissions
 from meshfold_security import Grant, Identity
 
-__all__ = ("permissions",)
+__all__ = ("base_permissions", "permissions")
 
 #: action -> (classes published under our own site, classes subscribed from any site)
 _TABLE: dict[Action, tuple[tuple[str, ...], tuple[str, ...]]] = {
@@ -25,20 +25,28 @@ _TABLE: dict[Action, tuple[tuple[str, ...], tuple[str, ...]]] = {
 }
 
 
+def base_permissions(tag: bytes, subjects: Subjects) -> Permissions:
+    """Return the permissions that every node has. They name no voter, so they outlast all voters."""
+    return Permissions(
+        pub=(subjects.voter_queries(None), subjects.voter_list_wanted(tag)),
+        sub=(
+            subjects.voter_list(None),
+            subjects.voter_list(tag),
+            f"{subjects.inbox(tag)}.>",
+            subjects.node("k", tag),
+            subjects.node("q", tag),
+            subjects.every("p"),
+        ),
+    )
+
+
 def permissions(
     identity: Identity, grants: Iterable[Grant], subjects: Subjects, voters: Sequence[bytes] = ()
 ) -> Permissions:
     """Return the permissions of a node: its own inbox and key subject, and what its grants name."""
-    # These name no voter, so a login still finds the voters after all of them were replaced.
-    publish = {subjects.voter_queries(None), subjects.voter_list_wanted(identity.tag)}
-    subscribe = {
-        subjects.voter_list(None),
-        subjects.voter_list(identity.tag),
-        f"{subjects.inbox(identity.tag)}.>",
-        subjects.node("k", identity.tag),
-        subjects.node("q", identity.tag),
-        subjects.every("p"),
-    }
+    base = base_permissions(identity.tag, subjects)
+    publish = set(base.pub)
+    subscribe = set(base.sub)
     capabilities = {capability for grant in grants for capability in grant.capabilities}
     for capability in capabilities:
         if capability.actions & Action.OWN:

@@ -28,11 +28,13 @@ __all__ = (
     "mint_account",
     "mint_operator",
     "mint_user",
+    "public_key",
 )
 
 #: The seconds after a request during which the server permits its reply. A later reply is lost.
 RESPONSE_S: Final = 70
 SYSTEM: Final = "system"
+SCOPE_ID: Final = "{{tag(id)}}"
 _PREFIXES: Final = {"operator": 14 << 3, "account": 0, "user": 20 << 3}
 
 
@@ -100,12 +102,12 @@ class BrokerAccounts:
             encrypted
         :param system_key: key of the system account
         """
-        signers = (_public(operator_signing),) if operator_signing else ()
-        system_pub = _public(system_key) if system_key else b""
+        signers = (public_key(operator_signing),) if operator_signing else ()
+        system_pub = public_key(system_key) if system_key else b""
         return cls(
             mint_operator(operator_key, signers, system_pub),
-            mint_account(operator_key, _public(account_key), signing),
-            _public(account_key),
+            mint_account(operator_key, public_key(account_key), signing),
+            public_key(account_key),
             mint_account(operator_key, system_pub, name=SYSTEM) if system_key else "",
             system_pub,
         )
@@ -126,7 +128,8 @@ def account_update_subject(account_pub: bytes) -> str:
     return f"$SYS.REQ.ACCOUNT.{key_text('account', account_pub)}.CLAIMS.UPDATE"
 
 
-def _public(key: bytes) -> bytes:
+def public_key(key: bytes) -> bytes:
+    """Return the public key of a raw private key."""
     return Ed25519PrivateKey.from_private_bytes(key).public_key().public_bytes_raw()
 
 
@@ -137,7 +140,7 @@ def mint_operator(operator_key: bytes, signing: tuple[bytes, ...] = (), system_p
         nats["signing_keys"] = [key_text("operator", public) for public in signing]
     if system_pub:
         nats["system_account"] = key_text("account", system_pub)
-    text = key_text("operator", _public(operator_key))
+    text = key_text("operator", public_key(operator_key))
     return _sign({"sub": text, "name": "meshfold", "nats": nats}, operator_key, "operator")
 
 
@@ -148,6 +151,7 @@ def mint_account(
     revoked: Mapping[bytes, int] | None = None,
     *,
     name: str = "meshfold",
+    scopes: Mapping[bytes, Permissions] | None = None,
 ) -> str:
     """Sign the JWT of an account.
 
@@ -156,6 +160,8 @@ def mint_account(
     :param operator_key: the operator's own key, or one of its signing keys
     :param revoked: login key -> Unix time in seconds. Logins issued until then are rejected, and their
         connections closed.
+    :param scopes: scoped signing keys, each with the permissions of all its users. In a subject, the server
+        replaces `SCOPE_ID` with the id of the user
     """
     unlimited = dict.fromkeys(("subs", "data", "payload", "imports", "exports", "conn", "leaf"), -1)
     limits = unlimited | {"wildcards": True, "disallow_bearer": True}
@@ -168,6 +174,11 @@ def mint_account(
         "limits": limits,
         "signing_keys": [key_text("account", public) for public in signing],
     }
+    for public, template in (scopes or {}).items():
+        key = key_text("account", public)
+        nats["signing_keys"].append(
+            {"kind": "user_scope", "key": key, "role": key, "template": _claims_of(template)}
+        )
     if revoked:
         nats["revocations"] = {key_text("user", public): until_s for public, until_s in revoked.items()}
     return _sign(
@@ -180,7 +191,7 @@ def mint_user(
     login_pub: bytes,
     *,
     name: str,
-    permissions: Permissions,
+    permissions: Permissions | str,
     expires_s: int | None,
     account_pub: bytes | None = None,
     issued_s: int | None = None,
@@ -190,19 +201,13 @@ def mint_user(
     It is valid until `expires_s` (Unix time in seconds), or indefinitely if that is None.
 
     :param signing_key: the account's own key, or one of its signing keys together with `account_pub`
+    :param permissions: for a scoped signing key, the id of the user instead
     :param issued_s: Unix time in seconds, by default now. A revocation covers the logins issued until its
         time.
     """
-    nats_permissions: dict[str, Any] = {
-        "pub": {"allow": list(permissions.pub)},
-        "sub": {"allow": list(permissions.sub)},
-    }
-    # The server reads an empty allow list as no restriction at all.
-    for side, allowed in (("pub", permissions.pub), ("sub", permissions.sub)):
-        if not allowed:
-            nats_permissions[side] = {"deny": [">"]}
-    if permissions.allow_responses:
-        nats_permissions["resp"] = {"max": 1, "ttl": RESPONSE_S * 1_000_000_000}
+    nats_permissions: dict[str, Any] = (
+        {"tags": [f"id:{permissions}"]} if isinstance(permissions, str) else _claims_of(permissions)
+    )
     if account_pub is not None:
         nats_permissions["issuer_account"] = key_text("account", account_pub)
     claims = {
@@ -210,6 +215,20 @@ def mint_user(
         "name": name,
         **({} if expires_s is None else {"exp": expires_s}),
         **({} if issued_s is None else {"iat": issued_s}),
-        "nats": {"type": "user", "version": 2, "subs": -1, "data": -1, "payload": -1, **nats_permissions},
+        "nats": {"type": "user", "version": 2, **nats_permissions},
     }
     return _sign(claims, signing_key, "account")
+
+
+def _claims_of(permissions: Permissions) -> dict[str, Any]:
+    claims: dict[str, Any] = {
+        "pub": {"allow": list(permissions.pub)},
+        "sub": {"allow": list(permissions.sub)},
+    }
+    # The server reads an empty allow list as no restriction at all.
+    for side, allowed in (("pub", permissions.pub), ("sub", permissions.sub)):
+        if not allowed:
+            claims[side] = {"deny": [">"]}
+    if permissions.allow_responses:
+        claims["resp"] = {"max": 1, "ttl": RESPONSE_S * 1_000_000_000}
+    return {"subs": -1, "data": -1, "payload": -1, **claims}

@@ -29,6 +29,7 @@ from meshfold_mesh.member.authorization import (
     require_action,
     require_admin,
 )
+from meshfold_mesh.member.enrolment.local_enrolment import closed_counterpart
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import GRANTS_SHOWN_MAX, MeshTrust
@@ -66,6 +67,7 @@ from meshfold_mesh.protocol.grants import (
 )
 from meshfold_mesh.protocol.members import MEMBER, MemberIdentity, MemberName
 from meshfold_mesh.protocol.policy import SignedChange
+from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Handlers, Responder
 from meshfold_mesh.rules.verbs import advice
@@ -268,6 +270,9 @@ class GrantHandlers:
                 # after it expires.
                 await self._log.put(RENEWABLE + grant.hash.hex(), renewal_policy.encode())
             await self._record_grant(grant)
+            if self._rules.revision.closed and closed_counterpart(member_of(sender.name), grant.capabilities):
+                # It may have been issued while the mesh was being closed.
+                self._rules.late_grants += 1
         return self._store.grants_with_keys(sender.tag)
 
     async def member(self, sender: Identity, request: MemberName) -> MemberIdentity:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import time
 import zlib
 from collections.abc import Iterable, Mapping
@@ -26,8 +25,8 @@ from meshfold_mesh.member.enrolment.authority_folder import LOGIN_S_MAX
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_mesh.transport import NatsTransport
-from meshfold_mesh.transport.broker import account_update_subject
 from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.grants.account_updates import update_accounts
 from meshfold_security import Grant, GrantStore, Identity, PolicyRecord
 from meshfold_security.policy_record import GRACE_MS_MAX
 
@@ -39,7 +38,6 @@ POLICY_S: Final = 0.2
 LEAD_S: Final = 2.0
 RETRY_S: Final = 1.0
 TRIES_MAX: Final = 5
-ASK_S: Final = 5.0
 CLOSE_S: Final = 10.0
 #: The log key of the revoked logins.
 LOGINS_KEY: Final = "logins"
@@ -209,39 +207,22 @@ class LoginRevoker:
 
         :raises MeshfoldError: if none accepts it; it is sent again after the next connect
         """
-        inbox = f"_MF.issuer-{os.urandom(8).hex()}"
-        login = self._authority.system_login(inbox)
-        context = self._me.context
-        if login is None or context.login is not None:
-            self._pushed = True
-            return
-        transport = NatsTransport(
-            context.url,
-            name="issuer",
-            login=login.over(context.tls),
-            inbox_prefix=inbox,
-        )
-        accounts = self._authority.accounts
-        try:
-            await transport.connect()
-            if not transport.server["nonce"]:
-                # A server without authentication has no logins to revoke.
+        for attempt in range(1, TRIES_MAX + 1):
+            try:
+                self.pushed += await update_accounts(self._me.context, self._authority)
+            except TransportTimeout:
+                await wait_for_event(self._closing, RETRY_S)
+                if attempt == TRIES_MAX or self._closing.is_set():
+                    raise
+            else:
                 self._pushed = True
                 return
-            subject = account_update_subject(accounts.account_pub)
-            for _ in range(TRIES_MAX):
-                with contextlib.suppress(TransportTimeout):
-                    answer = await transport.request(subject, accounts.account_jwt.encode(), timeout_s=ASK_S)
-                    if b'"error"' not in answer.data:
-                        self._pushed = True
-                        self.pushed += 1
-                        return
-                await wait_for_event(self._closing, RETRY_S)
-                if self._closing.is_set():
-                    break
-        finally:
-            await transport.close()
-        raise TransportTimeout("no server accepts the account", subject=subject, timeout_s=ASK_S)
+
+    async def push_accounts(self) -> None:
+        """Send accounts with changed signing keys to the servers, as the leader. Raises as `_push` does."""
+        async with self._changing:
+            await self._take_over()
+            await self._push()
 
     async def _finish(self) -> None:
         """Finish the current step without its delays, or run a final one.

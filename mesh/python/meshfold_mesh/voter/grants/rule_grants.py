@@ -16,6 +16,8 @@ from typing import Final, NamedTuple
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.member.enrolment.local_enrolment import GRANT_MS, closed_counterpart, extension_ms
+from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.rules import GrantedPermissions, MeshRules
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.former_issuers import copies_of
@@ -23,8 +25,8 @@ from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
 from meshfold_mesh.voter.grants.withdrawn_routes import WithdrawnRoutes
 from meshfold_mesh.voter.policy.policy_rules import Path, lost_paths, topmost
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant
-from meshfold_mesh.voter.state.renewal_policy import RENEWABLE, logged_renewal_policy
-from meshfold_security import Grant, Identity
+from meshfold_mesh.voter.state.renewal_policy import FOR_EVER, RENEWABLE, logged_renewal_policy
+from meshfold_security import Capability, Grant, Identity
 from meshfold_security.identity import SKEW_MS
 
 __all__ = ("GrantDifference", "RuleGrants", "rotated_paths")
@@ -45,6 +47,8 @@ class GrantDifference(NamedTuple):
     revoked: list[Grant]
     #: its other valid grants
     kept: list[Grant]
+    #: the capabilities of its own name, if it has them only by the grant of a mesh that was open
+    defaults: tuple[Capability, ...] = ()
 
 
 def rotated_paths(differences: Iterable[GrantDifference]) -> list[Path]:
@@ -96,6 +100,8 @@ class RuleGrants:
         now_ms = self._clock.now_ms()
         wanted = rules.grants_of(member.name, now_ms)
         difference = GrantDifference(member, list(wanted), [], [], [])
+        is_closed = rules.closed or self._control.rules.revision.closed
+        defaults: tuple[Capability, ...] = ()
         for grant in held:
             renewal_policy = logged_renewal_policy(self._log, grant)
             is_valid = now_ms <= grant.not_after_ms + SKEW_MS and not is_revoked(grant, revoked)
@@ -108,9 +114,16 @@ class RuleGrants:
                     continue
                 if permissions in difference.missing:
                     difference.missing.remove(permissions)
+            elif is_closed and (closed := closed_counterpart(member_of(member.name), grant.capabilities)):
+                if renewal_policy is not None and not is_revoked(grant, revoked):
+                    defaults = closed
+                difference.unwanted.append(grant)
+                difference.revoked.extend([grant] if is_valid else [])
+                continue
             if is_valid:
                 difference.kept.append(grant)
-        return difference
+        has_defaults = any(grant.capabilities == defaults for grant in difference.kept)
+        return difference._replace(defaults=() if has_defaults else defaults)
 
     async def follow(self) -> None:
         """Reconcile the grants with the rules, if this voter leads and they may differ.
@@ -119,6 +132,8 @@ class RuleGrants:
         """
         control = self._control
         async with self._following:
+            if control.rules.revision.closed and control.authority.is_open:
+                await asyncio.to_thread(control.authority.mark_closed)
             if not control.leads or self._state() == self._followed or not control.rules.revision.revision:
                 return
             await control.policy_store.lead()
@@ -141,10 +156,16 @@ class RuleGrants:
 
     async def _issue(self, differences: Sequence[GrantDifference]) -> None:
         grace_ms = self._control.policy_store.record.grace_ms
-        changed = [difference for difference in differences if difference.missing]
+        changed = [difference for difference in differences if difference.missing or difference.defaults]
         awaited: list[Grant] = []
         for difference in changed:
             fresh = self._control.renewal.missing_by_rules(difference.member, grace_ms)
+            if difference.defaults:
+                end_ms = self._clock.now_ms() + extension_ms(grace_ms) + GRANT_MS
+                grant = self._control.authority.issuer.issue_grant(
+                    difference.member.node_pub, difference.defaults, not_after_ms=end_ms
+                )
+                fresh[grant] = FOR_EVER
             await self._grants.record_renewable(fresh)
             awaited += fresh
         await all_of(self._grants.notify(difference.member.tag) for difference in changed)

@@ -110,7 +110,9 @@ class RuleHandlers:
         """
         require_admin(self._book, sender, "apply rules")
         async with self._deciding:
-            plan = await self._plan(sender, parse_rules(request.text))
+            rules = parse_rules(request.text)
+            closed = rules.closed or self._rules.revision.closed
+            plan = await self._plan(sender, rules)
             if plan.differs:
                 if self._planned().get(_digest(request.text.encode()), _outcome(plan)) != _outcome(plan):
                     raise VersionConflict(
@@ -118,7 +120,7 @@ class RuleHandlers:
                         fix="run `meshfold plan` again",
                     )
                 await self._rules.write(
-                    Revision(plan.revision + 1, request.text, sender.name, self._clock.now_ms())
+                    Revision(plan.revision + 1, request.text, sender.name, self._clock.now_ms(), closed)
                 )
                 plan = structs.replace(plan, revision=plan.revision + 1)
                 await self._remember(request.text, None)
@@ -154,10 +156,14 @@ class RuleHandlers:
             for role in rules.roles
             if role.until_ms is not None and not role.holds_at(now_ms)
         ]
-        if self._rules.is_open:
+        if self._rules.is_open and rules.closed:
+            notes.append(
+                "these rules close the mesh permanently: a node keeps only its own routes and its roles"
+            )
+        elif self._rules.is_open:
             notes.append(
                 "this mesh is open: whatever the rules say, every node may read everything and lead"
-                " every election"
+                " every election. To close it, begin the rules with `closed = true`"
             )
         notes += [
             f"{name} administers the mesh by its invitation" for name in _invited_administrators(listed)

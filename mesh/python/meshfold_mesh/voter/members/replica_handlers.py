@@ -126,6 +126,6 @@ class ReplicaHandlers:
             identity=replica.raw,
             grants=[grant.raw for grant in grants],
             login_jwt=sign_login(authority, replica, grants, self._subjects, voters, now_ms, grace_ms),
-            narrow_jwt=narrow_login(authority, replica, self._subjects, voters),
+            narrow_jwt=narrow_login(authority, replica),
             voter_state=known.state().encode(),
         )

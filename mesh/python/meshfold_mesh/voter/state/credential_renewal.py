@@ -199,7 +199,7 @@ class CredentialRenewal:
             if login
             else ""
         )
-        narrow = narrow_login(authority, member, subjects, voters) if login else ""
+        narrow = narrow_login(authority, member) if login else ""
         return RenewalResult(jwt, identity, narrow, grants)
 
     def missing_by_rules(self, member: Identity, grace_ms: int) -> dict[Grant, RenewalPolicy]:

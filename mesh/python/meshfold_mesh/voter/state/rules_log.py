@@ -45,13 +45,13 @@ def _earlier_key(number: int) -> str:
 class RulesLog:
     """The rules, as far as this voter has applied the log.
 
-    :param is_open: whether the mesh is open, so that a node needs no role to read, to lead and to store
+    :param is_open: whether the mesh is open unless the rules close it
     """
 
     def __init__(self, log: RaftLog, clock: HybridClock, *, is_open: bool) -> None:
         self._log = log
         self._clock = clock
-        self.is_open = is_open
+        self._was_open = is_open
         self._version = 0
         self._revision = Revision()
         self._rules = NO_RULES
@@ -80,6 +80,11 @@ class RulesLog:
         """Its rules."""
         self._read()
         return self._rules
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the mesh is open, so that a node needs no role to read, to lead and to store."""
+        return self._was_open and not self.revision.closed
 
     def find(self, number: int) -> Revision | None:
         """Return a revision, if it is kept."""

@@ -10,7 +10,7 @@ from pathlib import Path
 from meshfold_core.errors import ConfigError
 from meshfold_mesh.base.files import write_private
 from meshfold_mesh.member.enrolment import AuthorityFolder, RootLock
-from meshfold_mesh.member.enrolment.authority_folder import SYSTEM_KEY
+from meshfold_mesh.member.enrolment.authority_folder import OPERATOR_KEY
 from meshfold_mesh.member.enrolment.init_mesh import init_mesh
 from meshfold_ops.deploy.kubernetes import api
 from meshfold_ops.deploy.kubernetes.pod import VoterPod, log
@@ -77,7 +77,7 @@ def publish_mesh(pod: VoterPod) -> None:
         return
     # Every voter derives the same password, so it does not matter which of them writes last.
     # The servers see it, so it comes from a random key, and says nothing about the passphrase.
-    password = hmac.new(load_secret(authority.path / "issuer" / SYSTEM_KEY), b"route password", "sha256")
+    password = hmac.new(load_secret(authority.path / "issuer" / OPERATOR_KEY), b"route password", "sha256")
     derived = {
         "cluster": cluster,
         "accounts.conf": authority.accounts.config(),

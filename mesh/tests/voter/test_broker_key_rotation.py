@@ -1,0 +1,132 @@
+"""The removal of a voter replaces the keys for the NATS server, and locks out nobody else."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.separate_folders import founded
+from mesh.tests.support.stolen_keys import accepted_keys
+from meshfold.mesh import Node
+from meshfold.testing import SimulatedMesh
+from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.member.enrolment.join_client import join
+from meshfold_mesh.transport.broker import EmbeddedServer
+from meshfold_mesh.voter.grants.broker_key_rotation import HANDOVER_S
+
+URL = "nats://broker:4222"
+ALL = {"account", "system"}
+
+
+def steal(folder: Path, into: Path) -> AuthorityFolder:
+    return AuthorityFolder.open(shutil.copytree(folder / "authority", into / "stolen"))
+
+
+def is_logged_in(node: Node | None) -> bool:
+    return (
+        node is not None
+        and (transport := parts_of(node).connection.transport).connected
+        and not transport.narrow
+    )
+
+
+async def add_voters(mesh: SimulatedMesh, *names: str) -> None:
+    for name in names:
+        await mesh.start(name)
+        await mesh.command(f"voter add {name} --key-file {mesh.root_key}")
+
+
+async def test_a_removed_voter_loses_the_nats_server_and_no_member_does(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    mesh = simulated_mesh
+    await add_voters(mesh, "hub-2", "hub-3")
+    await mesh.start("running", "offline")
+    token = (await mesh.command("invite late --json")).json["token"]
+    stolen = steal(mesh.folder("hub-3"), tmp_path)
+    assert await accepted_keys(stolen, URL) == ALL
+    await mesh.stop("offline")
+    await mesh.stop("hub-3")
+    assert "resolver_preload" in (await mesh.command(f"voter remove hub-3 --key-file {mesh.root_key}")).err
+    await mesh.advance(HANDOVER_S + 10)
+    assert not await accepted_keys(stolen, URL)
+    assert not any("lost the server" in line for line in mesh.timeline.lines())
+    accounts = (mesh.folder("hub") / "nats-accounts.conf").read_text()
+    assert accounts in (mesh.folder("hub") / "nats-server.conf").read_text()
+    await join(token, tmp_path / "late")
+    await mesh.start("offline", "hub-3")
+
+    # The simulated server always starts with its first configuration.
+    names = ("hub", "hub-2", "hub-3", "running", "offline")
+    for machines in ((), ("broker",), ("broker", "hub", "hub-2")):
+        mesh.cut_power(*machines)
+        for name in machines:
+            mesh.launch(name)
+        await mesh.advance(5)
+        await mesh.until(lambda: all(is_logged_in(mesh.node(name)) for name in names), 10)
+        assert not await accepted_keys(stolen, URL)
+
+
+@pytest.mark.slow
+async def test_the_old_keys_stay_valid_until_every_voter_has_the_new_ones(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    mesh = simulated_mesh
+    await add_voters(mesh, "hub-2", "hub-3", "hub-4")
+    stolen = steal(mesh.folder("hub-4"), tmp_path)
+    await mesh.stop("hub-3")
+    await mesh.command(f"voter remove hub-4 --key-file {mesh.root_key}")
+    await mesh.advance(HANDOVER_S + 10)
+    assert any("until hub-3 has the new ones" in line for line in (await mesh.status()).problems)
+    await mesh.start("hub-3")
+    await mesh.advance(10)
+    assert not await accepted_keys(stolen, URL)
+
+
+async def test_a_voter_from_an_old_backup_regains_a_server_that_has_newer_keys(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    mesh = simulated_mesh
+    folder = mesh.folder("hub")
+    await mesh.stop("hub")
+    backup = shutil.copytree(folder, tmp_path / "backup")
+    for _ in range(2):
+        shutil.rmtree(folder)
+        shutil.copytree(backup, folder)
+        await mesh.command(f"voter rebuild --dir {folder} --key-file {mesh.root_key} --yes")
+        hub = await mesh.start("hub")
+        await mesh.advance(HANDOVER_S + 10)
+        assert is_logged_in(hub) and AuthorityFolder.open(folder / "authority").recovery_login() is None
+        assert not await accepted_keys(AuthorityFolder.open(backup / "authority"), URL)
+        await mesh.stop("hub")
+
+
+@pytest.mark.slow
+async def test_a_real_server_rejects_the_keys_of_the_removed_founder_also_after_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold_mesh.voter.grants.broker_key_rotation.HANDOVER_S", 0)
+    async with founded(tmp_path, "hub", "hub-2", "hub-3") as machines:
+        stolen = steal(tmp_path / "hub", tmp_path)
+        url = machines.server.url
+
+        async def wait_for_rotation() -> None:
+            while await accepted_keys(stolen, url) or not all(map(is_logged_in, machines.nodes.values())):  # noqa: ASYNC110
+                await asyncio.sleep(0.2)
+
+        assert await accepted_keys(stolen, url) == ALL
+        await machines.join("edge")
+        await machines.stop("edge")
+        async with machines.admin("hub-2") as admin:
+            await admin.remove("hub")
+        await wait_for_rotation()
+        await machines.start("edge")
+        machines.server.stop()
+        machines.server = EmbeddedServer.start(
+            tmp_path / "server", stolen.accounts, port=machines.server.port
+        )
+        await wait_for_rotation()
