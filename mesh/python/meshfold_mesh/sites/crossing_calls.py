@@ -22,6 +22,7 @@ from meshfold_core.model.registry import Action
 from meshfold_core.payloads.reference import Reference
 from meshfold_mesh.live.payloads.server import authorize
 from meshfold_mesh.protocol.invocations import INVOKE, InvocationOutcome, InvocationRequest
+from meshfold_mesh.protocol.limits import OPEN_REQUESTS
 from meshfold_mesh.protocol.link_table import covers_for_site
 from meshfold_mesh.protocol.links import SITE_PAYLOAD, SITE_WRITE, SiteChunk, SiteWrite, SiteWritten
 from meshfold_mesh.protocol.live import ChunkPart
@@ -43,7 +44,7 @@ PART_BYTES: Final = 64 * 1024
 SEARCH_SHARE: Final = 0.8
 #: The concurrent write requests to one owner, and payload requests to one producer. Sites take turns, because
 #: the recipient charges all of them to this node.
-REQUESTS_EACH_MAX: Final = 32
+REQUESTS_EACH_MAX: Final = OPEN_REQUESTS.amount // 2
 
 
 class CrossingCalls:

@@ -130,7 +130,7 @@ class SiteExchange:
             return
         load = 1 + len(rpc.body) // SITE_CALL_BYTES
         try:
-            self._rate.charge(self._party)
+            self._rate.charge(self._party, load)
             self._open.charge(self._party, load)
         except BudgetExceeded as error:
             self._post(_RESPONSE, _encode(envelope.id, None, ErrorRecord.of(error)))

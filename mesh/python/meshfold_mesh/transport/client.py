@@ -535,7 +535,13 @@ class HardenedClient(Client):
         await super()._process_info(info, initial_connection)
 
     async def _attempt_reconnect(self) -> None:
-        await self._watched("reconnecting", super()._attempt_reconnect())
+        await self._watched("reconnecting", self._reconnect())
+
+    async def _reconnect(self) -> None:
+        # If the connection is lost during a reconnect, nats-py can run two of these tasks. In the end,
+        # both set the result of one future.
+        with contextlib.suppress(asyncio.InvalidStateError):
+            await super()._attempt_reconnect()
 
     async def _ping_interval(self) -> None:
         await self._watched("pinging the server", super()._ping_interval())
