@@ -185,7 +185,7 @@ class Event(Generic[_T_co]):
     def parents(self) -> list[str]:
         """The ids of the events that caused this one. Ranges are expanded."""
     @property
-    def parent_ranges(self) -> list[tuple[bytes, bytes, bytes, int, int]]:
+    def parent_ranges(self) -> list[tuple[bytes, bytes, bytes, int, int, int]]:
         """The parents as (producer, incarnation, route tag, first number, last number)."""
     @property
     def taints(self) -> list[str]:

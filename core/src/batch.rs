@@ -61,11 +61,11 @@ pub fn encode_meta(parts: &[impl Events]) -> Vec<u8> {
     meta.push(VERSION);
     put(&mut meta, count(parts) as u64);
     put(&mut meta, parts.first().map_or(0, Events::first_seq));
-    let mut time = 0;
+    let mut previous = Times::default();
     for part in parts {
         part.each(|event, _| {
-            encode_event(&mut meta, event, time);
-            time = event.time;
+            encode_event(&mut meta, event, previous);
+            previous = Times::of(event);
         });
     }
     meta
@@ -103,12 +103,28 @@ pub fn encode_payload(parts: &[impl Events], out: &mut [u8]) {
     }
 }
 
-fn encode_event(out: &mut Vec<u8>, e: &Event, previous_time: i64) {
+/// The times of an event. Each is encoded as the difference from that of the previous event.
+#[derive(Clone, Copy, Default)]
+struct Times {
+    device: i64,
+    ingest: i64,
+}
+
+impl Times {
+    fn of(event: &Event) -> Self {
+        Self {
+            device: event.time,
+            ingest: event.ingest,
+        }
+    }
+}
+
+fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
     if e.extra.is_none() && e.taints == 0 && !e.sampled {
         // Most events have no more fields.
         put(out, 0);
-        put(out, zigzag(e.time.wrapping_sub(previous_time)));
-        put(out, zigzag(e.ingest.wrapping_sub(e.time)));
+        put(out, zigzag(e.time.wrapping_sub(previous.device)));
+        put(out, zigzag(e.ingest.wrapping_sub(previous.ingest)));
         return;
     }
     let trace = e.trace.filter(|trace| *trace != e.usual_trace());
@@ -133,8 +149,8 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous_time: i64) {
         has |= if there { bit } else { 0 };
     }
     put(out, has);
-    put(out, zigzag(e.time.wrapping_sub(previous_time)));
-    put(out, zigzag(e.ingest.wrapping_sub(e.time)));
+    put(out, zigzag(e.time.wrapping_sub(previous.device)));
+    put(out, zigzag(e.ingest.wrapping_sub(previous.ingest)));
     for (bit, value) in [
         (HAS_LOGICAL, e.logical),
         (HAS_EPOCH, e.epoch),
@@ -177,7 +193,10 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous_time: i64) {
                 out.extend_from_slice(&tag);
             }
             put(out, range.first);
-            put(out, range.last - range.first);
+            put(out, range.count() - 1);
+            if range.last > range.first {
+                put(out, range.step);
+            }
         }
     }
     if e.taints != 0 {
@@ -267,7 +286,7 @@ pub fn decode(
         return Err(BatchError("sequence number"));
     }
     let mut events = Vec::with_capacity(count.min(meta.len() / 3 + 1));
-    let mut time = 0;
+    let mut previous = Times::default();
     for index in 0..count as u64 {
         let mut event = Event {
             route,
@@ -276,8 +295,8 @@ pub fn decode(
             seq: first + index,
             ..Event::default()
         };
-        decode_event(&mut m, &mut event, time)?;
-        time = event.time;
+        decode_event(&mut m, &mut event, previous)?;
+        previous = Times::of(&event);
         if let Some(p) = &mut p {
             let size = p.uint()?;
             if size > 0 {
@@ -293,13 +312,13 @@ pub fn decode(
     Ok(events)
 }
 
-fn decode_event(m: &mut Reader, e: &mut Event, previous_time: i64) -> Result<(), BatchError> {
+fn decode_event(m: &mut Reader, e: &mut Event, previous: Times) -> Result<(), BatchError> {
     let has = m.uint()?;
     if has & !HAS_ALL != 0 {
         return Err(BatchError("unknown field"));
     }
-    e.time = previous_time.wrapping_add(unzigzag(m.uint()?));
-    e.ingest = e.time.wrapping_add(unzigzag(m.uint()?));
+    e.time = previous.device.wrapping_add(unzigzag(m.uint()?));
+    e.ingest = previous.ingest.wrapping_add(unzigzag(m.uint()?));
     e.sampled = has & SAMPLED != 0;
     if has & HAS_EXTRA != 0 {
         decode_extra(m, e.extra_mut(), has)?;
@@ -376,8 +395,11 @@ fn decode_parents(m: &mut Reader) -> Result<Vec<ParentRange>, BatchError> {
     for _ in 0..count {
         let (producer, incarnation, route) = (m.tag()?, m.tag()?, m.tag()?);
         let first = m.nonzero()?;
-        let last = first
-            .checked_add(m.uint()?)
+        let more = m.uint()?;
+        let step = if more > 0 { m.nonzero()? } else { 1 };
+        let last = more
+            .checked_mul(step)
+            .and_then(|span| first.checked_add(span))
             .ok_or(BatchError("parent range"))?;
         parents.push(ParentRange {
             producer,
@@ -385,6 +407,7 @@ fn decode_parents(m: &mut Reader) -> Result<Vec<ParentRange>, BatchError> {
             route,
             first,
             last,
+            step,
         });
     }
     Ok(parents)

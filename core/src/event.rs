@@ -20,7 +20,7 @@ pub const NAMELESS: [u8; 2] = [0; 2];
 /// Maximum number of parent ranges. An event with more gets the taint `LINEAGE_TRUNCATED`.
 pub const PARENT_RANGES_MAX: usize = 64;
 
-/// Consecutive events of one route and incarnation.
+/// Evenly spaced events of one route and incarnation, such as the readings of one tag among many that are polled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ParentRange {
     /// The producer.
@@ -33,6 +33,40 @@ pub struct ParentRange {
     pub first: u64,
     /// Number of the last event, at least `first`.
     pub last: u64,
+    /// The difference between the numbers of neighbours. It divides `last - first`, and is 1 for a single event.
+    pub step: u64,
+}
+
+impl ParentRange {
+    /// Return the number of events.
+    pub fn count(&self) -> u64 {
+        (self.last - self.first) / self.step + 1
+    }
+
+    /// Whether both are of the same route and incarnation.
+    pub fn has_source_of(&self, other: &Self) -> bool {
+        self.route == other.route
+            && self.producer == other.producer
+            && self.incarnation == other.incarnation
+    }
+
+    fn covers(&self, other: &Self) -> bool {
+        self.first <= other.first
+            && other.last <= self.last
+            && (other.first - self.first).is_multiple_of(self.step)
+            && (other.first == other.last || other.step.is_multiple_of(self.step))
+    }
+
+    /// Append a later range if the events of both are evenly spaced. Returns whether they are.
+    fn extend(&mut self, later: &Self) -> bool {
+        let gap = later.first.saturating_sub(self.last);
+        let has_gap = |range: &Self| range.first == range.last || range.step == gap;
+        let fits = gap > 0 && has_gap(self) && has_gap(later);
+        if fits {
+            (self.last, self.step) = (later.last, gap);
+        }
+        fits
+    }
 }
 
 /// The parts of an event id.
@@ -237,6 +271,7 @@ impl EventId {
             route: self.route,
             first: self.seq,
             last: self.seq,
+            step: 1,
         }
     }
 }
@@ -246,19 +281,30 @@ pub fn add_parent(parents: &mut Vec<ParentRange>, id: EventId) -> bool {
     add_range(parents, id.range())
 }
 
+/// Like `add_range`, for the items of a window: those of one key form one range if they are evenly spaced.
+pub fn add_spaced_range(parents: &mut Vec<ParentRange>, new: ParentRange) -> bool {
+    let same_source = parents.iter_mut().filter(|range| range.has_source_of(&new));
+    let newest = same_source.max_by_key(|range| range.last);
+    newest.is_some_and(|range| range.extend(&new)) || add_range(parents, new)
+}
+
 /// Add a range of parents, and extend an existing one if possible. Returns false if the maximum is reached.
 pub fn add_range(parents: &mut Vec<ParentRange>, new: ParentRange) -> bool {
     // Search from the end, because a new parent usually continues the last range.
     for range in parents.iter_mut().rev() {
-        let same = range.producer == new.producer
-            && range.incarnation == new.incarnation
-            && range.route == new.route;
-        if same
+        if !range.has_source_of(&new) {
+            continue;
+        }
+        if range.step == 1
+            && new.step == 1
             && new.first <= range.last.saturating_add(1)
             && range.first <= new.last.saturating_add(1)
         {
             range.first = range.first.min(new.first);
             range.last = range.last.max(new.last);
+            return true;
+        }
+        if range.covers(&new) {
             return true;
         }
     }

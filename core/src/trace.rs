@@ -418,12 +418,12 @@ impl Tracer {
 fn inputs_of(parents: &[ParentRange]) -> (Vec<EventId>, u64) {
     let total: u64 = parents
         .iter()
-        .fold(0, |sum, r| sum.saturating_add(r.last - r.first + 1));
+        .fold(0, |sum, r| sum.saturating_add(r.count()));
     let (head, tail) = (LINKS_MAX as u64 / 2, LINKS_MAX as u64 / 2 + 1);
     let mut inputs = Vec::new();
     let mut at = 0u64;
     for r in parents {
-        let size = r.last - r.first + 1;
+        let size = r.count();
         let mut step = 0;
         while step < size {
             let place = at.saturating_add(step);
@@ -435,7 +435,7 @@ fn inputs_of(parents: &[ParentRange]) -> (Vec<EventId>, u64) {
                 producer: r.producer,
                 incarnation: r.incarnation,
                 route: r.route,
-                seq: r.first + step,
+                seq: r.first + step * r.step,
             });
             step += 1;
         }

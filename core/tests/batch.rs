@@ -28,7 +28,7 @@ prop_compose! {
             causality: cause.map(|seq| EventId { producer: PRODUCER, incarnation: LIFE, route: ROUTE, seq }),
             key, correlation, operator, labels,
             parents: parents.into_iter().map(|(tag, first, more)| ParentRange {
-                producer: tag, incarnation: tag, route: tag, first, last: first + more,
+                producer: tag, incarnation: tag, route: tag, first, last: first + more, step: if more > 0 && more % 3 == 0 { 3 } else { 1 },
             }).collect::<Vec<_>>().into(),
             ..Extra::default()
         };

@@ -62,8 +62,29 @@ def test_the_mean_of_an_hour_for_20_sensors_has_a_small_state_and_ranges_as_pare
         assert max(sizes) < min(sizes) + 500 < 10_000
         graph.finish()
         result = graph.latest_by_key(OUT)["press-0"]
-        assert (result.value, result.taints) == (1710.0, ["LINEAGE_TRUNCATED"])
-        assert [parents[-2:] for parents in result.parent_ranges] == [(1, 20 * len(keys) - 19)]
+        assert (result.value, result.taints) == (1710.0, [])
+        assert [parents[-3:] for parents in result.parent_ranges] == [(1, 20 * len(keys) - 19, 20)]
+
+
+@given(keys=st.lists(st.sampled_from("abc"), min_size=1, max_size=60))
+def test_the_parents_of_a_window_are_exactly_the_events_of_its_key(keys: list[str]) -> None:
+    with Graph() as graph:
+        graph.pipe(IN).window(width="1h", aggregate=mean()).into(OUT)
+        events = [graph.publish(IN, 1.0, key=key, time=SECOND) for key in keys]
+        graph.finish()
+        for key in dict.fromkeys(keys):
+            assert graph.latest_by_key(OUT)[key].parents == [event.id for event in events if event.key == key]
+
+
+def test_too_many_irregular_parents_become_one_tainted_range() -> None:
+    keys = [key for gap in range(200) for key in ("a", *"b" * gap)]
+    with Graph() as graph:
+        graph.pipe(IN).window(width="1h", aggregate=mean()).into(OUT)
+        graph.publish_many(IN, [1.0] * len(keys), times=[SECOND] * len(keys), keys=keys)
+        graph.finish()
+        result = graph.latest_by_key(OUT)["a"]
+        assert result.taints == ["LINEAGE_TRUNCATED"]
+        assert [parents[-3:] for parents in result.parent_ranges] == [(1, len(keys) - 199, 1)]
 
 
 @settings(max_examples=60, deadline=None)

@@ -53,7 +53,7 @@ pub(crate) fn taint_names(taints: u64) -> Vec<&'static str> {
         .collect()
 }
 
-/// A range of parents as (producer, incarnation, route tag, first, last).
+/// A range of parents as (producer, incarnation, route tag, first, last, step).
 pub(crate) fn range<'py>(py: Python<'py>, r: &ParentRange) -> PyResult<Bound<'py, PyTuple>> {
     (
         PyBytes::new(py, &r.producer),
@@ -61,6 +61,7 @@ pub(crate) fn range<'py>(py: Python<'py>, r: &ParentRange) -> PyResult<Bound<'py
         PyBytes::new(py, &r.route),
         r.first,
         r.last,
+        r.step,
     )
         .into_pyobject(py)
 }
@@ -206,7 +207,7 @@ impl Event {
     fn parents(&self) -> Vec<String> {
         let mut ids = Vec::new();
         for r in self.inner.parents.iter() {
-            for seq in r.first..=r.last {
+            for seq in (0..r.count()).map(|index| r.first + index * r.step) {
                 ids.push(id_text(&EventId {
                     producer: r.producer,
                     incarnation: r.incarnation,

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::chunk::Parents;
 use super::item::same_trace;
 use super::{Chunk, Item};
-use crate::event::{EventId, ParentRange, add_range};
+use crate::event::{EventId, ParentRange, add_spaced_range};
 use crate::registry::LINEAGE_TRUNCATED;
 use crate::taint;
 
@@ -199,10 +199,10 @@ impl Trail {
         } else {
             for crumb in &self.crumbs {
                 if crumb.parents.is_empty() {
-                    whole &= add_range(&mut parents, crumb.id.range());
+                    whole &= add_spaced_range(&mut parents, crumb.id.range());
                 }
                 for range in &crumb.parents {
-                    whole &= add_range(&mut parents, *range);
+                    whole &= add_spaced_range(&mut parents, *range);
                 }
             }
         }

@@ -79,9 +79,9 @@ class Causes:
         """Return the ids of those that are parents of an event."""
         return [
             text
-            for *source, first, last in event.parent_ranges
+            for *source, first, last, step in event.parent_ranges
             for seq, text in self._by_source.get(tuple(source), ())
-            if first <= seq <= last
+            if seq in range(first, last + 1, step)
         ]
 
     def began(self, event: Event[Any]) -> bool:

@@ -11,13 +11,20 @@ __all__ = ("Lineage", "ParentRange", "lineage_of")
 
 
 class ParentRange(NamedTuple):
-    """Consecutive events of one route and incarnation, from number `first` to `last` inclusive."""
+    """Evenly spaced events of one route and incarnation, from number `first` to `last` inclusive."""
 
     producer: bytes
     incarnation: bytes
     route_tag: bytes
     first: int
     last: int
+    #: the difference between neighbours: 1,000 for the readings of one tag if 1,000 tags are polled in turn
+    step: int = 1
+
+    @property
+    def numbers(self) -> range:
+        """The sequence numbers of the events."""
+        return range(self.first, self.last + 1, self.step)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use super::content::{Content, Partials};
-use crate::event::{PARENT_RANGES_MAX, ParentRange, add_range};
+use crate::event::{PARENT_RANGES_MAX, ParentRange, add_spaced_range};
 use crate::expr::Fault;
 use crate::operator::chunk::Parents;
 use crate::operator::fold::Numbers;
@@ -46,18 +46,17 @@ impl Causes {
 
     fn add_parents(&mut self, new: ParentRange) {
         if !self.is_wide {
-            if add_range(&mut self.latest.lineage.parents, new) {
+            if add_spaced_range(&mut self.latest.lineage.parents, new) {
                 return;
             }
             self.widen();
         }
         let parents = &mut self.latest.lineage.parents;
-        let source = |range: &ParentRange| (range.producer, range.incarnation, range.route);
-        if let Some(range) = parents.iter_mut().find(|at| source(at) == source(&new)) {
+        if let Some(range) = parents.iter_mut().find(|at| at.has_source_of(&new)) {
             range.first = range.first.min(new.first);
             range.last = range.last.max(new.last);
         } else if parents.len() < PARENT_RANGES_MAX {
-            parents.push(new);
+            parents.push(ParentRange { step: 1, ..new });
         }
     }
 

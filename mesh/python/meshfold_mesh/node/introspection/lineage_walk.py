@@ -57,7 +57,7 @@ class LineageWalk:
         lineage = self._lineage(event, producer)
         if lineage is None:
             return await self._remote(event, producer, depth)
-        parents = sum(span.last - span.first + 1 for span in lineage.parents)
+        parents = sum((span.last - span.first) // span.step + 1 for span in lineage.parents)
         causes = await self._causes(lineage, parents, depth, end) if depth > 0 else []
         return Cause(
             event=event,
@@ -85,7 +85,7 @@ class LineageWalk:
         causes: list[Cause] = []
         asks = Counter[bytes]()
         for span in lineage.parents:
-            for seq in range(span.first, span.last + 1):
+            for seq in span.numbers:
                 if (left := end - self._walked) <= 0 or asks[span.route_tag] >= ASKS_MAX:
                     break
                 cause = event_id(span.producer, span.incarnation, span.route_tag, seq)
