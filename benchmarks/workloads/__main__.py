@@ -12,7 +12,18 @@ from pathlib import Path
 from statistics import median
 from typing import Final, Protocol
 
-from benchmarks.workloads import camera, catch_up, large_state, nexmark, plant, slow_sensor
+from benchmarks.workloads import (
+    calls,
+    camera,
+    catch_up,
+    gateways,
+    large_state,
+    nexmark,
+    plant,
+    readme,
+    slow_sensor,
+    startup,
+)
 from benchmarks.workloads.bench import Comparison
 from benchmarks.workloads.chart import chart
 
@@ -24,6 +35,13 @@ class _Workload(Protocol):
 
 
 WORKLOADS: Final[dict[str, _Workload]] = {
+    "readme": readme.measure,
+    "idle": readme.measure_idle,
+    "gateway-disk": gateways.measure_disk,
+    "modbus": gateways.measure_modbus,
+    "mqtt": gateways.measure_mqtt,
+    "calls": calls.measure,
+    "startup": startup.measure,
     "large-state": large_state.measure,
     "catch-up": catch_up.measure,
     "nexmark": nexmark.measure,
@@ -36,8 +54,8 @@ WORKLOADS: Final[dict[str, _Workload]] = {
 
 def _medians(name: str, runs: int, *, quick: bool) -> list[Comparison]:
     results: list[list[Comparison]] = []
-    # That one has five sensors side by side.
-    for run in range(1 if quick or name == "slow-sensor" else runs):
+    # These count bytes for minutes, and vary little.
+    for run in range(1 if quick or name in ("idle", "gateway-disk", "slow-sensor") else runs):
         sys.stderr.write(f"measuring {name}, run {run + 1}\n")
         results.append(WORKLOADS[name](quick=quick))
     return [

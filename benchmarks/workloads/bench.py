@@ -10,6 +10,7 @@ import contextlib
 import inspect
 import multiprocessing
 import os
+import re
 import socket
 import subprocess
 import tempfile
@@ -70,6 +71,12 @@ class Usage:
     written_bytes: dict[str, int] = field(default_factory=dict[str, int])
     #: what the broker has read from its sockets and files
     broker_bytes: int = 0
+    #: the TCP payload of the broker's connections, in both directions
+    network_bytes: int = 0
+
+    def per_day(self, amount: float) -> float:
+        """Extrapolate an amount to 24 hours."""
+        return amount / self.seconds * 86_400
 
     def us_each(self, count: int) -> float:
         """Return the CPU time of all processes per item, in microseconds."""
@@ -144,6 +151,7 @@ class Bench(contextlib.ExitStack):
         self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="bench")))
         self._pids: dict[str, int] = {}
         self._mesh: LocalMesh | None = None
+        self._port = 0
 
     def role(self, name: str, kind: type) -> Role:
         """Start a process with an object of a class."""
@@ -158,29 +166,41 @@ class Bench(contextlib.ExitStack):
         del self._pids[name]
         role.kill()
 
+    def program(self, name: str, command: list[str]) -> None:
+        """Start a command in the folder."""
+        process = self.enter_context(subprocess.Popen(command, cwd=self.folder, stdout=subprocess.DEVNULL))
+        self.callback(process.kill)
+        self._pids[name] = process.pid
+
+    def mesh(self) -> LocalMesh:
+        """Return the mesh. The first call starts its broker and its voter."""
+        if self._mesh is None:
+            self._mesh = self.enter_context(LocalMesh(self.folder / "mesh", sync_interval=SYNC_INTERVAL))
+            assert self._mesh.server is not None
+            self._pids["broker"] = self._mesh.server.pid
+            self._port = self._mesh.server.port
+            self.member("hub", Member)
+        return self._mesh
+
     def member(self, name: str, kind: type[Member], *, works: bool = False) -> Role:
         """Start a node. The first call starts a broker and a voter.
 
         :param works: let it run work, whose outputs belong to `work`
         """
-        if self._mesh is None:
-            self._mesh = self.enter_context(LocalMesh(self.folder / "mesh", sync_interval=SYNC_INTERVAL))
-            assert self._mesh.server is not None
-            self._pids["broker"] = self._mesh.server.pid
-            self.member("hub", Member)
+        mesh = self.mesh()
         if works:
             owned = ("state.internal.consumers.>", "read.logical.work.>")
-            self._mesh.grant(name, *(Capability(Action.OWN, pattern) for pattern in owned))
-        assert self._mesh.context is not None
+            mesh.grant(name, *(Capability(Action.OWN, pattern) for pattern in owned))
+        assert mesh.context is not None
         role = self.role(name, kind)
-        role.call("join", name, self._mesh.context.path)
+        role.call("join", name, mesh.context.path)
         return role
 
     def plain_broker(self) -> str:
         """Start a NATS server for a peer, and return its URL.
         It writes to its disk as often as that of a mesh.
         """
-        port = free_port()
+        port = self._port = free_port()
         settings = self.folder / "nats.conf"
         settings.write_text(
             f"listen: 127.0.0.1:{port}\n"
@@ -205,6 +225,7 @@ class Bench(contextlib.ExitStack):
             after = self._used()
         usage.seconds = after.seconds - before.seconds
         usage.broker_bytes = after.broker_bytes - before.broker_bytes
+        usage.network_bytes = after.network_bytes - before.network_bytes
         for name in self._pids:
             usage.processor_s[name] = after.processor_s[name] - before.processor_s[name]
             usage.written_bytes[name] = after.written_bytes[name] - before.written_bytes[name]
@@ -220,7 +241,14 @@ class Bench(contextlib.ExitStack):
             usage.written_bytes[name] = counters.write_bytes
             if name == "broker":
                 usage.broker_bytes = counters.read_chars
+                usage.network_bytes = _tcp_bytes(self._port)
         return usage
+
+
+def _tcp_bytes(port: int) -> int:
+    """Return what the open connections of a server have sent and received. It needs `ss` of iproute2."""
+    sockets = subprocess.check_output(["ss", "--tcp", "--info", "--numeric", f"sport = :{port}"], text=True)
+    return sum(int(count) for count in re.findall(r"bytes_(?:acked|received):(\d+)", sockets))
 
 
 def free_port() -> int:

@@ -18,7 +18,6 @@ from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, on_the
 __all__ = ("measure",)
 
 LINGERS: Final = {"prompt": None, "delayed": "10s"}
-DAY_S: Final = 86_400
 #: Slow enough that a reader saves its position for each event.
 GROWTH_HZ: Final = 5
 
@@ -68,7 +67,7 @@ def measure(*, quick: bool) -> list[Comparison]:
 
     def daily(prefix: str) -> float:
         written = (size for name, size in usage.written_bytes.items() if name.startswith(prefix))
-        return median(written) / usage.seconds * DAY_S / 1e6
+        return usage.per_day(median(written)) / 1e6
 
     return [
         Comparison("disk writes of a sensor at 1 Hz", "MB/day", daily("prompt")),

@@ -1,0 +1,74 @@
+"""Gateway files with default options, beside Telegraf if that is on the PATH.
+
+The gateway, the voter and the NATS server are measured. Telegraf neither encrypts nor keeps a copy on disk.
+"""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from string import Template
+
+from benchmarks.workloads.bench import Bench, Comparison, Role, Usage
+from benchmarks.workloads.gateways.files import MESHFOLD, TAGS, TAGS_CSV, TELEGRAF
+from benchmarks.workloads.gateways.plant import Plant
+
+__all__ = ("measure_disk", "measure_modbus", "measure_mqtt")
+
+_RUN = "-m meshfold network run gateway.toml --node gateway --allow-connect 127.0.0.1:* --allow-files history"
+
+
+def _run(name: str, hertz: int, warm_s: int, seconds: int, *, is_ours: bool) -> Usage:
+    protocol = "mqtt" if name == "mqtt" else "modbus"
+    has_database = name != "means"
+    with Bench() as bench:
+        plant = Role(Plant)
+        bench.callback(plant.kill)
+        bench.callback(plant.call, "stop")
+        text = Template((MESHFOLD if is_ours else TELEGRAF)[name]).substitute(
+            device=plant.call(f"start_{protocol}"), database=has_database and plant.call("start_database")
+        )
+        (bench.folder / "gateway.toml").write_text(text)
+        (bench.folder / "tags.csv").write_text(TAGS_CSV)
+        if is_ours:
+            bench.mesh()
+        bench.program(
+            "gateway",
+            [sys.executable, *_RUN.split()] if is_ours else ["telegraf", "--quiet", "--config=gateway.toml"],
+        )
+        plant.call(f"run_{protocol}", hertz, warm_s)
+        with bench.measuring(f"{name}-{hertz}-{'meshfold' if is_ours else 'telegraf'}") as usage:
+            plant.call(f"run_{protocol}", hertz, seconds)
+        if has_database:
+            plant.call("wait_for_rows")
+    return usage
+
+
+def _compare_cpu(case: str, name: str, hertz: int, *, quick: bool) -> Comparison:
+    warm_s, seconds = (1, 1) if quick else (10, 15)
+    ours = _run(name, hertz, warm_s, seconds, is_ours=True).us_each(hertz * seconds)
+    if not shutil.which("telegraf"):
+        return Comparison(case, "µs/event", ours)
+    theirs = _run(name, hertz, warm_s, seconds, is_ours=False).us_each(hertz * seconds)
+    return Comparison(case, "µs/event", ours, "Telegraf", theirs)
+
+
+def measure_modbus(*, quick: bool) -> list[Comparison]:
+    """Poll 1,000 tags each second, and write them to PostgreSQL."""
+    return [_compare_cpu("1,000 Modbus tags to PostgreSQL: CPU", "modbus", TAGS, quick=quick)]
+
+
+def measure_mqtt(*, quick: bool) -> list[Comparison]:
+    """Write records of eight fields from MQTT to PostgreSQL."""
+    return [
+        _compare_cpu(f"MQTT to PostgreSQL, {hertz:,}/s: CPU", "mqtt", hertz, quick=quick)
+        for hertz in (1000, 10)
+    ]
+
+
+def measure_disk(*, quick: bool) -> list[Comparison]:
+    """Run the gateway of the README with 1,000 tags, for the five minutes of one Parquet file."""
+    warm_s, seconds = (1, 2) if quick else (60, 300)
+    usage = _run("means", TAGS, warm_s, seconds, is_ours=True)
+    daily_gb = usage.per_day(usage.written_bytes["gateway"]) / 1e9
+    return [Comparison("1,000 Modbus tags, means, Parquet: gateway's disk", "GB/day", daily_gb)]
