@@ -151,10 +151,13 @@ def understood(kind: str, body: bytes) -> tuple[object, object]:
     codec: Any = msgspec.json
     match kind.split():
         case ["request", name]:
+            codec = msgspec.msgpack if calls()[name].is_binary else codec
             decoded = calls()[name].decode_request(body)
         case ["answer", name]:
+            codec = msgspec.msgpack if calls()[name].is_binary else codec
             decoded = calls()[name].decode_response(body, "an earlier release")
         case ["record", name]:
+            codec = msgspec.msgpack
             decoded = records.decode(body, getattr(records, name))
         case ["link", name, *_]:
             codec = msgspec.msgpack

@@ -14,11 +14,11 @@ from msgspec import structs
 
 from mesh.tests.support.storing import BLOBS, COUNTS
 from meshfold.core import Graph
-from meshfold.core.errors import FrameRejected, StoreUnavailable, TransportTimeout
+from meshfold.core.errors import FrameRejected, StoreDamaged, StoreUnavailable, TransportTimeout
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log import ReaderOffset, Retention
 from meshfold_mesh.log.disk.local_store import LocalStore, OutboxTotals
-from meshfold_mesh.log.disk.write_ahead_log import BLOCK_BYTES, Row
+from meshfold_mesh.log.disk.write_ahead_log import BLOCK_BYTES, OpenRow, Row
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.log.offset import UnfinishedRange
 from meshfold_mesh.log.reading.latest_table import LatestTable
@@ -64,10 +64,12 @@ async def after_a_crash(folder: Path) -> list[Row]:
     """Return the rows in a copy of the files of an open store."""
     copy = shutil.copytree(folder, folder.with_name("copy"))
     store = LocalStore(copy / "db")
-    rows = await store.rows("r", 0, 1 << 30)
-    await store.close()
-    shutil.rmtree(copy)
-    return rows
+    try:
+        await store.recover_open_row("r")
+        return await store.rows("r", 0, 1 << 30)
+    finally:
+        await store.close()
+        shutil.rmtree(copy)
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -80,7 +82,9 @@ async def test_a_local_store_has_the_same_rows_after_a_crash_at_any_time(
     store = LocalStore(folder / "db")
     model = list[Row]()
     for number in range(1, 41):
-        model.append(row := Row("r", number, 0, 1, chance.randbytes(chance.choice([9] * 7 + [5000, 20_000]))))
+        model.append(
+            row := Row("r", number, 0, 1, chance.randbytes(chance.choice([9] * 7 + [5000, 200_000])))
+        )
         await store.write([row, row._replace(route="other")], {"value": b""} if chance.random() < 0.1 else {})
         if chance.random() < 0.15:
             last = number - chance.randrange(3)
@@ -103,7 +107,7 @@ async def test_a_write_that_fails_is_an_error_and_can_be_repeated(busy: bool, tm
         await store.write([row], {})
     log = (folder / "db-rows").rename(folder / "away")
     (folder / "db-rows").symlink_to("/dev/full")
-    writes = [store.write([], {"value": bytes(20_000)})] if busy else []
+    writes = [store.write([], {"value": bytes(200_000)})] if busy else []
     with pytest.raises(StoreUnavailable) as caught:
         await asyncio.gather(*writes, store.write(rows[2:], {}))
     assert caught.value.fields["because"] == ("full" if sys.platform == "linux" else "unsure")
@@ -132,8 +136,42 @@ async def test_expired_rows_are_deleted_many_at_a_time(tmp_path: Path) -> None:
     store = LocalStore(tmp_path / "db")
     await store.write([Row("r", n, n * 1000, 1, bytes(1024)) for n in range(1, 101)], {})
     kept = OutboxTotals(100, -1000, -(1 << 20))
-    gone = [(await store.evict("r", kept, at_s * 1000, may_wait=True)).events for at_s in (10, 70, 80, 101)]
+    gone = [
+        (await store.evict("r", kept, at_s * 1000, bytes_min=65_536)).events for at_s in (10, 70, 80, 101)
+    ]
     assert gone == [0, 69, 0, 31]
+    await store.close()
+
+
+async def test_large_rows_stay_in_segments_until_they_are_evicted(tmp_path: Path) -> None:
+    (folder := tmp_path / "node").mkdir()
+    store = LocalStore(folder / "db")
+    rows = [Row("r", number, 0, 1, os.urandom(100_000)) for number in range(1, 41)]
+    for count, row in enumerate(rows, 1):
+        await store.write([row, Row("other", row.number, 0, 1, b"small")], {})
+        assert count % 6 > 1 or await after_a_crash(folder) == rows[:count]
+    rows[29] = rows[29]._replace(frames=b"encrypted again")
+    await store.replace([rows[29]])
+    await store.evict("r", OutboxTotals(20), 1)
+    assert await after_a_crash(folder) == rows[20:]
+    assert len(await store.rows("other", 0, 1 << 30)) == 40
+    await store.close()
+    assert (folder / "db").stat().st_size < 1_000_000
+    assert not (folder / "db-rows").exists()
+    os.truncate(folder / "db-rows.2", 1000)
+    with pytest.raises(StoreDamaged, match=r"db-rows\.2"):
+        await after_a_crash(folder)
+
+
+async def test_an_open_row_counts_only_if_no_row_has_replaced_it(tmp_path: Path) -> None:
+    (folder := tmp_path / "node").mkdir()
+    store = LocalStore(folder / "db")
+    await store.write([OpenRow("r", 1, 0, 1, b"a")], {})
+    await store.write([OpenRow("r", 1, 0, 2, b"ab")], {})
+    assert await store.rows("r", 0, 1 << 30) == []
+    assert await after_a_crash(folder) == [Row("r", 1, 0, 2, b"ab")]
+    await store.write([Row("r", 1, 0, 3, b"abc")], {})
+    assert await after_a_crash(folder) == [Row("r", 1, 0, 3, b"abc")]
     await store.close()
 
 

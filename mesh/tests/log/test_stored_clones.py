@@ -50,7 +50,7 @@ async def test_status_names_all_copies_and_one_decision_refuses_the_others_on_st
         publish(copy, 20 + number)
     await mesh.advance(10)
     assert values(counts) == [0, 1, 10, 20]
-    assert edge.share(COUNTS).counters["unconfirmed"] == 0
+    await mesh.until(lambda: edge.share(COUNTS).counters["unconfirmed"] == 0)
 
     # The voter forgets what it has heard, and the copy stays refused.
     # What was stored before the decision stays readable.

@@ -22,7 +22,7 @@ def received(data: bytes) -> MeshfoldError:
 
 def claimed(**record: object) -> MeshfoldError:
     """The error that a node makes of what a peer says."""
-    return received(msgspec.json.encode({"error": record}))
+    return received(msgspec.msgpack.encode([b"", record]))
 
 
 @pytest.mark.parametrize("name", errors.__all__)
@@ -67,11 +67,11 @@ def test_fields_of_a_peer_cannot_stand_for_attributes() -> None:
 
 def test_what_a_peer_sends_is_cut_to_size() -> None:
     long = "x" * 10_000
-    fields = {"text": long, "items": [[long]] * 20, "number": 10**100} | {f"f{n}": n for n in range(100)}
+    fields = {"text": long, "items": [[long]] * 20} | {f"f{n}": n for n in range(100)}
     error = claimed(code=TransportTimeout.code, what=long, fix=long, fields=fields)
     assert len(error.what) == len(error.fix) == MESSAGE_CHARS_MAX
     assert len(error.fields) == ITEMS_MAX
-    assert (error.text, error.items, error.number) == (long[:VALUE_CHARS_MAX], (None,) * ITEMS_MAX, None)
+    assert (error.text, error.items) == (long[:VALUE_CHARS_MAX], (None,) * ITEMS_MAX)
 
 
 def test_an_error_can_be_sent_whatever_it_holds() -> None:

@@ -205,9 +205,10 @@ async def test_a_time_beyond_64_bits_is_refused_on_both_sides_and_nothing_is_tak
     async with writing(mesh) as (edge, panel, shadow):
         with pytest.raises(WiringError, match="64 bits"):
             await panel.request(LAMP.request, 0.5, time=time_ns)
+        if time_ns < 0:
+            return  # MessagePack cannot encode it, so no sender can.
         # One that skips its own check, as only an attacker does.
         monkeypatch.setattr("meshfold_mesh.rpc.write_client.TIME_NS_MAX", 2**70)
-        monkeypatch.setattr("meshfold_mesh.rpc.write_client.TIME_NS_MIN", -(2**70))
         before = parts_of(edge).diagnostics.refusals.rejected["decode"]
         with pytest.raises(TransportTimeout):
             await panel.request(LAMP.request, 0.5, time=time_ns, timeout=1.0)

@@ -31,8 +31,10 @@ def backdate_frames(monkeypatch: pytest.MonkeyPatch) -> None:
     """Seal events as if they had waited in the outbox for 30 s."""
     seal = SealingQueue.seal
 
-    def seal_earlier(queue: SealingQueue, most: int, stamp: int, rows: list[Row], *, as_draft: bool) -> int:
-        return seal(queue, most, stamp - (30_000 << 16), rows, as_draft=as_draft)
+    def seal_earlier(
+        queue: SealingQueue, most: int, stamp: int, rows: list[Row], *, as_draft: bool, keep_open: bool
+    ) -> int:
+        return seal(queue, most, stamp - (30_000 << 16), rows, as_draft=as_draft, keep_open=keep_open)
 
     monkeypatch.setattr(SealingQueue, "seal", seal_earlier)
 

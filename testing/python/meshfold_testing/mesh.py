@@ -310,6 +310,10 @@ class SimulatedMesh:
         """Return the exception that terminated the most recent process, or None."""
         return self._program(who).error
 
+    def network_bytes(self, who: Who) -> int:
+        """Return how many bytes a machine has sent and received so far, without TCP and TLS overhead."""
+        return self._program(who).machine.network_bytes
+
     def folder(self, who: Who) -> Path:
         """Return the state directory of a node.
 

@@ -13,5 +13,7 @@ class RouteActivity:
 
     #: routes whose counters may have changed since the last heartbeat
     changed: set[str] = field(default_factory=set[str])
+    #: routes whose events are sent live, and not only stored
+    live: set[str] = field(default_factory=set[str])
     #: routes with a reader that sends credit
     credited: set[str] = field(default_factory=set[str])

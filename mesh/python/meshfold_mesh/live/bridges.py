@@ -220,6 +220,11 @@ class Bridges:
             self.uses_changed()
         return known is None
 
+    @property
+    def has_live_routes(self) -> bool:
+        """Whether this node sends, reads, writes to or calls any route without the store."""
+        return bool(self.activity.live or self.reads())
+
     def uses(self) -> list[RouteUse]:
         """Return the routes of other nodes that this node reads or writes."""
         return [RouteUse.parse(text) for text in self.reads()]

@@ -90,6 +90,8 @@ class OutgoingBridge(Publisher):
         self._address = route.address
         self._express = express
         self._on_demand = on_demand
+        if not on_demand or write_server is not None:
+            activity.live.add(route.address)
         self._sends_retained = True
         self._write_server = write_server
         self._loop_thread = 0
@@ -160,7 +162,7 @@ class OutgoingBridge(Publisher):
         await connection.wait_for_login()
         await announcer.announced(self._address)
         if self._on_demand and self._audience.has_reader(self._address):
-            self._on_demand = False
+            self.reader_asked(metadata=False)
         await self._rule.declare_keys(self.route)
         if self._credit is not None:
             self._scope.defer(self._credit.close)
@@ -279,6 +281,7 @@ class OutgoingBridge(Publisher):
     def reader_asked(self, *, metadata: bool) -> None:
         """Start sending, because a reader has requested the route. Its heartbeat may still be in flight."""
         self._on_demand = False
+        self._activity.live.add(self._address)
         if metadata:
             self._writer.metadata_requested()
 
@@ -352,6 +355,7 @@ class OutgoingBridge(Publisher):
                 await self._transport.drained()
 
     def _close_queue(self) -> None:
+        self._activity.live.discard(self._address)
         self._become_closed()
         self._held = False
         self._activity.changed.add(self._address)

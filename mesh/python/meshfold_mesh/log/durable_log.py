@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Literal
@@ -25,6 +25,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.base.converters import outline_of, sent_description
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.live.sealing_rule import SealingRule
+from meshfold_mesh.log.client.acknowledgement_client import AcknowledgementClient
 from meshfold_mesh.log.client.earlier_keys import EarlierKeys
 from meshfold_mesh.log.client.entry_reader import RETRY_S, EntryReader
 from meshfold_mesh.log.client.jetstream import JetStream
@@ -33,6 +34,7 @@ from meshfold_mesh.log.client.proofs import Proofs
 from meshfold_mesh.log.client.puller import Downlink
 from meshfold_mesh.log.client.quota_tracker import QuotaTracker
 from meshfold_mesh.log.client.schemas import SchemaCache
+from meshfold_mesh.log.client.store_watch import StoreWatch
 from meshfold_mesh.log.client.vouchers import Vouchers
 from meshfold_mesh.log.disk.local_rows import LocalOutboxes
 from meshfold_mesh.log.disk.resealer import Resealer
@@ -52,10 +54,8 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.site_names import account_of
 from meshfold_mesh.protocol.store import (
-    DURABLE_ACKNOWLEDGE,
     DURABLE_DECLARE,
     DURABLE_FOLLOW,
-    DURABLE_GENERATION,
     DURABLE_PULL,
     DURABLE_QUOTA,
     DURABLE_ROUTES,
@@ -86,9 +86,6 @@ __all__ = ("DurableLog",)
 
 #: A larger batch is stored in chunks.
 INLINE_BYTES_MAX: Final = 640 * 1024
-#: The voters are queried for the generation at most once in this interval, regardless of the number of
-#: routes.
-GENERATION_MS: Final = 2_000
 #: Maximum number of concurrent declarations. The voters process them sequentially, so more would only time
 #: out.
 DECLARING_MAX: Final = 16
@@ -99,23 +96,12 @@ _log = get_logger("meshfold.mesh")
 
 
 @dataclass
-class _KnownGeneration:
-    """The last response of the voters, which all routes share."""
-
-    text: str = ""
-    asked_ms: int = -GENERATION_MS
-    asking: asyncio.Lock = field(default_factory=asyncio.Lock)
-
-
-@dataclass
 class _LocalParts:
     """The node-local components of a log."""
 
     #: for the tasks of log readers
     scope: Scope
     outboxes: LocalOutboxes
-    #: takes the acknowledgements of this node's consumers
-    on_acknowledged: Callable[[AcknowledgeRequest], bool] | None = None
     declaring: asyncio.Semaphore = field(default_factory=partial(asyncio.Semaphore, DECLARING_MAX))
 
 
@@ -141,7 +127,7 @@ class DurableLog:
         self._sealing = sealing
         self._connection = connection
         self._diagnostics = diagnostics
-        self._requester = requester
+        self.acknowledgements = AcknowledgementClient(me, trust.directory, requester)
         self._voters = voters
         self.policy_sync = policy_sync
         self._rule = rule
@@ -165,7 +151,9 @@ class DurableLog:
         self._sites = SiteFrames(trust.directory, sealing, Vouchers(voters))
         #: The last `durable_declare` request of each route, and its response.
         self._declared: dict[str, tuple[DeclareRoute, DeclareResponse]] = {}
-        self._generation = _KnownGeneration()
+        self.watch = StoreWatch(
+            me.clock, trust, voters, lambda address, quota: self._quota_tracker(address).learn(quota)
+        )
         self._local = _LocalParts(scope, LocalOutboxes(me, sealing))
         #: The tracker of this node and, on a link node, one for each site.
         self._quota_trackers: dict[str, QuotaTracker] = {}
@@ -182,10 +170,6 @@ class DurableLog:
     def outboxes(self) -> LocalOutboxes:
         """The outboxes of this node, which its log readers read."""
         return self._local.outboxes
-
-    def on_acknowledged(self, take: Callable[[AcknowledgeRequest], bool]) -> None:
-        """Register the function that receives the acknowledgements addressed to this node itself."""
-        self._local.on_acknowledged = take
 
     @property
     def reachable(self) -> bool:
@@ -235,8 +219,7 @@ class DurableLog:
         if query.route not in self._declared:
             _warn_of_other_retention(query, declared)
         self._declared[query.route] = query, declared
-        self._generation.text = declared.generation
-        self._generation.asked_ms = self._me.clock.mono_ms()
+        self.watch.declared(declared.generation)
         return declared
 
     def _is_declared(self, route: Route[Any]) -> bool:
@@ -516,16 +499,7 @@ class DurableLog:
 
         It raises the errors of `VoterClient.ask`.
         """
-        known = self._generation
-        async with known.asking:
-            now_ms = self._me.clock.mono_ms()
-            if now_ms - known.asked_ms >= GENERATION_MS:
-                answer = await self._voters.ask(DURABLE_GENERATION, GenerationQuery(route.address))
-                known.text = answer.generation
-                known.asked_ms = now_ms
-                if answer.quota is not None:
-                    self._quota_tracker(route.address).learn(answer.quota)
-            return known.text
+        return (await self.watch.current(route.address)).generation
 
     async def trim(
         self, route: Route[Any], before_seq: int, generation: str | None = None, mark: int = 0
@@ -563,15 +537,8 @@ class DurableLog:
         :returns: `AcknowledgeResponse.is_awaited`
         :raises TransportTimeout: if it does not respond
         """
-        identity = self._trust.directory.lookup(producer)
         query = AcknowledgeRequest(route.address, incarnation, seq, level, snapshot, partitions)
-        take = self._local.on_acknowledged
-        if producer == self._me.identity.tag and level != "replicated" and take is not None:
-            return take(query)
-        return (
-            identity is not None
-            and (await self._requester.ask(identity, DURABLE_ACKNOWLEDGE, query)).is_awaited
-        )
+        return (await self.acknowledgements.send(producer, query)).is_awaited
 
 
 def _stored_bytes(route: Route[Any], size_bytes: int) -> int:

@@ -40,7 +40,12 @@ from meshfold_mesh.member.enrolment.link_grants import carries
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.route_rows import OutboxRow
-from meshfold_mesh.protocol.store import DURABLE_ACKNOWLEDGE, AcknowledgeRequest, AcknowledgeResponse
+from meshfold_mesh.protocol.store import (
+    DURABLE_ACKNOWLEDGE,
+    DURABLE_RESUME,
+    AcknowledgeRequest,
+    AcknowledgeResponse,
+)
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_security import Identity, Keyring
 
@@ -90,7 +95,8 @@ class DurableRoutes:
         # The readers close first, and then what they have caused is stored.
         for table in (self._shares, self._reads, self._merges):
             scope.defer(partial(_close_together, table))
-        log.on_acknowledged(self._on_acknowledged)
+        log.acknowledgements.on_own = self._on_acknowledged
+        handlers.serve(DURABLE_RESUME, log.acknowledgements.on_resume)
         handlers.serve(DURABLE_ACKNOWLEDGE, self._acknowledge)
 
     def share(
@@ -134,6 +140,8 @@ class DurableRoutes:
             flow=policy,
             live=beside,
         )
+        if known is not None:
+            bridge.paused_readers.inherit(known.paused_readers)
         self._shares[route.address] = bridge
         return bridge
 
@@ -343,7 +351,12 @@ class DurableRoutes:
         allowed = carries(book.grants_of(sender.tag), address.text) or (
             query.level != "replicated" and book.probe(sender.tag, Action.PAYLOAD_OPEN, address).allowed
         )
-        return AcknowledgeResponse(allowed and self._on_acknowledged(query))
+        if not allowed:
+            return AcknowledgeResponse()
+        share = self.shared(query.route)
+        may_pause = query.level != "replicated" and query.incarnation == self._me.graph.incarnation
+        pause = may_pause and share is not None and share.paused_readers.pause(sender)
+        return AcknowledgeResponse(self._on_acknowledged(query), pause)
 
     def _on_acknowledged(self, query: AcknowledgeRequest) -> bool:
         """Return `AcknowledgeResponse.is_awaited`."""

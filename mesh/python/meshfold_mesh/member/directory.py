@@ -1,7 +1,7 @@
 """The members of the mesh as this node knows them: verified identities, and the last heartbeat of each.
 
 An identity is added only after the signature of a pinned issuer was verified, or from the control log. The
-table is bounded. A member is alive while its last heartbeat is younger than `MEMBER_TIMEOUT_S` and did not
+table is bounded. A member is alive while its last heartbeat is younger than its timeout and did not
 announce a shutdown.
 """
 
@@ -29,6 +29,9 @@ FOREIGN_MAX = 4096
 #: The seconds between heartbeats. A member that misses five of them counts as offline.
 HEARTBEAT_S = 0.5
 MEMBER_TIMEOUT_S = 2.5
+#: The same for an idle member, which has no live routes and no recent changes.
+IDLE_HEARTBEAT_S = 4.0
+IDLE_TIMEOUT_S = 9.5
 MEMBERS_MAX = 16_384
 
 
@@ -56,6 +59,10 @@ class _Seen:
     closed: bool
     #: when it last sent a heartbeat with its routes
     routes_mono_ns: int
+
+    @property
+    def timeout_s(self) -> float:
+        return IDLE_TIMEOUT_S if self.heartbeat.idle else MEMBER_TIMEOUT_S
 
 
 class MemberRecords(Protocol):
@@ -234,13 +241,13 @@ class Directory:
         now_ns = routes_ns = self._clock.mono_ns()
         if heartbeat.brief and last is not None and not fresh:
             routes_ns = last.routes_mono_ns
-            if now_ns - routes_ns < MEMBER_TIMEOUT_S * 1e9:
+            if now_ns - routes_ns < last.timeout_s * 1e9:
                 # The routes from the last full heartbeat still apply.
                 heartbeat = structs.replace(
                     heartbeat, routes=last.heartbeat.routes, reads=last.heartbeat.reads
                 )
         ended = heartbeat.closing or bool(heartbeat.failure)
-        if last is None or fresh or ended or now_ns - last.at_mono_ns > MEMBER_TIMEOUT_S * 1e9:
+        if last is None or fresh or ended or now_ns - last.at_mono_ns > last.timeout_s * 1e9:
             self.revision += 1
         before = None if last is None else last.heartbeat
         if difference is not None and not heartbeat.brief and _same_lists(before, difference.before):
@@ -298,7 +305,7 @@ class Directory:
     def alive(self, tag: bytes) -> bool:
         """Return whether the node's last heartbeat is recent and did not announce a shutdown."""
         seen = self._seen.get(tag)
-        return seen is not None and not seen.closed and self._age_s(seen) < MEMBER_TIMEOUT_S
+        return seen is not None and not seen.closed and self._age_s(seen) < seen.timeout_s
 
     def present(self) -> list[Identity]:
         """Every node that is alive."""
@@ -317,9 +324,9 @@ class Directory:
         return "".join(char if char.isprintable() else " " for char in next(filter(None, failures), ""))
 
     def gone(self, tag: bytes, after_s: float) -> bool:
-        """Return whether a known node has closed, or has been silent for `after_s` seconds."""
+        """Return whether a known node has closed, or has been silent for `after_s` and its timeout."""
         seen = self._seen[tag]
-        return seen.closed or self._age_s(seen) > after_s
+        return seen.closed or self._age_s(seen) > max(after_s, seen.timeout_s)
 
     def heard_incarnations(self, tags: Iterable[bytes]) -> dict[str, bytes]:
         """Return the most recently seen incarnation of each of these nodes, by hex tag."""

@@ -157,6 +157,13 @@ class Credentials:
         if not self._me.grants:
             await self._refresh(renew_login=False)
             return
+        # A retry that has the saved keys fetches none: on a slow connection, the response would delay the
+        # subscriptions beyond their timeout again.
+        if not self._again_s:
+            await self._fetch_or_resume(needs_keys=needs_keys)
+        await self._begin_taking_part()
+
+    async def _fetch_or_resume(self, *, needs_keys: bool) -> None:
         async with Subtasks() as subtasks:
             fetch = subtasks.start(self._fetch_first())
             await asyncio.wait({fetch}, timeout=RESUME_S)
@@ -168,7 +175,6 @@ class Credentials:
                 self._again_s = FIRST_RETRY_S
             elif await fetch:
                 await self._connection.transport.renew()
-        await self._begin_taking_part()
 
     def start(self) -> None:
         """Refresh regularly from now on."""

@@ -38,8 +38,9 @@ __all__ = ("Discovery",)
 #: The initial and maximum seconds between contact queries while a used route has no owner.
 SEEK_S: Final = HEARTBEAT_S
 SEEK_S_MAX: Final = 5.0
-#: Seconds between two queries otherwise.
+#: Seconds between two queries otherwise: with live routes, and without.
 REFRESH_S: Final = 30.0
+IDLE_REFRESH_S: Final = 300.0
 
 #: What a voter knows from the heartbeats that it receives.
 _View = TypeVar("_View", bound=ContactPage | MemberChanges | FoundMember)
@@ -149,7 +150,8 @@ class Discovery:
             if self._me.quiet and self._bridges.reads():
                 pause_s = HEARTBEAT_S
             else:
-                pause_s = min(2 * pause_s, SEEK_S_MAX) if self._introductions.unsettled() else REFRESH_S
+                refresh_s = REFRESH_S if self._bridges.has_live_routes else IDLE_REFRESH_S
+                pause_s = min(2 * pause_s, SEEK_S_MAX) if self._introductions.unsettled() else refresh_s
 
     async def _find_contacts(self) -> None:
         if not self._me.quiet:

@@ -4,7 +4,7 @@
 |---|---|---|
 | whole | first; grants changed; a recipient asked | everything, signed |
 | changes | counters, routes or uses changed, and every `SIGN_MS` | what changed, signed |
-| pulse | nothing changed | the next link of a hash chain whose anchor was signed last |
+| pulse | nothing changed, or the node stays idle | the next link of the hash chain that was signed last |
 
 A message names at most a page of routes. The others follow at once as changes, and the heartbeat counts when
 all have arrived. A recipient that cannot apply a delta, because it has just started or lost a message,
@@ -25,7 +25,7 @@ from meshfold_mesh.protocol.records import Heartbeat, HeartbeatDelta, Tally
 from meshfold_security import CLOCK_MS_MAX
 from meshfold_security.hash_chain import HashChain, steps_between
 
-__all__ = ("NAMES_MAX", "PULSE", "RESYNC", "HeartbeatReader", "HeartbeatWriter")
+__all__ = ("NAMES_MAX", "PULSE", "RESYNC", "HeartbeatReader", "HeartbeatWriter", "store_versions")
 
 #: First bytes of a pulse, and of the request for a whole heartbeat.
 #: A signed heartbeat begins with a smaller number.
@@ -33,7 +33,7 @@ PULSE: Final = b"MP\x01"
 RESYNC: Final = b"MR\x01"
 #: The age at which a heartbeat is signed again. Pulses are accepted only as long as the signed heartbeat
 #: would be.
-SIGN_MS: Final = CLOCK_MS_MAX // 3
+SIGN_MS: Final = CLOCK_MS_MAX * 2 // 3
 #: The maximum routes and uses in one heartbeat.
 NAMES_MAX: Final = 2 * ROUTES_MAX + WRITTEN_MAX
 
@@ -50,6 +50,11 @@ def _fixed(heartbeat: Heartbeat) -> tuple[object, ...]:
         heartbeat.wrap,
         heartbeat.closing,
     )
+
+
+def store_versions(heartbeat: Heartbeat) -> list[int]:
+    """Return what `StoreWatch` needs of a heartbeat."""
+    return [row.store_version for row in heartbeat.groups]
 
 
 class HeartbeatWriter:
@@ -79,8 +84,12 @@ class HeartbeatWriter:
         else:
             changes = _changes(last, heartbeat, chain.anchor)
             same = not (changes.routes or changes.reads or changes.gone) and last.groups == heartbeat.groups
+            stays_idle = last.idle and heartbeat.idle and store_versions(last) == store_versions(heartbeat)
+            same = stays_idle or (same and last.idle == heartbeat.idle)
             recent = 0 <= now_ms - self._signed_ms < SIGN_MS and policy_epoch == self._policy_epoch
             if same and recent and len(chain) and heartbeat.counter == last.counter + 1:
+                if stays_idle:
+                    self._last = structs.replace(last, counter=heartbeat.counter)
                 return PULSE + chain.reveal()
         self._signed_ms = now_ms
         self._policy_epoch = policy_epoch
@@ -107,7 +116,16 @@ class HeartbeatWriter:
 def _continuing(heartbeat: Heartbeat, base: bytes) -> Heartbeat:
     """A message that changes no route of the one with the anchor `base`."""
     return Heartbeat(
-        heartbeat.name, [], heartbeat.pid, heartbeat.counter, {}, [], [], heartbeat.groups, base=base
+        heartbeat.name,
+        [],
+        heartbeat.pid,
+        heartbeat.counter,
+        {},
+        [],
+        [],
+        heartbeat.groups,
+        idle=heartbeat.idle,
+        base=base,
     )
 
 
@@ -217,6 +235,7 @@ class HeartbeatReader:
             routes=list(self._routes.values()) if collected.routes or collected.gone else before.routes,
             reads=list(self._reads) if collected.reads or collected.gone else before.reads,
             groups=last.groups,
+            idle=last.idle,
             anchor=last.anchor,
         )
         self.difference = HeartbeatDelta(

@@ -3,6 +3,9 @@
 The voters receive full heartbeats, and contacts receive only what concerns them (`Contacts`). The broker's
 permissions let nobody else subscribe. Heartbeats are encrypted with a key that all members have, and carry
 only what has changed (`heartbeat_stream`).
+
+Live routes, calls and the choice among several voters depend on prompt heartbeats. A node without those is
+**idle** once nothing has changed for a while, and then sends one every `IDLE_HEARTBEAT_S`.
 """
 
 from __future__ import annotations
@@ -23,12 +26,12 @@ from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.transport import TransportEvent
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.member.connection import BrokerConnection
-from meshfold_mesh.member.directory import HEARTBEAT_S
+from meshfold_mesh.member.directory import HEARTBEAT_S, IDLE_HEARTBEAT_S
 from meshfold_mesh.member.introduced import introduce
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.presence.contacts import Contacts
-from meshfold_mesh.presence.heartbeat_stream import NAMES_MAX, HeartbeatWriter
+from meshfold_mesh.presence.heartbeat_stream import NAMES_MAX, HeartbeatWriter, store_versions
 from meshfold_mesh.protocol.contacts import HEARTBEAT, FollowOwner, FollowOwnerResponse
 from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.records import FAILURE_CHARS_MAX, Heartbeat, encode
@@ -78,6 +81,9 @@ class Heartbeats:
         #: report it as missing
         self.failure = ""
         self._last: Heartbeat | None = None
+        #: what an idle node must report at once, when that last changed, and when a heartbeat was last sent
+        self._situation: tuple[object, ...] = ()
+        self._changed_ms = self._sent_ms = 0
         self._beating: asyncio.Task[object] | None = None
         #: by the subjects that they are sent on
         self._streams: dict[tuple[str, ...], HeartbeatWriter] = {}
@@ -100,12 +106,39 @@ class Heartbeats:
 
     async def _run(self) -> None:
         while True:
-            if self._connection.transport.connected:
+            if self._connection.transport.connected and self._is_due():
                 self._bridges.heartbeat_sent()
                 self._try_beat()
             due = self._scope.loop.time() + HEARTBEAT_S
             await asyncio.sleep(HEARTBEAT_S)
             self.delays_ms.append(int(1000 * (self._scope.loop.time() - due)))
+
+    def _is_due(self) -> bool:
+        last = self._last
+        if (
+            last is None
+            or not last.idle
+            or self._me.clock.mono_ms() - self._sent_ms >= 1000 * IDLE_HEARTBEAT_S
+        ):
+            return True
+        return not self._is_idle() or store_versions(last) != [row.store_version for row in self._groups()]
+
+    def _is_idle(self) -> bool:
+        me = self._me
+        trust = self._trust
+        situation = (
+            list(me.grants),
+            me.wrap_record,
+            trust.policy_epoch,
+            trust.directory.revision,
+            len(trust.starts.fenced),
+            len(self._bridges.outgoing),
+        )
+        is_needed = self._bridges.has_live_routes or (trust.is_voter and len(trust.known_voters.replicas) > 1)
+        if is_needed or situation != self._situation:
+            self._situation = situation
+            self._changed_ms = me.clock.mono_ms()
+        return me.clock.mono_ms() - self._changed_ms >= 1000 * IDLE_HEARTBEAT_S
 
     def _try_beat(self) -> None:
         self._soon = None
@@ -141,6 +174,7 @@ class Heartbeats:
 
     def _beat(self, *, closing: bool) -> None:
         self._counter += 1
+        self._sent_ms = self._me.clock.mono_ms()
         self._last = self._compose(self._counter, closing)
         # A stream is kept only if its heartbeat was sent.
         streams = self._streams
@@ -167,6 +201,7 @@ class Heartbeats:
             clones=list(self._trust.starts.fenced)[:CLONES_MAX] if self._trust.is_voter else [],
             start=me.start_record.raw if me.start_record is not None else b"",
             wrap=me.wrap_record,
+            idle=self._is_idle(),
             closing=closing,
         )
 

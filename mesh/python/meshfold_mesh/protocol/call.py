@@ -26,6 +26,7 @@ __all__ = (
     "Responses",
 )
 
+T = TypeVar("T")
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
 #: A count, an index or a version.
@@ -82,9 +83,10 @@ class Call(Generic[RequestT, ResponseT]):
     has_own_limits: bool = False
     #: what its sender is charged for it, besides the size of the messages; see `rpc.request_work`
     work: int = 200
-    #: whether it is sent several times a second; if so, it omits the grants that its secure channel has
-    #: already carried
-    is_frequent: bool = False
+    #: whether its handler may check the sender's grants
+    needs_grants: bool = True
+    #: whether its request and response are MessagePack instead of JSON, because they carry encoded values
+    is_binary: bool = False
 
     def __post_init__(self) -> None:
         if _rejects_unknown_fields(self.request) != self.changes_mesh:
@@ -93,24 +95,35 @@ class Call(Generic[RequestT, ResponseT]):
         if _rejects_unknown_fields(self.answer):
             raise TypeError(f"the response of `{self.name}` must be a Record")
 
+    def encode(self, record: RequestT | ResponseT) -> bytes:
+        """Encode a request or a response."""
+        return msgspec.msgpack.encode(record) if self.is_binary else msgspec.json.encode(record)
+
+    def _decode(self, data: bytes | msgspec.Raw, kind: type[T]) -> T:
+        return (
+            msgspec.msgpack.decode(data, type=kind)
+            if self.is_binary
+            else msgspec.json.decode(data, type=kind)
+        )
+
     def decode_request(self, data: bytes | msgspec.Raw) -> RequestT:
-        """Decode a request from JSON.
+        """Decode a request.
 
         :raises FrameRejected: with reason `format` if it is malformed,
             or changes the mesh and has an unknown field
         """
         try:
-            return msgspec.json.decode(data, type=self.request)
+            return self._decode(data, self.request)
         except (ValueError, RecursionError) as error:
             raise FrameRejected("format", f"invalid request `{self.name}`: {error!s:.200}") from None
 
     def decode_response(self, data: bytes | msgspec.Raw, sender: str) -> ResponseT:
-        """Decode a response from the node named `sender` from JSON.
+        """Decode a response from the node named `sender`.
 
         :raises FrameRejected: with reason `format` if it is malformed
         """
         try:
-            return msgspec.json.decode(data, type=self.answer)
+            return self._decode(data, self.answer)
         except (ValueError, RecursionError) as error:
             raise FrameRejected(
                 "format", f"{sender} sent an invalid response to `{self.name}`: {error!s:.200}"

@@ -118,5 +118,12 @@ FIND_ROUTE: Final = Call(
     changes_mesh=False,
 )
 CLOCK: Final = Call(
-    "clock", Empty, ClockReading, answered_by="node", timeout_s=2.0, repeatable=True, changes_mesh=False
+    "clock",
+    Empty,
+    ClockReading,
+    answered_by="node",
+    timeout_s=2.0,
+    repeatable=True,
+    changes_mesh=False,
+    needs_grants=False,
 )

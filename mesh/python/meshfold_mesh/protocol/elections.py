@@ -110,6 +110,8 @@ class GroupRow(Record, frozen=True, omit_defaults=True):
     commit: Count
     token: str | None
     voters: tuple[str, ...] = ()
+    #: for the control log: increases when the store has a new generation, attestations or quotas
+    store_version: Count = 0
 
 
 class CandidateReport(ChangeRequest, frozen=True):
@@ -144,7 +146,6 @@ ELECTION_KEEP: Final = Call(
     timeout_s=1.0,
     repeatable=True,
     changes_mesh=True,
-    is_frequent=True,
 )
 ELECTION_RESIGN: Final = Call(
     "election_resign",
@@ -191,5 +192,4 @@ CONSUMER_ROSTER: Final = Call(
     timeout_s=1.0,
     repeatable=True,
     changes_mesh=True,
-    is_frequent=True,
 )

@@ -26,7 +26,7 @@ __all__ = ("DISK_BYTES_MIN", "backlog_problems", "bridge_problem", "findings")
 
 DISK_BYTES_MIN: Final = 256 * 1024 * 1024
 #: Heartbeats are sent every half second, so this allows for five lost ones.
-ECHO_S_MAX: Final = 3.0
+ECHO_S_MAX: Final = 7.0
 #: An event loop delay above this endangers leases.
 DELAY_MS_MAX: Final = 500
 #: Seconds after which an election with candidates and no leader is a problem.

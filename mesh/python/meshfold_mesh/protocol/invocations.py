@@ -1,6 +1,7 @@
 """The command that carries application calls (`Node.call`).
 
-It contains their values, encoded with their schemas.
+It contains their values, encoded with their schemas. The description of a schema is sent only to a node that
+does not know its id.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ TIMEOUT_S_MAX: Final = 3600.0
 _Milliseconds = Annotated[int, msgspec.Meta(ge=-(2**62), le=2**62)]
 
 
-class TypedValue(Record, frozen=True, omit_defaults=True):
+class TypedValue(Record, array_like=True, frozen=True, omit_defaults=True):
     """An encoded value, with the id and the description of its schema."""
 
     data: bytes
@@ -30,7 +31,7 @@ class TypedValue(Record, frozen=True, omit_defaults=True):
     description: Annotated[bytes, msgspec.Meta(max_length=DESCRIPTION_BYTES_MAX)] = b""
 
 
-class InvocationRequest(Record, frozen=True, omit_defaults=True):
+class InvocationRequest(Record, array_like=True, frozen=True, omit_defaults=True):
     """Requests that a node run the function that serves an address."""
 
     address: RouteName
@@ -43,16 +44,18 @@ class InvocationRequest(Record, frozen=True, omit_defaults=True):
     traceparent: Annotated[str, msgspec.Meta(max_length=55)] = ""
     #: the site on whose behalf a link node calls. It is ignored for any other caller
     site: Annotated[str, msgspec.Meta(max_length=32)] = ""
+    #: the id of a schema that the answer need not name or describe. With it, the request is undescribed
+    known_schema: Annotated[bytes, msgspec.Meta(max_length=8)] = b""
 
 
-class InvocationOutcome(Record, frozen=True, omit_defaults=True):
+class InvocationOutcome(Record, array_like=True, frozen=True, omit_defaults=True):
     """The outcome of a call.
 
-    A call may be retried only after `not_served`, `busy` or `late`, because only then did the function not
-    run.
+    A call may be retried only after `not_served`, `busy`, `late` or `undescribed`, because only then did the
+    function not run. `undescribed` asks for the description of the request's schema.
     """
 
-    state: Literal["answered", "raised", "cancelled", "not_served", "busy", "late"]
+    state: Literal["answered", "raised", "cancelled", "not_served", "busy", "late", "undescribed"]
     #: the server's wall clock
     now_ms: _Milliseconds
     answer: TypedValue | None = None
@@ -68,4 +71,5 @@ INVOKE: Final = Call(
     repeatable=False,
     changes_mesh=False,
     has_own_limits=True,
+    is_binary=True,
 )

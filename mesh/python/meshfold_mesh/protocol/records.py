@@ -1,11 +1,12 @@
 """The control messages between nodes: heartbeats, credit, queries, write requests and responses.
 
-They are sent as JSON inside encrypted frames. Unknown fields are rejected, because all nodes of a mesh use
-the same protocol version.
+They are sent as MessagePack inside encrypted frames. Unknown fields are rejected, because all nodes of a mesh
+use the same protocol version.
 """
 
 from __future__ import annotations
 
+import sys
 from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
 import msgspec
@@ -29,7 +30,6 @@ __all__ = (
     "Write",
     "convert",
     "decode",
-    "embed",
     "encode",
 )
 
@@ -43,13 +43,13 @@ TIME_NS_MAX: Final = 2**63 - 1
 CONTROL_BYTES_MAX: Final = 900 * 1024
 #: The maximum length of a failure message in a heartbeat.
 FAILURE_CHARS_MAX: Final = 500
-#: The maximum size of a value in a control message, where it is encoded as text.
+#: The maximum size of a value in a control message.
 VALUE_BYTES_MAX: Final = 512 * 1024
 #: The maximum length of a drop reason or a schema name in a heartbeat.
 SHORT_TEXT_MAX: Final = 48
 
 
-_EMPTY: Final = msgspec.Raw(b"{}")
+_EMPTY: Final = b"{}"
 _ShortText = Annotated[str, msgspec.Meta(max_length=SHORT_TEXT_MAX)]
 
 
@@ -103,12 +103,14 @@ class Heartbeat(msgspec.Struct, frozen=True, omit_defaults=True):
     wrap: bytes = b""
     #: True if grants and routes are omitted, as in a voter's broadcast; the last full heartbeat still applies
     brief: bool = False
+    #: True if the next heartbeat follows after `IDLE_HEARTBEAT_S`, and the counters may be outdated
+    idle: bool = False
     #: True for the last heartbeat of a clean stop; its counters are final
     closing: bool = False
     #: anchor of the hash chain whose links repeat this heartbeat
     anchor: bytes = b""
-    #: if set, this is a delta: it contains only `groups`, and the `routes` and `reads` that differ from the
-    #: message with that anchor
+    #: if set, this is a delta: it contains only `groups`, `idle`, and the `routes` and `reads` that differ
+    #: from the message with that anchor
     base: bytes = b""
     #: with `base`: the addresses and uses that the sender has removed
     gone: Page[RouteName] = []
@@ -143,12 +145,12 @@ class Credit(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     payload_bytes: Count | None = None
 
 
-class Query(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
-    """A command for one node. It includes the sender's grants, because the sender may not send heartbeats."""
+class Query(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
+    """A command for one node. It has the sender's grants, unless its channel has carried them before."""
 
     command: str
     #: the request of the `Call` with that name
-    args: msgspec.Raw = _EMPTY
+    args: bytes = _EMPTY
     grants: list[bytes] = []
     #: the recipient's nonce, needed if its clock and the sender's differ too much (`FreshnessNonce`)
     nonce: bytes = b""
@@ -165,7 +167,7 @@ class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
     schema: bytes
     value: bytes
     #: seconds that the owner may wait for the device
-    wait_s: float
+    wait_s: Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
     grants: list[bytes] = []
     #: the description of the schema with the id `schema`
     description: Annotated[bytes, msgspec.Meta(max_length=DESCRIPTION_BYTES_MAX)] = b""
@@ -187,19 +189,21 @@ class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
     handshake: bytes = b""
 
 
-class ResponseMessage(msgspec.Struct, frozen=True, omit_defaults=True):
+class ResponseMessage(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     """The response to a request: a document or an error.
 
     If it has a `nonce`, the request was not executed and must be sent again with that nonce.
     """
 
-    document: msgspec.Raw = _EMPTY
+    document: bytes = _EMPTY
     error: ErrorRecord | None = None
     nonce: bytes = b""
     #: the sender's grants, if the response describes routes
     grants: list[bytes] = []
     #: the second Noise message of the secure channel that the request asked for
     handshake: bytes = b""
+    #: whether a grant in the request was not accepted, so that the next request has to repeat the grants
+    lacks_grants: bool = False
 
     @classmethod
     def refusing(cls, error: MeshfoldError) -> ResponseMessage:
@@ -209,12 +213,7 @@ class ResponseMessage(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def encode(record: msgspec.Struct) -> bytes:
     """Encode a message."""
-    return msgspec.json.encode(record)
-
-
-def embed(record: object) -> msgspec.Raw:
-    """Encode the request of a `Query`, or the document of a `ResponseMessage`."""
-    return msgspec.Raw(msgspec.json.encode(record))
+    return msgspec.msgpack.encode(record)
 
 
 def decode(data: bytes, kind: type[T]) -> T:
@@ -225,7 +224,7 @@ def decode(data: bytes, kind: type[T]) -> T:
     if len(data) > CONTROL_BYTES_MAX:
         raise FrameRejected("size", f"control record of {len(data)} bytes")
     try:
-        return msgspec.json.decode(data, type=kind)
+        return msgspec.msgpack.decode(data, type=kind)
     except (ValueError, RecursionError) as error:
         raise FrameRejected("decode", str(error)) from None
 

@@ -96,7 +96,7 @@ def _scalar(value: object) -> object:
     if value is None or isinstance(value, (bool, float)):
         return value
     if isinstance(value, int):
-        return int(value) if value.bit_length() <= 64 else None
+        return int(value) if -(2**63) <= value < 2**64 else None
     if isinstance(value, (list, dict)):
         # The value may be nested too deeply for `str`.
         return None

@@ -28,6 +28,7 @@ __all__ = (
     "DURABLE_PULL",
     "DURABLE_PURGE",
     "DURABLE_QUOTA",
+    "DURABLE_RESUME",
     "DURABLE_RETENTION",
     "DURABLE_ROUTES",
     "DURABLE_SCHEMA",
@@ -66,6 +67,7 @@ __all__ = (
     "PurgeRequest",
     "PurgeResponse",
     "Quota",
+    "ResumeAcknowledgements",
     "Retention",
     "RoutePage",
     "RouteState",
@@ -343,6 +345,8 @@ class Generation(Record, frozen=True):
 
     generation: str
     quota: Quota | None = None
+    #: the attestations of the entries up to this one are stored, and the control log has counted them
+    attested_seq: int = 0
 
 
 class FollowResponse(Record, frozen=True):
@@ -521,6 +525,14 @@ class AcknowledgeResponse(Record, frozen=True):
 
     #: whether the producer is waiting for one of these events to be `processed`
     is_awaited: bool = False
+    #: whether the sender should pause its acknowledgements until it receives `durable_resume`
+    pause: bool = False
+
+
+class ResumeAcknowledgements(Record, frozen=True):
+    """The query `durable_resume`, to a reader: the sender waits for its events to be `processed`."""
+
+    route: str
 
 
 class FetchChunk(Record, frozen=True):
@@ -533,7 +545,7 @@ class FetchChunk(Record, frozen=True):
     producer: _Tag
     after: Count
     #: the last two tokens of the subject
-    inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\.[0-9a-f]{16}\Z")]
+    inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{8}\.[0-9a-f]{16}\Z")]
 
 
 class ChunkWriter(Record, frozen=True):
@@ -588,7 +600,6 @@ DURABLE_PULL: Final = Call(
     timeout_s=5.0,
     repeatable=False,
     changes_mesh=False,
-    is_frequent=True,
 )
 DURABLE_CHUNK: Final = Call(
     "durable_chunk",
@@ -713,6 +724,15 @@ DURABLE_STORE: Final = Call(
     StoreSummary,
     answered_by="voter",
     timeout_s=3.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_RESUME: Final = Call(
+    "durable_resume",
+    ResumeAcknowledgements,
+    Empty,
+    answered_by="node",
+    timeout_s=2.0,
     repeatable=True,
     changes_mesh=False,
 )

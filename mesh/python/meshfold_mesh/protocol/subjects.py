@@ -28,12 +28,14 @@ __all__ = ("GROUP", "Subjects", "cluster_text")
 #: The Raft group of the control log.
 GROUP = "control"
 
+#: The characters of the cluster id in a subject, which every message repeats.
+CLUSTER_CHARS = 10
 #: Longer subjects are not parsed. Valid ones have at most 6 tokens of 48 characters, plus some short tokens.
 SUBJECT_BYTES_MAX = 400
 
 
 def cluster_text(cluster: bytes) -> str:
-    """Return the 16-byte cluster id as a subject token of 26 characters."""
+    """Return the 16-byte cluster id as 26 characters."""
     return base64.b32encode(cluster).decode().rstrip("=").lower()
 
 
@@ -46,8 +48,8 @@ class Subjects:
 
     @cached_property
     def root(self) -> str:
-        """The prefix of every subject of this mesh."""
-        return f"mf.{cluster_text(self.cluster)}"
+        """The prefix of every subject of this mesh. It only keeps meshes apart: frames have the whole id."""
+        return f"mf.{cluster_text(self.cluster)[:CLUSTER_CHARS]}"
 
     def route(self, frame_class: str, address: Address) -> str:
         """The subject on which this site publishes messages of a route."""

@@ -12,6 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
+from msgspec import structs
+
 from meshfold_core.errors import FrameRejected, TransportTimeout
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
@@ -55,6 +57,8 @@ class _Server:
     pause_ends_s: float = 0.0
     #: how far its wall clock is ahead of ours
     ahead_ms: int = 0
+    #: the schema id of its last answer
+    answer_schema: bytes = b""
 
 
 @dataclass(slots=True)
@@ -189,7 +193,12 @@ class CallClient:
                 pause_s = min(2 * pause_s, LOOK_S_MAX)
                 continue
             request.server = server
-            outcome = await self._ask(server, request)
+            # A link passes values on to nodes that may know other schemas.
+            is_direct = site is None and request.route.response.schema is not _OPAQUE
+            is_known = is_direct and called.answers.knows(server.answer_schema)
+            outcome = await self._ask(server, request, server.answer_schema if is_known else b"")
+            if outcome is not None and outcome.state == "undescribed":
+                outcome = await self._ask(server, request, b"")
             if outcome is not None and outcome.state not in _PAUSES_S:
                 return outcome
             request.server = None
@@ -243,14 +252,15 @@ class CallClient:
             )
         return servers
 
-    async def _ask(self, server: _Server, request: _Request) -> InvocationOutcome | None:
+    async def _ask(self, server: _Server, request: _Request, known_schema: bytes) -> InvocationOutcome | None:
         """Send the request to one server. Return None if that server is not connected."""
         clock = self._me.clock
         left_s = max(0.0, request.end_s - asyncio.get_running_loop().time())
         deadline_ms = clock.now_ms() + server.ahead_ms + round(1000 * left_s)
         address = request.route.request.address
+        value = TypedValue(request.value.data, request.value.schema_id) if known_schema else request.value
         invocation = InvocationRequest(
-            address, request.value, left_s, deadline_ms, request.traceparent, request.site
+            address, value, left_s, deadline_ms, request.traceparent, request.site, known_schema
         )
         server.open_calls += 1
         try:
@@ -269,7 +279,10 @@ class CallClient:
         finally:
             server.open_calls -= 1
         server.ahead_ms = outcome.now_ms - clock.now_ms()
-        return outcome
+        if (answer := outcome.answer) is None:
+            return outcome
+        server.answer_schema = answer.schema_id or known_schema
+        return structs.replace(outcome, answer=structs.replace(answer, schema_id=server.answer_schema))
 
 
 def _answer_of(

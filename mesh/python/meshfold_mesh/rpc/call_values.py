@@ -39,6 +39,10 @@ class ValueReader(Generic[T]):
         self.route = route
         self._converters = Converters(route)
 
+    def knows(self, schema_id: bytes) -> bool:
+        """Return whether `read` needs no description of a schema."""
+        return self._converters.knows(schema_id)
+
     def read(self, value: TypedValue) -> T:
         """Return a value in this schema. Raises `SchemaMismatch` or `DecodeError` if it does not fit."""
         return self.route.schema.decode(self._converters.find(value.schema_id, value.description)(value.data))

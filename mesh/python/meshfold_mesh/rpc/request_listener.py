@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar
 
-from msgspec import structs
+from msgspec import json, structs
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import (
@@ -32,7 +32,7 @@ from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.limits import OPEN_REQUESTS, REQUEST_BYTES
-from meshfold_mesh.protocol.records import Query, ResponseMessage, Write, decode, embed, encode
+from meshfold_mesh.protocol.records import Query, ResponseMessage, Write, decode, encode
 from meshfold_mesh.protocol.writes import WriteOutcome
 from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_mesh.rpc.requester import reply_subject
@@ -200,6 +200,8 @@ class RequestListener(Generic[Request]):
         load = 1 + len(message.data) // REQUEST_BYTES
         if request.grants:
             self._trust.add_grants(sender, request.grants)
+            if not all(self._trust.book.has(sender.tag, raw) for raw in request.grants):
+                seal = _asking_for_grants(seal)
         try:
             self._check_member(sender)
             outcome = self._work(sender, request)
@@ -225,7 +227,7 @@ class RequestListener(Generic[Request]):
         self._scope.isolate("answering a request", finish())
 
     def _answer(self, outcome: WriteOutcome | ResponseMessage) -> ResponseMessage:
-        return outcome if isinstance(outcome, ResponseMessage) else ResponseMessage(embed(outcome))
+        return outcome if isinstance(outcome, ResponseMessage) else ResponseMessage(json.encode(outcome))
 
     def _refusal(self, sender: Identity, error: Exception, load: int) -> ResponseMessage:
         self._request_work.add(sender, load * REJECTION_WORK)
@@ -268,6 +270,10 @@ class RequestListener(Generic[Request]):
             self._refusals.reject("address", "a reply subject")
         except TransportClosed:
             _log.debug("a response was not sent, because the node is closing")
+
+
+def _asking_for_grants(seal: _Seal) -> _Seal:
+    return lambda answer: seal(structs.replace(answer, lacks_grants=True))
 
 
 def _header(data: bytes) -> bytes:

@@ -19,7 +19,7 @@ from collections import OrderedDict
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from msgspec import Raw, structs
+from msgspec import structs
 
 from meshfold_core.errors import FrameRejected, TransportTimeout
 from meshfold_core.model.registry import FrameKind
@@ -29,7 +29,7 @@ from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
-from meshfold_mesh.protocol.records import Query, ResponseMessage, Write, decode, embed, encode
+from meshfold_mesh.protocol.records import Query, ResponseMessage, Write, decode, encode
 from meshfold_mesh.rpc.response_checks import check_response
 from meshfold_security import Header, Identity
 from meshfold_security.channel import Channel
@@ -62,7 +62,7 @@ class Requester:
         self._nonces: OrderedDict[bytes, bytes] = OrderedDict()
         #: when each pending channel request was sent, by tag
         self._offered_ms: dict[bytes, int] = {}
-        #: the grants with which the last frequent request on a channel succeeded
+        #: the grants that the recipient has accepted on a channel
         self._shown: WeakKeyDictionary[Channel, list[bytes]] = WeakKeyDictionary()
         #: when the last response on a channel arrived
         self._answered_ms: WeakKeyDictionary[Channel, int] = WeakKeyDictionary()
@@ -89,26 +89,18 @@ class Requester:
         :param as_voter: use the subject that the node serves only while it is a voter, and that every login
             allows
         """
-        query = Query(call.name, embed(request), [grant.raw for grant in self._me.grants.values()])
+        grants = [grant.raw for grant in self._me.grants.values()] if call.needs_grants else []
+        query = Query(call.name, call.encode(request), grants)
         subjects = self._connection.subjects
         tag = recipient.tag
         subject = subjects.voter_queries(tag) if as_voter else subjects.node("q", tag)
         timeout_s = call.timeout_s if timeout_s is None else timeout_s
-        document = await self.send(recipient, query, subject, timeout_s, is_frequent=call.is_frequent)
+        document = await self.send(recipient, query, subject, timeout_s)
         return check_response(call.decode_response(document, recipient.name), recipient, self._trust.book)
 
-    async def send(
-        self,
-        recipient: Identity,
-        record: Query | Write,
-        subject: str,
-        timeout_s: float,
-        *,
-        is_frequent: bool = True,
-    ) -> Raw:
+    async def send(self, recipient: Identity, record: Query | Write, subject: str, timeout_s: float) -> bytes:
         """Send a request to a node, and return the document in its response.
 
-        :param is_frequent: see `Call.is_frequent`; it is true for write requests
         :raises TransportTimeout: if the node does not respond in time
         :raises MeshfoldError: the error that the node responded with, with the same class, fields and fix
         :raises FrameRejected: if the response is not authentic or is invalid
@@ -119,9 +111,7 @@ class Requester:
         incarnation = self._trust.directory.incarnation(recipient.tag)
         try:
             if channel is not None and incarnation in (channel.incarnation, None):
-                answer = await self._on_channel(
-                    channel, recipient, record, subject, timeout_s, now_ms, is_frequent
-                )
+                answer = await self._on_channel(channel, recipient, record, subject, timeout_s, now_ms)
             if answer is None:
                 end = (
                     asyncio.get_running_loop().time() + timeout_s - (self._me.clock.mono_ms() - now_ms) / 1000
@@ -145,7 +135,6 @@ class Requester:
         subject: str,
         timeout_s: float,
         sent_ms: int,
-        is_frequent: bool,
     ) -> ResponseMessage | None:
         """Send a request on a channel.
 
@@ -153,7 +142,7 @@ class Requester:
         """
         sealing = self._sealing
         grants = record.grants
-        shown = is_frequent and self._shown.get(channel) == grants
+        shown = self._shown.get(channel) == grants
         body = encode(structs.replace(record, grants=[] if shown else grants, wrap=self._me.wrap_record))
         request = channel.seal_request(_KINDS[type(record)], body, subject, sent_ms)
         try:
@@ -177,11 +166,14 @@ class Requester:
         sealing.opener.starts.check(channel.peer, channel.incarnation, None, 0, sent_ms)
         answer = decode(channel.open_response(data, request), ResponseMessage)
         self._answered_ms[channel] = self._me.clock.mono_ms()
-        if answer.error is not None:
-            self._shown.pop(channel, None)
-        elif not shown and is_frequent:
-            self._shown[channel] = grants
+        self._record_shown(channel, [] if shown else grants, answer)
         return answer
+
+    def _record_shown(self, channel: Channel, grants: list[bytes], answer: ResponseMessage) -> None:
+        if answer.error is not None or answer.lacks_grants:
+            self._shown.pop(channel, None)
+        elif grants:
+            self._shown[channel] = grants
 
     async def _offering(
         self, recipient: Identity, record: Query | Write, subject: str, end: float
@@ -216,7 +208,7 @@ class Requester:
             if reply.sealed.startswith(WRAP_MAGIC):
                 self._take_wrap(reply, recipient)
                 continue
-            answer = self._open_answer(message.data, recipient, request, offer)
+            answer = self._open_answer(message.data, recipient, request, offer, record.grants)
             if not answer.nonce:
                 return answer
             self._nonces[recipient.tag] = answer.nonce
@@ -235,7 +227,7 @@ class Requester:
             raise FrameRejected("unwrap", "it cannot open the message, and announces no newer wrapping key")
 
     def _open_answer(
-        self, data: bytes, expected: Identity, request: bytes, offer: ChannelOffer | None
+        self, data: bytes, expected: Identity, request: bytes, offer: ChannelOffer | None, grants: list[bytes]
     ) -> ResponseMessage:
         subject = reply_subject(Header.parse(IdentityEnvelope.parse(request).sealed))
         opened = self._sealing.open_message(data, subject)
@@ -243,7 +235,9 @@ class Requester:
             raise FrameRejected("role", "another node answered")
         answer = decode(opened.body, ResponseMessage)
         if offer is not None and answer.handshake and not answer.nonce:
-            self._sealing.channels.add_outgoing(offer.finish(answer.handshake, opened.header.incarnation))
+            channel = offer.finish(answer.handshake, opened.header.incarnation)
+            self._sealing.channels.add_outgoing(channel)
+            self._record_shown(channel, grants, answer)
         return answer
 
 

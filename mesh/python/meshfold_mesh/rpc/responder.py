@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple, Protocol
 
-from msgspec import Raw
-
 from meshfold_core.concurrency.fair_semaphore import FairSemaphore
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import ConfigError, FrameRejected, MeshfoldError
@@ -18,7 +16,7 @@ from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
-from meshfold_mesh.protocol.records import Query, ResponseMessage, embed
+from meshfold_mesh.protocol.records import Query, ResponseMessage
 from meshfold_mesh.rpc.request_listener import RequestListener
 from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_security import Identity
@@ -99,7 +97,7 @@ class Responder:
         """
         served = self._find(call.name)
         answer: ResponseT = await served.handler(
-            self._me.identity, served.call.decode_request(embed(request))
+            self._me.identity, served.call.decode_request(call.encode(request))
         )
         return answer
 
@@ -127,10 +125,10 @@ class Responder:
             self._refusals.reject(error.reason, f"a request of {sender.name}")
             raise
 
-    async def _run(self, served: _Served, sender: Identity, query: Query) -> Raw:
-        return embed(await served.handler(sender, self._decode(served.call, query, sender)))
+    async def _run(self, served: _Served, sender: Identity, query: Query) -> bytes:
+        return served.call.encode(await served.handler(sender, self._decode(served.call, query, sender)))
 
-    async def _run_within_budget(self, served: _Served, sender: Identity, query: Query) -> Raw:
+    async def _run_within_budget(self, served: _Served, sender: Identity, query: Query) -> bytes:
         async with self._slots.slot(self._me.budgets.party_of(sender.name)):
             await self._request_work.acquire(sender, served.call.work + work_of(query.args))
             document = await self._run(served, sender, query)

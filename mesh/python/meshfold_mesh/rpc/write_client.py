@@ -317,7 +317,7 @@ def _no_owner(r: Route[Any], node: str | None) -> TransportTimeout:
     )
 
 
-def _decode(document: msgspec.Raw, owner: Identity) -> WriteOutcome:
+def _decode(document: bytes, owner: Identity) -> WriteOutcome:
     try:
         return _OUTCOME.decode(document)
     except (ValueError, RecursionError):

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import os
 import re
@@ -71,6 +72,10 @@ class _Asked:
     refused: bool = False
 
 
+def _random_token(size_bytes: int) -> str:
+    return base64.urlsafe_b64encode(os.urandom(size_bytes)).rstrip(b"=").decode()
+
+
 class NatsConnection:
     """A NATS client with its callbacks.
 
@@ -115,7 +120,7 @@ class NatsConnection:
         self.narrow = False
         #: pending requests by reply subject; a result of None means a timeout
         self.requests_out: dict[str, asyncio.Future[Message | None]] = {}
-        self._inbox = f"{inbox_prefix}.{os.urandom(8).hex()}"
+        self._inbox = f"{inbox_prefix}.{_random_token(4)}"
         self._listens = False
         self._loop = asyncio.get_running_loop()
 
@@ -302,7 +307,7 @@ class NatsConnection:
         # The subject is random, because every member may publish to this inbox and only the first response
         # counts. The reply subjects of `Client.request` can be guessed:
         # `test_reply_subjects_are_predictable`.
-        reply = f"{self._inbox}.{os.urandom(8).hex()}"
+        reply = f"{self._inbox}.{_random_token(8)}"
         answer: Message | None = None
         if self.client.send(subject, data, reply, headers):
             answered: asyncio.Future[Message | None] = self._loop.create_future()
@@ -329,7 +334,7 @@ class NatsConnection:
 
         Both need the same inbox prefix.
         """
-        subject = f"{self._inbox}.{os.urandom(8).hex()}.probe"
+        subject = f"{self._inbox}.{_random_token(8)}.probe"
         arrived = asyncio.Event()
         interest = Interest(other.client, await other.client.listen(subject, lambda _: arrived.set()))
         try:

@@ -43,6 +43,7 @@ from meshfold_mesh.voter.state.dormancy import DormancyTracker
 from meshfold_mesh.voter.state.held_permissions import HeldPermissions
 from meshfold_mesh.voter.state.member_registry import MemberRegistry
 from meshfold_mesh.voter.state.rules_log import RulesLog
+from meshfold_mesh.voter.store.catalog import store_version
 from meshfold_security import Grant, Identity, KeyStore, KeyTree
 
 __all__ = ("Control", "LeaderHandlers")
@@ -222,7 +223,14 @@ class Control:
         status = self.log.status()
         token = f"{status.group}:{status.term}"
         return GroupRow(
-            status.group, "log", status.leader, status.term, status.commit, token, tuple(status.voters)
+            status.group,
+            "log",
+            status.leader,
+            status.term,
+            status.commit,
+            token,
+            tuple(status.voters),
+            store_version(self.log),
         )
 
     async def elections(self) -> list[GroupRow] | None:

@@ -78,6 +78,7 @@ class Network:
         at_ns = self.scheduler.now_ns
         if sender is not receiver:
             for machine, direction in ((sender, "out"), (receiver, "in")):
+                machine.network_bytes += size
                 if machine.bandwidths:
                     at_ns = max(at_ns, machine.busy_until_ns.get(direction, 0))
                     at_ns += int(size * 1e9 / min(machine.bandwidths))

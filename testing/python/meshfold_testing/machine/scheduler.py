@@ -367,6 +367,8 @@ class Machine:
     bandwidths: list[float] = field(default_factory=list[float])
     #: for `in` and `out`: until when earlier bytes occupy the link
     busy_until_ns: dict[str, int] = field(default_factory=dict[str, int])
+    #: the bytes that it has sent, and that were sent to it
+    network_bytes: int = 0
     #: the disk is full while there is one
     disk_full_faults: list[object] = field(default_factory=list[object])
 

@@ -18,9 +18,9 @@ from meshfold_mesh.log.subscriptions.acknowledger import Acknowledger
 
 __all__ = ("QUIET_S_MIN", "CheckpointPace")
 
-#: The range of the interval, in seconds. The longest is shorter than the default timeout of a producer.
+#: The range of the interval, in seconds.
 QUIET_S_MIN: Final = 1.0
-QUIET_S_MAX: Final = 20.0
+QUIET_S_MAX: Final = 90.0
 #: Within that range, the interval is chosen so that these checkpoints write this many bytes per second.
 BYTES_PER_S: Final = 1024
 

@@ -35,10 +35,21 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import FollowResponse, StreamOffset
 from meshfold_security import Header
 
-__all__ = ("HEARTBEAT_S", "RETRY_S", "UNHEARD_S", "WINDOW_MESSAGES", "EntryReader", "Lag", "StreamMessage")
+__all__ = (
+    "HEARTBEAT_S",
+    "RETRY_S",
+    "UNHEARD_S",
+    "WINDOWED_HEARTBEAT_S",
+    "WINDOW_MESSAGES",
+    "EntryReader",
+    "Lag",
+    "StreamMessage",
+)
 
 #: Seconds between the heartbeats of an idle consumer.
 HEARTBEAT_S: Final = 1.0
+#: The same for a consumer with a window. Only the voters have one, and no event waits for it.
+WINDOWED_HEARTBEAT_S: Final = 4.0
 #: A consumer is replaced after this many missed heartbeats. Time during which the connection is busy does not
 #: count.
 SILENT_BEATS: Final = 3
@@ -474,7 +485,7 @@ class EntryReader:
         if self._pong is not None:
             # Whatever the consumer had sent would have arrived before the pong.
             consumer.broken |= self._pong.done()
-        elif self._silent >= SILENT_BEATS - 1:
+        elif self._silent >= SILENT_BEATS - 1 + self._windowed * WINDOWED_HEARTBEAT_S / HEARTBEAT_S:
             self._pong = self._connection.transport.ping()
 
     async def close(self) -> None:

@@ -107,7 +107,7 @@ class JetStream:
     def __init__(self, me: ThisNode, connection: BrokerConnection) -> None:
         self._me = me
         self._connection = connection
-        self._inbox = f"{connection.subjects.inbox(me.identity.tag)}.{os.urandom(16).hex()}"
+        self._inbox = f"{connection.subjects.inbox(me.identity.tag)}.{os.urandom(4).hex()}"
         self._waiting: dict[str, asyncio.Future[Message | None]] = {}
         self._subscribing = asyncio.Lock()
         self._subscribed = False

@@ -154,7 +154,7 @@ class Committer:
             await written
         for output, own in taken.items():
             del output.staged[: len(own)]
-            output.outbox.written = own[-1].number
+            output.outbox.record_written(own[-1])
         del self._writes[: len(writes)]
         for write in writes:
             write.on_written()

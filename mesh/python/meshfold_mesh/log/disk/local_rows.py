@@ -102,6 +102,7 @@ class LocalRows:
         async with self._loading:
             if self._is_loaded:
                 return
+            await self.store.recover_open_row(self.name)
             saved = await self.store.get(self._metadata_key)
             metadata = msgspec.msgpack.decode(saved, type=_RowsMetadata) if saved else _RowsMetadata()
             first = await self.store.rows(self.name, 0, 1)
@@ -123,7 +124,13 @@ class LocalRows:
         self.set_written(written)
 
     def add(self, row: Row, route: Route[Any]) -> None:
-        """Record a new row. The next write includes what is needed to read it."""
+        """Record a new row."""
+        self.keep_readable(row, route)
+        for listener in self.listeners:
+            listener.added(row)
+
+    def keep_readable(self, row: Row, route: Route[Any]) -> None:
+        """Add the key and the schema of a new row to the next write."""
         in_use = (b"" if route.secrecy == "none" else row.frames[ROW_EPOCHS], route.schema.id)
         if in_use != self._in_use:
             metadata = self._metadata
@@ -135,8 +142,6 @@ class LocalRows:
                 self.keys.keep(in_use[0])
             self._save_late()
             self._is_unsaved = True
-        for listener in self.listeners:
-            listener.added(row)
 
     async def replace(self, rows: list[Row]) -> None:
         """Write re-encrypted rows, after their keys."""

@@ -1,7 +1,7 @@
 """A node's SQLite file, which holds its outboxes, source offsets and consumer checkpoints.
 
 They share one file, so that one transaction can change all of them. Small writes go to a `WriteAheadLog`
-first, and move to the database with the next transaction.
+first, and move to the database with the next transaction, unless they stay in a segment (`segments`).
 """
 
 from __future__ import annotations
@@ -19,11 +19,14 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, Final, NamedTuple, TypeVar
 
+import msgspec
+
 from meshfold_core.concurrency.tasks import settle
-from meshfold_core.errors import StoreUnavailable
+from meshfold_core.errors import StoreDamaged, StoreUnavailable
 from meshfold_core.formats import Format
+from meshfold_mesh.log.disk.segments import SEGMENTS_TABLE, delete_unused_files, move_rows, release_segments
 from meshfold_mesh.log.disk.sqlite import connect, typed_errors, unavailable
-from meshfold_mesh.log.disk.write_ahead_log import SALT_BYTES, Row, WriteAheadLog
+from meshfold_mesh.log.disk.write_ahead_log import SALT_BYTES, OpenRow, Row, WriteAheadLog
 
 __all__ = ("REMOVED", "LocalStore", "OutboxTotals")
 
@@ -38,20 +41,22 @@ PRAGMA secure_delete = OFF;
 """
 _TABLES: Final = """
 CREATE TABLE IF NOT EXISTS outbox (
-    route TEXT, number INT, at_ms INT, events INT, frames BLOB, PRIMARY KEY (route, number)
+    route TEXT, number INT, at_ms INT, events INT, size INT, segment INT, position INT, frames BLOB,
+    PRIMARY KEY (route, number)
 );
 CREATE TABLE IF NOT EXISTS key_values (key TEXT PRIMARY KEY, value BLOB);
 """
-_INSERT: Final = "INSERT OR REPLACE INTO outbox VALUES (?, ?, ?, ?, ?)"
+_INSERT: Final = "INSERT OR REPLACE INTO outbox VALUES (?, ?, ?, ?, ?, NULL, NULL, ?)"
 _PUT: Final = "INSERT OR REPLACE INTO key_values VALUES (?, ?)"
 #: Writing this as a value removes the key.
 REMOVED: Final = b""
 _SALT: Final = "salt of the row log"
+_LOG_FILE: Final = "file of the row log"
+#: The prefix of the key under which the `OpenRow` of a route is saved.
+_OPEN_ROW: Final = "open row/"
 #: Seconds after which lazily written values are flushed if there has been no other write.
 LATE_S: Final = 60.0
-#: Expired rows are kept until they reach this size, unless all rows have expired or the oldest is overdue by
-#: this many milliseconds.
-EVICTED_BYTES_MIN: Final = 64 * 1024
+#: Expired rows are deleted regardless of their size once the oldest is overdue by this many milliseconds.
 OVERDUE_MS: Final = 3_600_000
 _IF_DAMAGED: Final = "restore it, or remove it and lose the events and offsets in it"
 
@@ -85,6 +90,10 @@ class LocalStore:
         #: them.
         self._late_values: dict[str, bytes] = {}
         self._late_since = 0.0
+        #: the routes that have had an open row in this run; only the event loop uses it
+        self._open_routes: set[str] = set()
+        #: the open rows of earlier writers, by key; only the thread uses it
+        self._recovered: dict[str, bytes] = {}
 
     def _call(self, operation: Callable[[sqlite3.Connection], T] | None) -> asyncio.Future[T]:
         if self._closed:
@@ -119,8 +128,10 @@ class LocalStore:
             try:
                 if self._db is None:
                     self._db = connect(self._path, Format.LOCAL_STORE, first=_SETTINGS, autocommit=True)
-                    self._db.executescript(_TABLES)
-                    self._log.recover(_get(self._db, _SALT))
+                    self._db.executescript(_TABLES + SEGMENTS_TABLE)
+                    self._log.recover(_get(self._db, _SALT), int(_get(self._db, _LOG_FILE) or 0))
+                    delete_unused_files(self._db, self._log)
+                    self._adopt_recovered(self._db)
                 return operation(self._db)
             except Exception as error:
                 # Opening it again reads what is really on disk.
@@ -139,7 +150,7 @@ class LocalStore:
     def _finish(self) -> None:
         """Leave all rows in the database, if the disk allows it."""
         if self._db is not None and (self._log.rows or self._log.values):
-            with contextlib.suppress(sqlite3.Error), self._transaction(self._db):
+            with contextlib.suppress(sqlite3.Error, OSError), self._transaction(self._db):
                 pass
         self._disconnect()
 
@@ -147,14 +158,15 @@ class LocalStore:
     def _transaction(self, db: sqlite3.Connection) -> Generator[None]:
         """Begin with the rows of the log, and commit. After an error, `_disconnect` rolls back."""
         salt = None if self._log.is_fresh else os.urandom(SALT_BYTES)
+        number = self._log.number
         db.execute("BEGIN")
         if salt is not None:
-            db.executemany(_INSERT, self._log.rows)
-            _write_values(db, {**self._log.values, _SALT: salt})
+            number = move_rows(db, self._log)
+            _write_values(db, {**self._log.values, _SALT: salt, _LOG_FILE: b"%d" % number})
         yield
         db.execute("COMMIT")
         if salt is not None:
-            self._log.restart(salt)
+            self._log.restart(salt, number)
 
     def _logged(self, route: str, after: int) -> list[Row]:
         """Reading does not move rows to the database, so that it works on a full disk."""
@@ -167,14 +179,39 @@ class LocalStore:
         """
         values = {**self._late_values, **values}
         self._late_values = {}
+        for row in rows:
+            if isinstance(row, OpenRow):
+                self._open_routes.add(row.route)
+                values[_OPEN_ROW + row.route] = msgspec.msgpack.encode(tuple(row))
+            elif row.route in self._open_routes:
+                values[_OPEN_ROW + row.route] = REMOVED
+        rows = [row for row in rows if not isinstance(row, OpenRow)]
 
         def operation(db: sqlite3.Connection) -> None:
             if not self._log.append(rows, values):
                 with self._transaction(db):
-                    db.executemany(_INSERT, rows)
+                    db.executemany(_INSERT, ((*row[:-1], len(row.frames), row.frames) for row in rows))
                     _write_values(db, values)
 
         return self._call(operation)
+
+    async def recover_open_row(self, route: str) -> None:
+        """Turn the `OpenRow` that an earlier writer has left into a row. This works on a full disk."""
+
+        def operation(db: sqlite3.Connection) -> None:
+            if value := self._value(db, _OPEN_ROW + route):
+                self._recovered[_OPEN_ROW + route] = value
+                self._adopt_recovered(db)
+
+        await self._call(operation)
+
+    def _adopt_recovered(self, db: sqlite3.Connection) -> None:
+        for key, value in self._recovered.items():
+            if self._value(db, key) == value:
+                self._log.adopt([msgspec.msgpack.decode(value, type=Row)], {key: REMOVED})
+
+    def _value(self, db: sqlite3.Connection, key: str) -> bytes | None:
+        return (self._log.values[key] or None) if key in self._log.values else _get(db, key)
 
     def put_lazily(self, key: str, value: bytes) -> None:
         """Add a value to the next write. It is lost if that write fails, or if the process exits first."""
@@ -193,17 +230,15 @@ class LocalStore:
         def operation(db: sqlite3.Connection) -> None:
             with self._transaction(db):
                 db.executemany(
-                    "UPDATE outbox SET frames = ? WHERE route = ? AND number = ?",
-                    ((row.frames, row.route, row.number) for row in rows),
+                    "UPDATE outbox SET size = ?, frames = ? WHERE route = ? AND number = ?",
+                    ((len(row.frames), row.frames, row.route, row.number) for row in rows),
                 )
 
         await self._call(operation)
 
     async def get(self, key: str) -> bytes | None:
         """Return a value, or None."""
-        return await self._call(
-            lambda db: (self._log.values[key] or None) if key in self._log.values else _get(db, key)
-        )
+        return await self._call(lambda db: self._value(db, key))
 
     async def scan(self, prefix: str) -> list[bytes]:
         """Return the values whose keys start with a prefix, in the order in which they were written."""
@@ -221,9 +256,7 @@ class LocalStore:
 
     async def totals(self, route: str, after: int = 0) -> OutboxTotals:
         """Sum up the rows of a route after a number."""
-        query = (
-            "SELECT max(number), sum(events), sum(length(frames)) FROM outbox WHERE route = ? AND number > ?"
-        )
+        query = "SELECT max(number), sum(events), sum(size) FROM outbox WHERE route = ? AND number > ?"
 
         def operation(db: sqlite3.Connection) -> OutboxTotals:
             (sums,) = db.execute(query, (route, after)).fetchall()
@@ -254,8 +287,8 @@ class LocalStore:
             cursor = db.execute(
                 "SELECT * FROM outbox WHERE route = ? AND number > ? ORDER BY number", (route, after)
             )
-            for row in chain(cursor, self._logged(route, after)):
-                rows.append(Row(*row))
+            for row in chain(map(self._row_of, cursor), self._logged(route, after)):
+                rows.append(row)
                 if (left := left - len(rows[-1].frames)) <= 0:
                     break
             cursor.close()
@@ -263,14 +296,29 @@ class LocalStore:
 
         return await self._call(operation)
 
+    def _row_of(self, record: tuple[Any, ...]) -> Row:
+        route, number, at_ms, events, _, segment, position, frames = record
+        if frames is not None:
+            return Row(route, number, at_ms, events, frames)
+        for row in self._log.read(segment, position):
+            if (row.route, row.number) == (route, number):
+                return row
+        path = self._log.path_of(segment)
+        raise StoreDamaged(
+            f"{path} is missing or damaged",
+            fix=f"restore it, or remove {self._path} and lose the events and offsets in it",
+            path=str(path),
+            offset=position,
+        )
+
     async def evict(
-        self, route: str, excess: OutboxTotals, before_ms: int, *, may_wait: bool = False
+        self, route: str, excess: OutboxTotals, before_ms: int, *, bytes_min: int = 0
     ) -> OutboxTotals:
         """Delete the oldest rows up to `excess.last` that are older than `before_ms` or within the excess.
 
         Return the totals of the deleted rows.
 
-        :param may_wait: delete nothing if only a few rows qualify and more will follow, because a transaction
+        :param bytes_min: delete nothing if less qualifies and more will follow, because a transaction
             writes about 100 kB
         """
 
@@ -278,7 +326,7 @@ class LocalStore:
             gone = OutboxTotals()
             is_overdue = False
             cursor = db.execute(
-                "SELECT number, at_ms, events, length(frames) FROM outbox WHERE route = ? AND number <= ?"
+                "SELECT number, at_ms, events, size FROM outbox WHERE route = ? AND number <= ?"
                 " ORDER BY number",
                 (route, excess.last),
             )
@@ -295,16 +343,16 @@ class LocalStore:
                 )
                 is_overdue |= at_ms < before_ms - OVERDUE_MS
             cursor.close()
-            if (
-                may_wait
-                and gone.last < excess.last
-                and gone.size_bytes < EVICTED_BYTES_MIN
-                and not is_overdue
-            ):
+            if gone.last < excess.last and gone.size_bytes < bytes_min and not is_overdue:
                 return OutboxTotals()
             if gone.last:
                 with self._transaction(db):
                     db.execute("DELETE FROM outbox WHERE route = ? AND number <= ?", (route, gone.last))
+                    released = release_segments(db, route, gone.last)
+                for segment in released:
+                    # The next start deletes it otherwise.
+                    with contextlib.suppress(OSError):
+                        self._log.path_of(segment).unlink()
             return gone
 
         return await self._call(operation)

@@ -20,7 +20,7 @@ from meshfold_core.errors import StoreUnavailable
 from meshfold_core.model.route import Route
 from meshfold_mesh.log.disk.local_rows import LocalRows
 from meshfold_mesh.log.disk.local_store import OutboxTotals
-from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.log.disk.write_ahead_log import OpenRow, Row
 from meshfold_mesh.log.entry import ENTRY_BYTES_MAX, pack
 from meshfold_mesh.protocol.store import DeclareResponse, Retention
 from meshfold_security.linked_frames import link_to
@@ -29,6 +29,9 @@ __all__ = ("BrokerReceipt", "Outbox", "load_rows", "longest_age_s")
 
 #: Bytes of unsent rows that are also kept in memory.
 RECENT_BYTES_MAX: Final = 16 * 1024 * 1024
+#: Rows are evicted in steps of a sixteenth of the outbox, within this range.
+EVICTED_BYTES_MIN: Final = 64 * 1024
+EVICTED_BYTES_MAX: Final = 4 * 1024 * 1024
 #: Receipts that are saved. After a restart the rows of the others are sent again.
 RECEIPTS_SAVED_MAX: Final = 4096
 #: Progress of more rows is saved at once.
@@ -97,6 +100,8 @@ class Outbox:
         self._recent_bytes = 0
         #: the timestamp of the last events, of whichever run
         self.stamp = 0
+        #: the last version of an open row that is on disk
+        self._synced: OpenRow | None = None
         #: for the next frame
         self.link = b""
         #: the progress that is known to be on disk, and the one that was last given to the store
@@ -117,6 +122,7 @@ class Outbox:
     async def open(self) -> None:
         """Continue where the last run stopped."""
         await self.rows.load()
+        await self.rows.store.recover_open_row(self.rows.name)
         if value := await self.rows.store.get(f"outbox/{self.rows.name}"):
             self._saved = self._pending_save = msgspec.msgpack.decode(value, type=_Progress)
         progress = self._saved
@@ -216,6 +222,23 @@ class Outbox:
         self.notify()
         return row
 
+    def open_row(self, frames: list[bytes], events: int, at_ms: int) -> OpenRow:
+        """Return a version of the next row. The caller writes it, and then calls `record_written`."""
+        row = OpenRow(self.rows.name, self.last + 1, at_ms, events, pack(frames))
+        self.rows.keep_readable(row, self._route)
+        return row
+
+    def record_written(self, row: Row) -> None:
+        """Record that a row and all earlier ones are on disk."""
+        self._synced = row if isinstance(row, OpenRow) else None
+        if (number := row.number - isinstance(row, OpenRow)) != self.written:
+            self.written = number
+
+    @property
+    def synced_events(self) -> int:
+        """How many events of the next row are on disk."""
+        return self._synced.events if self._synced and self._synced.number > self.last else 0
+
     def acknowledged(self, receipts: list[BrokerReceipt]) -> None:
         """Add the receipts of the next rows. The caller notifies."""
         self.receipts.extend(receipts)
@@ -258,14 +281,15 @@ class Outbox:
     async def evict(self, retention: Retention, now_ms: int, *, may_wait: bool = False) -> None:
         """Delete confirmed rows that the broker need not keep any more, or that take the space for new ones.
 
-        :param may_wait: as for `LocalStore.evict`
+        :param may_wait: delete nothing until that is worth a transaction
         """
         size_bytes = min(retention.size_bytes, self.limit_bytes * 3 // 4)
         excess = OutboxTotals(
             self.confirmed, self.events - (retention.events or self.events), self.size_bytes - size_bytes
         )
         before_ms = 0 if retention.age_s is None else now_ms - int(retention.age_s * 1000)
-        self._evicted(await self.rows.store.evict(self.rows.name, excess, before_ms, may_wait=may_wait))
+        bytes_min = min(max(EVICTED_BYTES_MIN, self.size_bytes // 16), EVICTED_BYTES_MAX) if may_wait else 0
+        self._evicted(await self.rows.store.evict(self.rows.name, excess, before_ms, bytes_min=bytes_min))
 
     async def evict_up_to(self, number: int) -> None:
         """Delete rows that a confirmed snapshot replaces."""

@@ -21,14 +21,14 @@ import msgspec
 
 from meshfold_core.files import sync_path
 
-__all__ = ("SALT_BYTES", "Row", "WriteAheadLog")
+__all__ = ("SALT_BYTES", "OpenRow", "Row", "WriteAheadLog")
 
 BLOCK_BYTES: Final = 4096
 #: No record begins beyond this size. The file is then written again from its start,
 #: which needs no new blocks.
 FILE_BYTES: Final = 256 * BLOCK_BYTES
-#: More is not worth writing twice.
-RECORD_BYTES_MAX: Final = 4 * BLOCK_BYTES
+#: For more, the overhead of a transaction is less than an additional copy.
+RECORD_BYTES_MAX: Final = 32 * BLOCK_BYTES
 SALT_BYTES: Final = 8
 _HEAD: Final = struct.Struct(f">{SALT_BYTES}sII")
 
@@ -44,25 +44,56 @@ class Row(NamedTuple):
     frames: bytes
 
 
+_BODY: Final = msgspec.msgpack.Decoder(tuple[list[Row], dict[str, bytes]])
+
+
+class OpenRow(Row):
+    """A row that is still growing: the next row of its route has the same number, and replaces it.
+
+    It makes events durable before their batch is complete. Only after a crash is it read and sent.
+    """
+
+    __slots__ = ()
+
+
 class WriteAheadLog:
     """The rows and values that are not in the database yet. After an error, close it."""
 
     def __init__(self, path: Path) -> None:
-        self.path = path
+        self._first_path = path
+        #: the number of the current file; earlier ones are segments
+        self.number = 0
+        self._has_file = False
+        #: where the record of each appended row begins, by route and number
+        self.positions: dict[tuple[str, int], int] = {}
         self._salt: bytes | None = None
         self._end = 0
         self.rows: list[Row] = []
         #: in the order in which they were last written
         self.values: dict[str, bytes] = {}
 
-    def recover(self, salt: bytes | None) -> None:
+    def path_of(self, number: int) -> Path:
+        """Return the path of a file of this log."""
+        return Path(f"{self._first_path}.{number}") if number else self._first_path
+
+    @property
+    def path(self) -> Path:
+        """The current file."""
+        return self.path_of(self.number)
+
+    def _create_file(self) -> None:
+        self.path.touch(mode=0o600)
+        sync_path(self.path.parent)
+        self._has_file = True
+
+    def recover(self, salt: bytes | None, number: int) -> None:
         """Create the file, or read its rows. It blocks, and raises `OSError`.
 
         The log accepts no more rows until `restart`, because the rows or the salt may be only in the page
         cache.
         """
-        self.path.touch(mode=0o600)
-        sync_path(self.path.parent)
+        self.number = number
+        self._create_file()
         data = self.path.read_bytes()
         self.rows = []
         self.values = {}
@@ -70,10 +101,43 @@ class WriteAheadLog:
             written_salt, size, checksum = _HEAD.unpack_from(data, at)
             body = data[at + _HEAD.size : at + _HEAD.size + size]
             if written_salt == salt and zlib.crc32(written_salt + body) == checksum:
-                self._add(*msgspec.msgpack.decode(body, type=tuple[list[Row], dict[str, bytes]]))
+                self._add(*_BODY.decode(body))
 
-    def restart(self, salt: bytes) -> None:
-        """Begin again, after the database has committed the rows and a new salt."""
+    def adopt(self, rows: Sequence[Row], values: Mapping[str, bytes]) -> None:
+        """Add rows and values without writing them, and accept no more until `restart`."""
+        self._salt = None
+        self._add(rows, values)
+
+    def read(self, number: int, position: int) -> list[Row]:
+        """Return the rows of a record in a segment, or none if it is missing or corrupt. Raises `OSError`."""
+        try:
+            with self.path_of(number).open("rb") as file:
+                file.seek(position)
+                salt, size, checksum = _HEAD.unpack(file.read(_HEAD.size))
+                body = file.read(min(size, FILE_BYTES))
+        except (FileNotFoundError, struct.error):
+            return []
+        return _BODY.decode(body)[0] if zlib.crc32(salt + body) == checksum else []
+
+    def truncate(self) -> None:
+        """Cut off what earlier rounds have left in the file. Raises `OSError`."""
+        os.truncate(self.path, self._end)
+
+    @property
+    def size_bytes(self) -> int:
+        """The bytes that were appended since `restart`."""
+        return self._end
+
+    @property
+    def is_synced(self) -> bool:
+        """Whether all rows were appended by this process, and so are known to be on disk."""
+        return self._salt is not None
+
+    def restart(self, salt: bytes, number: int) -> None:
+        """Begin again, after the database has committed the rows, a new salt and the file's number."""
+        self._has_file &= number == self.number
+        self.number = number
+        self.positions = {}
         self._salt = salt
         self._end = 0
         self.rows = []
@@ -101,7 +165,10 @@ class WriteAheadLog:
         body = msgspec.msgpack.encode((rows, values))
         record = _HEAD.pack(self._salt, len(body), zlib.crc32(self._salt + body)) + body
         record += bytes(-len(record) % BLOCK_BYTES)
+        if not self._has_file:
+            self._create_file()
         _write_synced(self.path, record, self._end)
+        self.positions |= {(row.route, row.number): self._end for row in rows}
         self._end += len(record)
         self._add(rows, values)
         return True

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 from meshfold_core.concurrency.tasks import all_of, wait_for_event
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.route import Route
+from meshfold_mesh.log.client.acknowledgement_client import PAUSE_S_MAX
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.offset import ReaderOffset, SequenceRanges
 from meshfold_mesh.member.route_claims import parse_address
@@ -70,21 +71,33 @@ class Acknowledger:
 
     async def run(self) -> None:
         """Acknowledge until cancelled."""
+        listeners = self._log.acknowledgements.listeners
+        listeners[self._was_saved] = None
+        try:
+            await self._run()
+        finally:
+            del listeners[self._was_saved]
+
+    async def _run(self) -> None:
+        is_paused = self._log.acknowledgements.is_paused
         told: dict[_Producer, _Mark] = {}
         attempts = 0
+        idle_s = None
         while True:
-            if await wait_for_event(self._was_saved, ACKNOWLEDGE_S if attempts else None):
+            if await wait_for_event(self._was_saved, ACKNOWLEDGE_S if attempts else idle_s) or not attempts:
                 attempts = ACKNOWLEDGE_ATTEMPTS
             self._was_saved.clear()
             marks = self._marks()
             told = {producer: mark for producer, mark in told.items() if marks.get(producer) == mark}
-            due = [producer for producer in marks if producer not in told]
+            untold = [producer for producer in marks if producer not in told]
+            due = [producer for producer in untold if not is_paused(*producer, marks[producer].incarnation)]
+            idle_s = PAUSE_S_MAX if len(due) < len(untold) else None
             for start in range(0, len(due), AT_ONCE_MAX):
                 some = due[start : start + AT_ONCE_MAX]
                 answered = await all_of(self._notify(producer, marks[producer]) for producer in some)
                 told |= {producer: marks[producer] for producer in compress(some, answered)}
                 await asyncio.sleep(max(0.0, len(some) / PER_S - PAUSE_S))
-            attempts = attempts - 1 if len(told) < len(marks) else 0
+            attempts = attempts - 1 if any(producer not in told for producer in due) else 0
             await asyncio.sleep(PAUSE_S)
 
     def _marks(self) -> dict[_Producer, _Mark]:

@@ -27,6 +27,7 @@ from meshfold_mesh.log.writing.acknowledgements import Acknowledgements
 from meshfold_mesh.log.writing.attribution import RouteAttribution
 from meshfold_mesh.log.writing.linger import LingerTimer
 from meshfold_mesh.log.writing.outbox_recovery import OutboxRecovery
+from meshfold_mesh.log.writing.paused_readers import PausedReaders
 from meshfold_mesh.log.writing.sealing_queue import SealingQueue
 from meshfold_mesh.log.writing.snapshots import SnapshotWriter
 from meshfold_mesh.log.writing.waiters import Waiter, Waiters
@@ -97,11 +98,17 @@ class DurablePublisher(Publisher):
         self._acknowledged = Acknowledgements()
         self._snapshots: SnapshotWriter | None = None
         self._waiters = Waiters(self._scope, self._has_reached, self._late)
+        self.paused_readers = PausedReaders(
+            self._storing,
+            partial(self.awaits_stored, sys.maxsize),
+            partial(log.acknowledgements.resume, address=route.address),
+        )
         self.outbox.on_change = self._waiters.answer
         self._linger = LingerTimer(
             self._scope,
             route.linger,
             lambda: self.pending,
+            lambda: self._queue.last_seq(),
             lambda: not self.has_staged(self._queue.awaited_seq),
             committer.wake,
         )
@@ -188,8 +195,13 @@ class DurablePublisher(Publisher):
 
     @property
     def pending(self) -> int:
-        """The number of events that wait to be encrypted."""
-        return self._queue.tap.pending
+        """The number of events that are not in a row of the outbox yet."""
+        return self._queue.tap.pending + self._queue.open_events
+
+    @property
+    def _keeps_open(self) -> bool:
+        """Whether the next batch may stay open. Snapshots and sources add rows of their own."""
+        return self._linger.is_busy and self.options.delivery != "latest" and self.outbox.send_early
 
     def _next_stamp(self) -> int:
         """Return a timestamp for the next batch.
@@ -202,6 +214,8 @@ class DurablePublisher(Publisher):
         """Encrypt `events` pending events into `staged`. Return False if that is currently not possible."""
         left = events
         if not left or self._linger.holds or self._holding.locked():
+            return True
+        if self._keeps_open and not self._queue.tap.pending:
             return True
         if not self.outbox.is_open or self.outbox.is_full:
             return False
@@ -225,7 +239,7 @@ class DurablePublisher(Publisher):
         if as_draft and self.route.shreddable and self._log.policy_sync.hears_voters:
             # Its keys are on their way, and shredding would not erase the key of a draft.
             return None
-        return self._queue.seal(events_max, stamp, rows, as_draft=as_draft)
+        return self._queue.seal(events_max, stamp, rows, as_draft=as_draft, keep_open=self._keeps_open)
 
     @contextlib.asynccontextmanager
     async def holding(self) -> AsyncGenerator[None]:
@@ -309,8 +323,13 @@ class DurablePublisher(Publisher):
 
     def _when(self, level: Level, seq: int, timeout_s: float | None) -> asyncio.Future[None]:
         outbox = self.outbox
-        self.expedite()
-        if self._queue.tap.pending == 1 and outbox.written == outbox.sent == outbox.last:
+        if level == "processed":
+            self.paused_readers.resume_all()
+        if level == "local" and self._keeps_open:
+            self._committer.wake()
+        else:
+            self.expedite()
+        if self.pending == 1 and outbox.written == outbox.sent == outbox.last:
             # Nothing is in flight, so the disk and the broker both get the event in the next step of the
             # loop.
             self.stage(1)
@@ -322,6 +341,8 @@ class DurablePublisher(Publisher):
         sending = waiter.level != "local"
         if waiter.row is None:
             self._queue.raise_for_lost()
+            if not sending and self._queue.is_synced(waiter.seq):
+                return True
             if self._queue.sealed_seq >= waiter.seq and outbox.is_open:
                 waiter.row = outbox.last
         row = waiter.row
@@ -345,7 +366,7 @@ class DurablePublisher(Publisher):
         )
 
     def _blocking_error(self, level: Level) -> object:
-        if self._queue.tap.pending:
+        if self.pending:
             return "the outbox is full" if self.outbox.is_full else "they wait for keys or for the disk"
         if self.outbox.written < self.outbox.last and (level == "local" or not self._sender.error):
             return "they wait for the disk"
@@ -384,6 +405,7 @@ class DurablePublisher(Publisher):
     async def _flush(self) -> None:
         # Events that still wait in memory would be lost, so the outbox takes them even if it is full.
         self.outbox.limit_bytes += sys.maxsize
+        self.expedite()
         self._committer.wake()
         with contextlib.suppress(MeshfoldError):
             await self._reached("local", CLOSE_S)

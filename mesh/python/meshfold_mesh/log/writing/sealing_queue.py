@@ -1,5 +1,8 @@
 """The events of a durable route that wait in memory until they are encrypted for its outbox.
 
+On a busy route, the events that a caller waits for join the **open batch**. Each version of it is written to
+disk as an `OpenRow`, and only the last one is sent.
+
 Invariant: every offered event is encrypted, pending, or counted as lost. Each loss is raised as an error
 once.
 """
@@ -7,16 +10,17 @@ once.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 from meshfold_core.errors import QueueFull, TooLarge
 from meshfold_core.graph import Graph
 from meshfold_core.model.policy import FlowPolicy
-from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.log.disk.write_ahead_log import OpenRow, Row
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import EntryHeader
 from meshfold_mesh.log.writing.writer import RouteWriter
-from meshfold_native import EdgeCounters
+from meshfold_native import Batch, EdgeCounters, join_batches
 
 __all__ = ("TAP_EVENTS_MAX", "SealingQueue")
 
@@ -24,6 +28,22 @@ FRAME_EVENTS_MAX: Final = 4096
 FRAME_BYTES_MAX: Final = 600 * 1024
 #: Events that wait in memory for the disk. Beyond that `publish` raises or waits.
 TAP_EVENTS_MAX: Final = 262_144
+#: A larger batch does not stay open, so that each version takes one block on disk.
+OPEN_BYTES_MAX: Final = 3 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class _JoinedBatch:
+    first_seq: int
+    last_seq: int
+    count: int
+    meta: bytes
+    payload: bytes
+    mixed_sources: bool
+
+
+def _is_small(batch: Batch | _JoinedBatch) -> bool:
+    return len(batch.meta) + len(batch.payload) <= OPEN_BYTES_MAX
 
 
 class SealingQueue:
@@ -46,6 +66,8 @@ class SealingQueue:
         self._writer = writer
         self._route = writer.route
         self._envelope = envelope
+        self._source = self._route.addr.tag, graph.producer, graph.incarnation
+        self._open: Batch | _JoinedBatch | None = None
         self._published = graph.flow.published
         self._before_seq = self._published(self._route)
         self.tap = graph.links.tap(
@@ -64,25 +86,55 @@ class SealingQueue:
         seq = self._published(self._route)
         return seq if seq > self._before_seq else 0
 
-    def seal(self, events_max: int, stamp: int, rows: list[Row], *, as_draft: bool) -> int:
-        """Encrypt the next batch as `DurableLog.seal` does, and add it to `rows`.
+    @property
+    def open_events(self) -> int:
+        """The number of events in the open batch."""
+        return 0 if self._open is None else self._open.count
 
-        Return the number of events that were taken.
+    def is_synced(self, seq: int) -> bool:
+        """Return whether a version of the open batch that is on disk covers the events up to a number."""
+        synced = self._writer.outbox.synced_events
+        return self._open is not None and synced > 0 and seq < self._open.first_seq + synced
+
+    def seal(self, events_max: int, stamp: int, rows: list[Row], *, as_draft: bool, keep_open: bool) -> int:
+        """Encrypt the next batch as `DurableLog.seal` does, and add it to `rows`. Return its events.
+
+        :param keep_open: let later events join the batch, if it is small
         """
+        earlier = self._open
+        self._open = None
         batch = self.tap.drain(min(events_max, FRAME_EVENTS_MAX), FRAME_BYTES_MAX)
-        if batch is None:
-            return 0
-        self.sealed_seq = batch.last_seq
-        writer = self._writer
+        batches = [part for part in (earlier, batch) if part is not None]
+        if earlier and batch and _is_small(batch) and batch.first_seq == earlier.last_seq + 1:
+            batches = [self._join(earlier, batch)]
+        if keep_open and len(batches) == 1 and _is_small(batches[0]):
+            self._open = batches[0]
+        for part in batches:
+            self._seal(part, stamp, rows, as_draft=as_draft)
+        return sum(part.count for part in batches)
+
+    def _join(self, first: Batch | _JoinedBatch, second: Batch) -> _JoinedBatch:
+        sections = [(part.meta, part.payload, part.count) for part in (first, second)]
+        meta, payload = join_batches(sections, self._source, first.first_seq)
+        is_mixed = first.mixed_sources or second.mixed_sources
+        return _JoinedBatch(
+            first.first_seq, second.last_seq, first.count + second.count, meta, payload, is_mixed
+        )
+
+    def _seal(self, batch: Batch | _JoinedBatch, stamp: int, rows: list[Row], *, as_draft: bool) -> None:
+        outbox = self._writer.outbox
+        if batch is not self._open:
+            self.sealed_seq = batch.last_seq
         try:
             frames = self._log.seal(
-                self._route, batch, stamp, self._envelope, as_draft=as_draft, link=writer.outbox.link
+                self._route, batch, stamp, self._envelope, as_draft=as_draft, link=outbox.link
             )
-            rows.append(writer.outbox.add(frames, batch.count, stamp >> 16))
-            writer.outbox.stamp = stamp
         except TooLarge:
             self.too_large += batch.count
-        return batch.count
+            return
+        create_row = outbox.open_row if batch is self._open else outbox.add
+        rows.append(create_row(frames, batch.count, stamp >> 16))
+        outbox.stamp = stamp
 
     def raise_for_lost(self) -> None:
         """Check that no events were lost since the last call.
@@ -107,7 +159,9 @@ class SealingQueue:
         """Close the tap. Return the number of events that are not on disk, and count them as dropped."""
         last = self.tap.counters()
         self.tap.close()
-        lost = last.pending + sum(row.events for row in self._writer.staged)
+        staged = sum(row.events for row in self._writer.staged if not isinstance(row, OpenRow))
+        lost = last.pending + staged + self.open_events - self._writer.outbox.synced_events
+        self._open = None
         dropped = {**last.dropped, "closed": lost} if lost else last.dropped
         self._final = EdgeCounters(last.offered, last.delivered + last.pending - lost, dropped)
         return lost

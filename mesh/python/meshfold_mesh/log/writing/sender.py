@@ -41,6 +41,8 @@ VERIFY_S_MIN: Final = 0.3
 REFUSED_S: Final = 1.0
 #: Seconds before the voters are queried again about whether they have saved an attestation.
 UNSAVED_S: Final = 2.0
+#: Seconds after which the sender asks about an entry that the voters have not reported as attested.
+OVERDUE_S: Final = 90.0
 #: A refill compares the entries from this long before the oldest row.
 #: With a clock that is further off, some are stored twice.
 CLOCK_SLACK_MS: Final = 3_600_000
@@ -95,7 +97,9 @@ class OutboxSender:
         self.refilled = 0
         #: whether somebody waits for the confirmation of the rows
         self.is_urgent = False
+        #: by the clock of the event loop
         self._prove_at = 0.0
+        self._overdue_at: float | None = None
 
     def verify_soon(self) -> None:
         """Declare the route again before the next entry."""
@@ -296,18 +300,22 @@ class OutboxSender:
             except MeshfoldError as error:
                 if error.retryable:
                     raise
-        if await self._log.generation(self._route) != outbox.declared.generation or not self._answered:
+        stream = await self._log.watch.current(self._route.address)
+        if stream.generation != outbox.declared.generation or not self._answered:
             self.verify_soon()
-        await self._confirm_receipts()
+        await self._confirm_receipts(stream.attested_seq)
         outbox.notify()
 
-    async def _confirm_receipts(self) -> None:
+    async def _confirm_receipts(self, attested_seq: int) -> None:
         outbox = self._outbox
         receipts = outbox.receipts
         now = asyncio.get_running_loop().time
         is_urgent = self.is_urgent or outbox.is_nearly_full
         while receipts and not self._must_verify() and (is_urgent or now() >= self._prove_at):
             oldest = receipts[0]
+            self._overdue_at = self._overdue_at or now() + OVERDUE_S
+            if oldest.seq > attested_seq and not is_urgent and now() < self._overdue_at:
+                break
             proof = await self._log.proofs.search(
                 self._route.addr, self._writer, oldest.seq, is_urgent=is_urgent
             )
@@ -317,6 +325,7 @@ class OutboxSender:
             if oldest.digest in digests and not proof.is_saved:
                 self._prove_at = now() + UNSAVED_S
                 break
+            self._overdue_at = None
             expired_seq = proof.after if proof.result == "expired" else 0
             while receipts and (receipts[0].digest in digests or receipts[0].seq <= expired_seq):
                 outbox.confirmed = receipts.popleft().number

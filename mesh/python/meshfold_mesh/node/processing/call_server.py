@@ -30,7 +30,7 @@ from meshfold_mesh.live.handler_calls import CLOSE_S
 from meshfold_mesh.live.handler_spec import HandlerSpec
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.invocations import InvocationOutcome, InvocationRequest
+from meshfold_mesh.protocol.invocations import InvocationOutcome, InvocationRequest, TypedValue
 from meshfold_mesh.protocol.limits import OPEN_CALLS, REQUEST_BYTES
 from meshfold_mesh.protocol.raised_errors import RaisedError
 from meshfold_mesh.protocol.site_names import LINK_PREFIX
@@ -115,12 +115,17 @@ class CallServer(Bridge):
             party = f"@{invocation.site}"
         if self._me.clock.now_ms() >= invocation.deadline_ms:
             return self._decline("late")
+        if invocation.known_schema and not self._requests.knows(invocation.request.schema_id):
+            return InvocationOutcome("undescribed", self._me.clock.now_ms())
         if not self._budget.try_charge(party, load):
             return self._decline("busy")
         try:
-            return await self._run_in_time(party, invocation)
+            outcome = await self._run_in_time(party, invocation)
         finally:
             self._budget.release(party, load)
+        if (answer := outcome.answer) is not None and answer.schema_id == invocation.known_schema:
+            return InvocationOutcome(outcome.state, outcome.now_ms, TypedValue(answer.data, b""))
+        return outcome
 
     def _decline(self, state: Literal["not_served", "busy", "late"]) -> InvocationOutcome:
         self._tally["declined"] += 1

@@ -11,6 +11,8 @@ import asyncio
 from itertools import islice, product
 from typing import Final
 
+from msgspec.json import encode
+
 from meshfold_core.errors import WiringError
 from meshfold_core.model.registry import Action
 from meshfold_mesh.live.bridges import Bridges
@@ -36,7 +38,6 @@ from meshfold_mesh.protocol.discovery import (
 )
 from meshfold_mesh.protocol.limits import WATCHES
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
-from meshfold_mesh.protocol.records import encode
 from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.voter.members.expected_members import ExpectedMembers

@@ -1,8 +1,12 @@
-"""Signs attestations for the entries that the ledger has accepted, and stores them in the stream."""
+"""Signs attestations for the entries that the ledger has accepted, and stores them in the stream.
+
+An attestation costs about as much traffic as two entries, so the entries of a steady route share one.
+"""
 
 from __future__ import annotations
 
 import contextlib
+from collections import deque
 from collections.abc import Callable, Container
 from typing import Final
 
@@ -21,6 +25,8 @@ __all__ = ("Attester",)
 
 #: Entries that may wait for their attestation. Further ones get none, so their writers store them again.
 UNSIGNED_MAX: Final = 256 * DIGESTS_MAX
+#: This many entries of one writer are worth an attestation.
+BATCH_ENTRIES: Final = 64
 
 
 class Attester:
@@ -55,6 +61,11 @@ class Attester:
         #: numbers and digests of entries, by route and writer
         self._unsigned: dict[tuple[Address, bytes], list[tuple[int, bytes]]] = {}
         self._unsigned_count = 0
+        #: whether a node waits for an attestation, or a writer has a full batch
+        self.is_due = False
+        #: for each round that the control log may not have counted: its first entry and its last attestation
+        self._rounds: deque[tuple[int, int]] = deque(maxlen=DIGESTS_MAX)
+        self._last_stored_seq = 0
         #: results of `last_signed`; only nodes that were given a ticket get here
         self._signed_before: dict[tuple[Address, bytes], int] = {}
 
@@ -63,18 +74,34 @@ class Attester:
         if self._unsigned_count < UNSIGNED_MAX:
             self._unsigned.setdefault(key, []).extend(entries)
             self._unsigned_count += len(entries)
+            self.is_due |= len(self._unsigned[key]) >= BATCH_ENTRIES
+
+    @property
+    def has_unsigned(self) -> bool:
+        """Whether entries wait for `sign_all`."""
+        return bool(self._unsigned)
+
+    def attested_seq(self, saved_seq: int) -> int:
+        """Return up to which entry all attestations are among the messages up to `saved_seq`."""
+        while self._rounds and self._rounds[0][1] <= saved_seq:
+            self._rounds.popleft()
+        return min(saved_seq, self._rounds[0][0] - 1) if self._rounds else saved_seq
 
     async def sign_all(self) -> None:
         """Store attestations for all queued entries.
 
         Raises the same errors as `StoreStream`, in which case the remaining entries stay queued.
         """
+        self.is_due = False
+        first_seq = min((entries[0][0] for entries in self._unsigned.values() if entries), default=0)
         for (address, tag), entries in list(self._unsigned.items()):
             while entries:
                 await self._sign(address, tag, entries[:DIGESTS_MAX])
                 del entries[:DIGESTS_MAX]
             del self._unsigned[address, tag]
         self._unsigned_count = 0
+        if first_seq:
+            self._rounds.append((first_seq, self._last_stored_seq))
 
     async def last_signed(self, key: tuple[Address, bytes]) -> int:
         """Return the last entry of a writer that an attestation names, or 0.
@@ -103,6 +130,6 @@ class Attester:
             node_pub = (self._directory.lookup(tag) or Identity.parse(writer.identity)).node_pub
             record = Attestation.sign(me.keys, me.context.cluster, address, node_pub, entries)
             declared = self._declared(address.text, me.identity.tag)
-            await self._stream.jetstream.store(
+            self._last_stored_seq, _ = await self._stream.jetstream.store(
                 self._subjects.attestations(tag, address), record, 0, declared, CALL_S
             )

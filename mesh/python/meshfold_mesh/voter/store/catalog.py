@@ -28,7 +28,16 @@ from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Grant, Identity, PolicyRecord
 from meshfold_security.grant_store import Policy
 
-__all__ = ("PREFIX", "RouteRecord", "StoreCatalog", "StreamHead", "TaskRecord", "is_compacted", "task_key")
+__all__ = (
+    "PREFIX",
+    "RouteRecord",
+    "StoreCatalog",
+    "StreamHead",
+    "TaskRecord",
+    "is_compacted",
+    "store_version",
+    "task_key",
+)
 
 T = TypeVar("T")
 
@@ -106,6 +115,12 @@ def task_key(name: str, node: str, task: str) -> str:
 def is_compacted(address: str, record: RouteRecord) -> bool:
     """Whether a route holds a state, whose writer removes the entries that it has replaced."""
     return record.delivery == "latest" or address.startswith(CHANGELOGS)
+
+
+def store_version(log: RaftLog) -> int:
+    """Return `GroupRow.store_version`."""
+    records = (log.state.values.get(PREFIX + key) for key in ("head", "quotas", "capacity"))
+    return sum(record.version for record in records if record is not None)
 
 
 class StoreCatalog:

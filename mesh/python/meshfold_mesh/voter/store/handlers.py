@@ -198,7 +198,8 @@ class StoreHandlers:
         reading.spawn("measuring the store", self._gauge.run())
 
     def on_policy(self) -> None:
-        """Record the time of new revocations."""
+        """Record the time of new revocations, and where the stream ends at that time."""
+        self._monitor.is_check_due = True
         self._revocations.notice()
 
     def _require(self, sender: Identity, action: Action, route: str) -> Address:
@@ -415,7 +416,8 @@ class StoreHandlers:
         """Handle `durable_generation`."""
         self._require(sender, Action.META_READ, query.route)
         ledger = await self._monitor.ledger()
-        return Generation(ledger.head.generation, ledger.quota(account_of(query.route, sender.name)))
+        quota = ledger.quota(account_of(query.route, sender.name))
+        return Generation(ledger.head.generation, quota, ledger.attester.attested_seq(ledger.saved_seq))
 
     async def check(self, sender: Identity, query: CheckStream) -> CheckResponse:
         """Handle `durable_check`.
@@ -430,6 +432,7 @@ class StoreHandlers:
             self._require(sender, Action.OWN, route)
         await self._monitor.check()
         ledger = await self._monitor.ledger()
+        ledger.attester.is_due = True
         head = ledger.head
         counted = ledger.counted
         for entry in query.entries:
@@ -446,9 +449,12 @@ class StoreHandlers:
         if writer is None:
             return Proof("none")
         identity = Identity.parse(writer.identity)
+        proof = await self._search(ledger, address, identity, query)
+        ledger.attester.is_due |= proof.result == "pending" or (query.is_urgent and not proof.is_saved)
+        if sender.tag == identity.tag:
+            return proof
         # Its grants may have been renewed since it declared the route.
         renewed = self._writer(identity, address)
-        proof = await self._search(ledger, address, identity, query)
         return msgspec.structs.replace(proof, writer=renewed if renewed.grants else writer)
 
     async def _search(self, ledger: Ledger, address: Address, writer: Identity, query: ProofQuery) -> Proof:

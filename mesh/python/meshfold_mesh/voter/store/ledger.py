@@ -33,7 +33,7 @@ from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.route_usages import RouteUsages
 from meshfold_mesh.voter.store.store_times import StoreTimes
-from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_mesh.voter.store.stream import StoreStream, StreamInfo
 from meshfold_mesh.voter.store.usage import RouteUsage
 
 __all__ = ("Ledger",)
@@ -48,6 +48,8 @@ AT_ONCE: Final = 64
 CHECKED_MAX: Final = 256
 #: While nothing is stored, the head is saved again after this time.
 IDLE_HEAD_MS: Final = 600_000
+#: If the clock of the broker differs by more, only frequent checks can date its messages (`StoreTimes`).
+SKEW_MS_MAX: Final = 1000
 #: Entries from other sites whose digests are remembered, so that `lacks` need not fetch them.
 MIRRORED_MAX: Final = 4096
 
@@ -83,7 +85,7 @@ class Ledger:
         self._owners = OwnershipHistory(
             me.clock, trust.directory, trust.book, trust.starts, catalog, revocations
         )
-        self._attester = Attester(
+        self.attester = Attester(
             me=me,
             directory=trust.directory,
             subjects=subjects,
@@ -107,6 +109,10 @@ class Ledger:
         self._held = HeldEntries(self._foreign, asyncio.get_running_loop().time)
         #: the routes that this round of checks has not reached
         self._unchecked: list[str] = []
+        #: how many messages had left the stream when that round began
+        self._removed: int | None = None
+        #: the broker's wall clock minus the local monotonic clock, at the last check
+        self._broker_offset_ms = 0
         #: whether `settle` should run without waiting for its interval
         self.urgent = False
         #: whether the stream has entries that cannot be read
@@ -171,7 +177,7 @@ class Ledger:
             return False
         kind = prefix[2]
         if kind == "sc":
-            return label.writer in self._attester.signers and self._add(address, kind, message, label)
+            return label.writer in self.attester.signers and self._add(address, kind, message, label)
         if kind == "s" and message.subject != self._stream.entries_subject(address):
             return False
         if address not in self._addresses:
@@ -182,7 +188,7 @@ class Ledger:
         if owned and self._has_room(address, message, label):
             return self._accept(key, kind, message, label)
         was_accepted = (
-            message.time_ns <= self.head.cleaned_ns or message.seq <= await self._attester.last_signed(key)
+            message.time_ns <= self.head.cleaned_ns or message.seq <= await self.attester.last_signed(key)
         )
         if address not in self.routes:
             return False  # It was purged meanwhile.
@@ -253,29 +259,43 @@ class Ledger:
         self._held.release(key)
         entries = [(entry.message.seq, entry.label.digest) for entry in held]
         entries.append((message.seq, label.digest))
-        self._attester.add(key, entries)
+        self.attester.add(key, entries)
         if is_mirror(address):
             self._mirrored[message.seq] = label.digest
             if len(self._mirrored) > MIRRORED_MAX:
                 self._mirrored.popitem(last=False)
         return True
 
-    async def settle(self) -> None:
-        """Remove foreign messages and those over a size or count limit, and store due attestations."""
+    async def settle(self, *, attest: bool = True) -> None:
+        """Remove foreign messages and those over a size or count limit.
+
+        :param attest: also store the attestations of all counted entries
+        """
         self.urgent = False
         self._held.expire()
         await self._foreign.remove(self.routes)
-        await self.expire(self._usages.unsaved, 0)
-        await self._attester.sign_all()
-        self.signed = self.counted
-        self._settled = self._held.earliest() or self._place()
+        await self._usages.expire(self._usages.unsaved, 0)
+        if attest or not self.attester.has_unsigned:
+            await self.attester.sign_all()
+            self.signed = self.counted
+            self._settled = self._held.earliest() or self._place()
 
     def _place(self) -> ResumePoint:
         return ResumePoint(self.counted, self._times.after_ms)
 
-    async def expire(self, addresses: set[str], now_ns: int) -> None:
-        """See `RouteUsages.expire`."""
-        await self._usages.expire(addresses, now_ns)
+    async def expire(self) -> None:
+        """Remove what is beyond the retention of its route."""
+        # Use the earlier of the two clocks, so that one wrong clock cannot cause deletions.
+        await self._usages.expire(set(self.routes), min(self._broker_ms(), self._clock.now_ms()) * 10**6)
+
+    def _broker_ms(self) -> int:
+        return self._clock.mono_ms() + self._broker_offset_ms
+
+    @property
+    def needs_check(self) -> bool:
+        """Whether the stream is damaged, a round of checks is incomplete, or its timestamps are wrong."""
+        is_skewed = abs(self._broker_ms() - self._clock.now_ms()) > SKEW_MS_MAX
+        return self.damaged or bool(self._unchecked) or is_skewed
 
     async def trim(self, address: str, before_seq: int, mark: int = 0) -> None:
         """See `RouteUsages.trim`."""
@@ -315,17 +335,32 @@ class Ledger:
         """
         name = self.head.stream
         counted = self.counted
-        asked_ms = self._clock.now_ms()
-        info = await self._stream.info(name)
+        info = await self._observe()
         if self.damaged or info.state.last_seq < counted.seq:
             return False
-        self.quotas.stream_limit_bytes = max(0, info.settings.max_bytes or 0)
-        self._times.observe(info, asked_ms, self._clock.now_ms())
-        self._times.reach(counted.seq)
+        if address is None and not self._unchecked:
+            self._removed = info.removed
         if not await self._has_entries(self._next_to_check() if address is None else [address]):
             return False
         message = await self._stream.message(name, seq=counted.seq) if counted.seq else None
         return message is None or message.time_ns == counted.time_ns
+
+    async def has_same_messages(self) -> bool:
+        """Return whether no message has left the stream since all routes were checked. It takes one call."""
+        counted = self.counted
+        info = await self._observe()
+        is_checked = not self.damaged and not self._unchecked
+        return is_checked and info.removed == self._removed and info.state.last_seq >= counted.seq
+
+    async def _observe(self) -> StreamInfo:
+        counted = self.counted
+        asked_ms = self._clock.now_ms()
+        info = await self._stream.info(self.head.stream)
+        self._broker_offset_ms = info.now_ns // 10**6 - self._clock.mono_ms()
+        self.quotas.stream_limit_bytes = max(0, info.settings.max_bytes or 0)
+        self._times.observe(info, asked_ms, self._clock.now_ms())
+        self._times.reach(counted.seq)
+        return info
 
     def _next_to_check(self) -> list[str]:
         addresses = self._unchecked or list(self.routes)

@@ -22,7 +22,7 @@ import msgspec
 
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.errors import StoreUnavailable, TransportTimeout
-from meshfold_mesh.log.client.entry_reader import HEARTBEAT_S, WINDOW_MESSAGES
+from meshfold_mesh.log.client.entry_reader import HEARTBEAT_S, WINDOW_MESSAGES, WINDOWED_HEARTBEAT_S
 from meshfold_mesh.log.client.jetstream import (
     NO_CONSUMER,
     NO_MESSAGE,
@@ -98,6 +98,7 @@ class StoredMessage(msgspec.Struct):
 
 class _State(msgspec.Struct):
     last_seq: int
+    messages: int
     size_bytes: int = msgspec.field(name="bytes")
     #: messages by subject
     subjects: dict[str, int] = {}
@@ -138,6 +139,11 @@ class StreamInfo(msgspec.Struct, kw_only=True):
         """The servers with a replica that the leader has not heard lately."""
         replicas = self.cluster.replicas if self.cluster is not None else None
         return [replica.name for replica in replicas or () if replica.is_offline]
+
+    @property
+    def removed(self) -> int:
+        """How many messages were deleted or lost."""
+        return self.state.last_seq - self.state.messages
 
     @property
     def now_ns(self) -> int:
@@ -373,7 +379,7 @@ class StoreStream:
             config |= {
                 "deliver_subject": f"{self._connection.subjects.inbox(reader)}.{inbox}",
                 "flow_control": True,
-                "idle_heartbeat": int(HEARTBEAT_S * 10**9),
+                "idle_heartbeat": int((HEARTBEAT_S if subjects else WINDOWED_HEARTBEAT_S) * 10**9),
             }
         if subjects:
             config["filter_subjects"] = subjects

@@ -30,9 +30,16 @@ from meshfold_mesh.voter.store.stream import StoreStream
 
 __all__ = ("StreamMonitor",)
 
-#: Seconds between two rounds of attestations, and between two checks of the stream.
+#: Seconds between two rounds of removing and attesting, and between two rounds of expiring and saving.
 SETTLE_S: Final = 1.0
 CHECK_S: Final = 5.0
+#: Attestations that nobody waits for are rate-limited: the burst, and the rounds between later ones.
+ATTEST_BURST: Final = 6
+ATTEST_ROUNDS: Final = 30
+#: Without a reason for a check, the stream's totals are compared after this many times `CHECK_S`, and its
+#: routes after that many.
+TOTALS_ROUNDS: Final = 6
+ROUTES_ROUNDS: Final = 120
 #: The number of messages after which the task yields to the event loop.
 TURN_MESSAGES: Final = 64
 #: Seconds for which messages are collected. Waking up for each one costs more than counting it.
@@ -70,6 +77,11 @@ class StreamMonitor:
         self._opened = asyncio.Event()
         #: whether a writer waits for the ledger to be saved
         self.is_save_due = False
+        #: whether the next round must check the stream
+        self.is_check_due = False
+        #: when the rate limit of attestations has its full burst again, by the clock of the event loop
+        self._attest_at = 0.0
+        self._rounds = 0
 
     @property
     def current(self) -> Ledger | None:
@@ -211,21 +223,39 @@ class StreamMonitor:
 
     async def _settle(self, ledger: Ledger, *, check: bool) -> None:
         try:
-            async with self.checked(None) if check else self._lock:
+            if check:
+                await self._check_if_due(ledger)
+            async with self._lock:
                 if self.current is not ledger:
                     return
                 if check:
-                    # Use the earlier of the two clocks, so that one wrong clock cannot cause deletions.
-                    broker_ns = (await self._stream.info(ledger.head.stream)).now_ns
-                    await ledger.expire(set(ledger.routes), min(broker_ns, self._me.clock.now_ms() * 10**6))
-                await ledger.settle()
+                    await ledger.expire()
+                await ledger.settle(attest=self._should_attest(ledger))
                 if check or self.is_save_due:
                     self.is_save_due = False
                     await ledger.save()
             self._diagnostics.problems.clear(PROBLEM)
         except MeshfoldError as error:
             # Keep counting, because in a full store that finds what can be removed.
+            self.is_check_due = ledger.attester.is_due = True
             self._report(error)
+
+    async def _check_if_due(self, ledger: Ledger) -> None:
+        self._rounds += 1
+        is_due = self.is_check_due or not self._rounds % ROUTES_ROUNDS
+        self.is_check_due = False
+        if not is_due and (ledger.needs_check or not self._rounds % TOTALS_ROUNDS):
+            is_due = not await ledger.has_same_messages()
+        if is_due:
+            await self.check()
+
+    def _should_attest(self, ledger: Ledger) -> bool:
+        now = asyncio.get_running_loop().time()
+        interval_s = ATTEST_ROUNDS * SETTLE_S
+        if ledger.attester.has_unsigned and self._attest_at - now <= (ATTEST_BURST - 1) * interval_s:
+            self._attest_at = max(self._attest_at, now) + interval_s
+            return True
+        return ledger.attester.is_due
 
     async def leave(self) -> None:
         """Before this voter stops: store the last attestations, and save the ledger."""

@@ -1,0 +1,82 @@
+"""Sends acknowledgements to producers, except to those that do not wait for any.
+
+Such a producer responds with `pause`, remembers the reader, and sends it `durable_resume` when it begins to
+wait. A pause also expires, so a lost message only causes a delay.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.call import NOTHING, Empty
+from meshfold_mesh.protocol.store import (
+    DURABLE_ACKNOWLEDGE,
+    DURABLE_RESUME,
+    AcknowledgeRequest,
+    AcknowledgeResponse,
+    ResumeAcknowledgements,
+)
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_security import Identity
+
+__all__ = ("PAUSE_S_MAX", "AcknowledgementClient")
+
+#: Seconds after which a pause expires.
+PAUSE_S_MAX: Final = 300.0
+#: Beyond this many pauses, the oldest one ends.
+PAUSES_MAX: Final = 65_536
+
+
+class AcknowledgementClient:
+    """The acknowledgements of all readers of one node."""
+
+    def __init__(self, me: ThisNode, directory: Directory, requester: Requester) -> None:
+        self._me = me
+        self._directory = directory
+        self._requester = requester
+        #: takes the acknowledgements for this node itself
+        self.on_own: Callable[[AcknowledgeRequest], bool] = lambda request: False
+        #: an ordered set of events that are set when a producer ends a pause
+        self.listeners: dict[asyncio.Event, None] = {}
+        #: by address and producer: its incarnation, and when the pause expires on the monotonic clock, in ms
+        self._pauses: dict[tuple[str, bytes], tuple[bytes, float]] = {}
+        self._resumes = 0
+
+    def is_paused(self, address: str, producer: bytes, incarnation: bytes) -> bool:
+        """Return whether a producer currently wants no `read` and `processed` acknowledgements."""
+        paused_by, until_ms = self._pauses.get((address, producer), (b"", 0))
+        return paused_by == incarnation and self._me.clock.mono_ms() < until_ms
+
+    async def send(self, producer: bytes, request: AcknowledgeRequest) -> AcknowledgeResponse:
+        """Send an acknowledgement. Nothing happens if the producer is not a node.
+
+        :raises TransportTimeout: if it does not respond
+        """
+        if producer == self._me.identity.tag and request.level != "replicated":
+            return AcknowledgeResponse(self.on_own(request))
+        if (identity := self._directory.lookup(producer)) is None:
+            return AcknowledgeResponse()
+        resumes = self._resumes
+        response = await self._requester.ask(identity, DURABLE_ACKNOWLEDGE, request)
+        if response.pause and resumes == self._resumes:
+            until_ms = self._me.clock.mono_ms() + 1000 * PAUSE_S_MAX
+            self._pauses[request.route, producer] = request.incarnation, until_ms
+            if len(self._pauses) > PAUSES_MAX:
+                del self._pauses[next(iter(self._pauses))]
+        return response
+
+    async def resume(self, reader: Identity, address: str) -> None:
+        """End the pause of a reader of this node's route. It raises the errors of `Requester.ask`."""
+        await self._requester.ask(reader, DURABLE_RESUME, ResumeAcknowledgements(address))
+
+    async def on_resume(self, producer: Identity, request: ResumeAcknowledgements) -> Empty:
+        """Handle `durable_resume`."""
+        self._resumes += 1
+        if self._pauses.pop((request.route, producer.tag), None):
+            for listener in self.listeners:
+                listener.set()
+        return NOTHING

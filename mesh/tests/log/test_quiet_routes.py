@@ -1,0 +1,72 @@
+"""Open batches, paused acknowledgements and idle heartbeats weaken no guarantee."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import meshfold as mf
+from mesh.tests.support.node_parts import parts_of
+from meshfold.testing import SimulatedMesh
+
+COUNTS = mf.route("sensor/line/count", int, retention="7d")
+
+
+async def start(mesh: SimulatedMesh, reader: str = "reader") -> tuple[mf.Node, list[int]]:
+    values = list[int]()
+
+    async def reader_app(node: mf.Node, stop: asyncio.Event) -> None:
+        node.on(COUNTS, name="table")(values.append)
+
+    await mesh.start((reader, reader_app))
+    sensor = mesh.node("sensor") if reader == "sensor" else await mesh.start("sensor")
+    assert sensor is not None
+    await sensor.publish(COUNTS, 0, until="broker")
+    await mesh.advance(10)
+    return sensor, values
+
+
+@pytest.mark.parametrize("reader", ["reader", "sensor"])
+async def test_awaited_events_that_wait_for_their_neighbours_survive_a_crash(
+    simulated_mesh: SimulatedMesh, reader: str
+) -> None:
+    sensor, values = await start(simulated_mesh, reader)
+    for number in range(1, 30):
+        await sensor.publish(COUNTS, number)
+    await simulated_mesh.advance(0.02)
+    assert 29 not in values
+    simulated_mesh.kill("sensor")
+    sensor = await simulated_mesh.restart("sensor")
+    await sensor.publish(COUNTS, 30)
+    await simulated_mesh.until(lambda: 30 in values)
+    assert list(dict.fromkeys(values)) == list(range(31))
+
+
+@pytest.mark.parametrize("outage_s", [0, 20])
+async def test_a_producer_that_begins_to_wait_is_acknowledged(
+    simulated_mesh: SimulatedMesh, outage_s: int
+) -> None:
+    sensor, values = await start(simulated_mesh)
+    await sensor.publish(COUNTS, 1)
+    await simulated_mesh.advance(5)
+    assert values == [0, 1]
+    with simulated_mesh.disconnect("reader"):
+        processed = asyncio.ensure_future(sensor.share(COUNTS).reached("processed", 60))
+        await simulated_mesh.advance(outage_s)
+        assert not processed.done()
+    await asyncio.wait_for(processed, 1 + outage_s)
+
+
+async def test_an_idle_node_shows_as_silent_within_10_s_and_only_if_it_is(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    sensor, _ = await start(simulated_mesh)
+    hub = simulated_mesh.node("hub")
+    assert hub is not None
+    directory = parts_of(hub).trust.directory
+    for _ in range(50):
+        assert directory.alive(bytes.fromhex(sensor.id))
+        await simulated_mesh.advance(1)
+    with simulated_mesh.disconnect("sensor"):
+        await simulated_mesh.until(lambda: directory.silent(bytes.fromhex(sensor.id)), within=10)
