@@ -101,8 +101,10 @@ async def _live(plan: Plan, begun_s: float, mesh: SimulatedMesh) -> Outcome:
 
 
 async def _play(plan: Plan, plant: Plant) -> None:
-    await plant.build()
     neighbours = [kind(plant) for kind in _neighbours(plan)]
+    for neighbour in neighbours:
+        await neighbour.prepare()
+    await plant.build()
     for neighbour in neighbours:
         await neighbour.start()
     for number, actions in enumerate(plan.rounds):

@@ -26,6 +26,9 @@ class Neighbour(ABC):
         self.history = plant.history
         self.dice = Random(f"{type(self).__name__} {plant.mesh.seed}")
 
+    async def prepare(self) -> None:  # noqa: B027 - most have no past
+        """Create its past. Only the voters are running, so time is cheap."""
+
     @abstractmethod
     async def start(self) -> None:
         """Start its processes. The plant is running, and no action has begun."""

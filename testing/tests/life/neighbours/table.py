@@ -6,5 +6,7 @@ from typing import Final
 
 from testing.tests.life.neighbours.member import HostileMember
 from testing.tests.life.neighbours.neighbour import Neighbour
+from testing.tests.life.neighbours.removed_site import RemovedSite
+from testing.tests.life.neighbours.removed_voter import RemovedVoter
 
-NEIGHBOURS: Final[tuple[type[Neighbour], ...]] = (HostileMember,)
+NEIGHBOURS: Final[tuple[type[Neighbour], ...]] = (HostileMember, RemovedVoter, RemovedSite)
