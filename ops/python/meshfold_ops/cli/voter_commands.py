@@ -84,7 +84,7 @@ def _change(
 
 def _server_steps(context: Context) -> str:
     """Return what the operator must do at the NATS servers after a voter was removed."""
-    from meshfold_mesh.voter.grants.broker_key_rotation import ACCOUNTS_CONF
+    from meshfold_mesh.member.enrolment.broker_keys import ACCOUNTS_CONF
 
     if context.login is not None:
         return (

@@ -10,7 +10,7 @@ signed with scoped keys, whose permissions the server fixes, whatever a login cl
 from __future__ import annotations
 
 import hmac
-from typing import Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
@@ -18,7 +18,10 @@ from meshfold_mesh.member.enrolment.permissions import base_permissions
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.transport.broker.jwt import SCOPE_ID, Permissions
 
-__all__ = ("BrokerKeys", "Generation", "LoginScope", "derive", "scope_templates")
+__all__ = ("ACCOUNTS_CONF", "BrokerKeys", "Generation", "LoginScope", "derive", "scope_templates")
+
+#: The file in a voter's state directory with the accounts for a server's configuration.
+ACCOUNTS_CONF: Final = "nats-accounts.conf"
 
 LoginScope = Literal["narrow", "join"]
 

@@ -29,7 +29,7 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.ports.control_log import Versioned
 from meshfold_mesh.base.files import write_private
-from meshfold_mesh.member.enrolment.broker_keys import BrokerKeys, Generation
+from meshfold_mesh.member.enrolment.broker_keys import ACCOUNTS_CONF, BrokerKeys, Generation
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.call import NOTHING
@@ -42,11 +42,9 @@ from meshfold_mesh.voter.grants.account_updates import update_outdated_servers
 from meshfold_mesh.voter.grants.login_revoker import LoginRevoker
 from meshfold_security import Identity
 
-__all__ = ("ACCOUNTS_CONF", "ROTATION_KEY", "BrokerKeyRotation", "with_generation")
+__all__ = ("ROTATION_KEY", "BrokerKeyRotation", "with_generation")
 
 ROTATION_KEY: Final = "voters/broker-keys"
-#: The file in a voter's state directory with the accounts for a server's configuration.
-ACCOUNTS_CONF: Final = "nats-accounts.conf"
 #: Seconds in which running members fetch a new login.
 HANDOVER_S: Final = 30.0
 STEP_S: Final = 1.0
