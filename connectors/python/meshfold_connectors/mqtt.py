@@ -18,7 +18,7 @@ from paho.mqtt.subscribeoptions import SubscribeOptions
 from meshfold_connectors.decoder import MessageDecoder
 from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.messages import name_for, payload_of
-from meshfold_connectors.mqtt_connection import PORTS, Broker, MqttConnection
+from meshfold_connectors.mqtt_connection import PORTS, Broker, Message, MqttConnection
 from meshfold_connectors.tls import Tls
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import ConfigError, Rejected
@@ -101,7 +101,7 @@ class MqttSource:
         self._dropped_topic = dropped_topic
         self._is_wanted = functools.lru_cache(TOPICS_MAX)(self._matches)
         self._connection: MqttConnection | None = None
-        self._unacknowledged: list[paho.MQTTMessage] = []
+        self._unacknowledged: list[Message] = []
         #: it outlasts a connection that fails, because the next one finds the new, empty session
         self._is_session_new = False
 
@@ -174,7 +174,7 @@ class MqttSource:
         self._gap = ""
         return readings
 
-    def _readings_of(self, message: paho.MQTTMessage) -> list[Reading]:
+    def _readings_of(self, message: Message) -> list[Reading]:
         topic = message.topic
         payload = bytes(message.payload)
         if topic == self._dropped_topic:
@@ -191,7 +191,7 @@ class MqttSource:
         if not self._is_wanted(topic):
             reason = "its topic matches no filter: the session has an earlier subscription"
             return [Reading(key=topic, quality="refused", reason=reason, raw=payload)]
-        headers = getattr(message.properties, "UserProperty", None) if self._decoder.reads_headers else None
+        headers = message.user_properties if self._decoder.reads_headers else None
         return self._decoder.decode(payload, topic, topic, None, headers)
 
     def _matches(self, topic: str) -> bool:
@@ -209,8 +209,7 @@ class MqttSource:
     async def ack(self) -> None:
         """See `Source.ack`."""
         assert self._connection is not None
-        for message in self._unacknowledged:
-            self._connection.client.ack(message.mid, message.qos)
+        self._connection.acknowledge(self._unacknowledged)
         self._unacknowledged = []
 
     async def close(self) -> None:

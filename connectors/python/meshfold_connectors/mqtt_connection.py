@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import ssl
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from paho.mqtt import client as paho
 from paho.mqtt.enums import CallbackAPIVersion
@@ -23,7 +25,7 @@ from meshfold_core.concurrency.tasks import uninterrupted, wait_for_event
 from meshfold_core.errors import ConfigError
 from meshfold_core.ports.connectors import Secret, Setup
 
-__all__ = ("PORTS", "Broker", "MqttConnection")
+__all__ = ("PORTS", "Broker", "Message", "MqttConnection")
 
 PORTS: Final = {"mqtt": 1883, "mqtts": 8883}
 KEEP_ALIVE_S: Final = 15
@@ -50,6 +52,17 @@ class Broker:
             )
         if self.password is not None and self.endpoint.user is None:
             raise ConfigError("a password needs a user", fix="write mqtt://USER@HOST", item="url")
+
+
+class Message(NamedTuple):
+    """A received message. That of paho has about a hundred objects, which burden the garbage collector."""
+
+    topic: str
+    payload: bytes
+    mid: int
+    qos: int
+    retain: bool
+    user_properties: list[tuple[str, str]] | None
 
 
 class _ClosingSocket(ssl.SSLSocket):
@@ -95,7 +108,7 @@ class MqttConnection:
         client.on_subscribe = client.on_unsubscribe = self._on_answer
         client.on_publish = self._on_published
         #: the messages that have arrived. The consumer takes them by replacing the list
-        self.messages: list[paho.MQTTMessage] = []
+        self.messages: list[Message] = []
         #: the broker's responses by the id of the request
         self.answers: dict[int, list[ReasonCode]] = {}
         #: None until the broker has accepted the connection
@@ -126,7 +139,10 @@ class MqttConnection:
         self._ended = self._ended or f"closed the connection{reason}"
 
     def _on_message(self, client: object, data: object, message: paho.MQTTMessage) -> None:
-        self.messages.append(message)
+        properties = getattr(message.properties, "UserProperty", None)
+        self.messages.append(
+            Message(message.topic, message.payload, message.mid, message.qos, message.retain, properties)
+        )
         self._packets += 1
 
     def _on_answer(
@@ -175,6 +191,17 @@ class MqttConnection:
         if client.want_write():
             self._check(client.loop_write())
         self._check(client.loop_misc())
+
+    def acknowledge(self, messages: list[Message]) -> None:
+        """Acknowledge messages. paho writes each packet separately, so Linux is told to collect them."""
+        self._cork(True)
+        for message in messages:
+            self.client.ack(message.mid, message.qos)
+        self._cork(False)
+
+    def _cork(self, is_corked: bool) -> None:
+        if sys.platform == "linux" and isinstance(connection := self.client.socket(), socket.socket):
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, is_corked)
 
     def _has_decrypted_bytes(self) -> bool:
         connection = self.client.socket()

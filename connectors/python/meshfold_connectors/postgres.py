@@ -202,7 +202,7 @@ class Postgres:
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
-        rows = [row for event in events for row in self._rows_of(event)]
+        rows = self._rows_of(events)
         last_row = rows[-1][self._layout.time], rows[-1][self._id]
         before = (self._refill and self._last_row) or (None, None)
         document = msgspec.json.encode(rows).decode()
@@ -226,18 +226,21 @@ class Postgres:
             )
         self._last_row = last_row
 
-    def _rows_of(self, event: Event[Any]) -> list[dict[str, Any]]:
+    def _rows_of(self, events: Sequence[Event[Any]]) -> list[dict[str, Any]]:
         layout = self._layout
-        time = _EPOCH + timedelta(microseconds=event.time // 1000)
-        return [
-            {name: _plain(value) for name, value in fields.items()}
-            | {
-                layout.time: time,
-                layout.key: event.key,
-                self._id: f"{event.id}/{place}" if place else event.id,
-            }
-            for place, fields in enumerate(layout.rows(event))
-        ]
+        # Decoded JSON has neither bytes nor NaN.
+        is_plain = layout.schema.kind == "json"
+        times = {ns: _EPOCH + timedelta(microseconds=ns // 1000) for ns in {event.time for event in events}}
+        rows: list[dict[str, Any]] = []
+        for event in events:
+            for place, row in enumerate(layout.rows(event)):
+                for name in () if is_plain else row:
+                    row[name] = _plain(row[name])
+                row[layout.time] = times[event.time]
+                row[layout.key] = event.key
+                row[self._id] = f"{event.id}/{place}" if place else event.id
+                rows.append(row)
+        return rows
 
     async def close(self) -> None:
         """See `Sink.close`."""

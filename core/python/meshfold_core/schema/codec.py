@@ -109,7 +109,9 @@ def missing(module: str, item: str) -> SchemaMismatch:
 
 def finite(value: Any) -> Any:
     """Replace NaN and infinities by their names, because JSON cannot represent them."""
-    if isinstance(value, float) and not math.isfinite(value):
+    if isinstance(value, float):
+        if math.isfinite(value):
+            return value
         return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
     if isinstance(value, list | tuple):
         return [finite(item) for item in value]

@@ -75,9 +75,9 @@ class JsonCodec:
         """Return the value as compact JSON that `decode` accepts."""
         if self._of is not None and not isinstance(value, self._of):
             raise TypeError(f"expected {self._of.__name__}, got {type(value).__name__}")
-        if self._null_hides:
-            _reject_nonfinite(self._builtins(value))
         data = self._write(value)
+        if self._null_hides and b"null" in data:
+            _reject_nonfinite(self._builtins(value))
         check_json(data)
         # Decoding and encoding again rejects values that a reader could not decode,
         # and removes fields of subclasses.

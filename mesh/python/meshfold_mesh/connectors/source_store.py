@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -33,6 +33,8 @@ __all__ = ("SourceStore",)
 VALUE_BYTES_MAX: Final = 512 * 1024
 PAYLOAD_BYTES_MAX: Final = 256 * 1024
 KEY_BYTES_MAX: Final = 255
+_NUMBERS: Final = (float, int)
+_INVALID: Final = (MeshfoldError, ValueError, TypeError, OverflowError)
 
 
 class _SavedSource(msgspec.Struct, array_like=True):
@@ -169,41 +171,79 @@ class SourceStore:
         if None in self.qualities.not_good and any(item.key is not None for item in readings.items):
             del self.qualities.not_good[None]
             changes.append(QualityChange(None, "good", "", now_ns))
-        for reading in readings.items:
-            if reading.id is not None and not self._ids.add(reading.key, reading.id):
-                self._tally["repeated"] += 1
-            elif change := await self._take(reading, now_ns, now_s):
+        remaining = iter(readings.items)
+        while (obstacle := self._publish_run(remaining, changes, now_ns, now_s)) is not None:
+            if change := await self._resolve(*obstacle, now_ns, now_s):
                 changes.append(change)
         offset = self.offset if readings.offset is None else readings.offset
         self._saved = _SavedSource(offset, now_ns)
         return changes
 
-    async def _take(self, reading: Reading, now_ns: int, now_s: float) -> QualityChange | None:
-        """Publish or reject a reading. Return the resulting change in its tag's quality, if any."""
-        if reading.quality == "refused":
-            await self._reject(reading, reading.reason)
-            return None
-        key = reading.key
-        try:
-            _check_key(key)
-            time_ns = self._options.checked_time(reading.time, now_ns)
-            if reading.quality != "good":
-                self._tally["not_good"] += 1
-                return self.qualities.failed(QualityChange(key, reading.quality, reading.reason, time_ns))
-            self._check_size(reading.value)
-            await self._publish(self._options.route, reading.value, key, time_ns)
-        except (MeshfoldError, ValueError, TypeError, OverflowError) as error:
-            await self._reject(reading, str(error))
-            return None
-        self._tally["published"] += 1
-        # A value that did not change during a gap has an old timestamp, which must not move the end of the
-        # gap back.
-        return self.qualities.heard(key, now_s, time_ns if time_ns and time_ns > self.read_ns else now_ns)
+    def _publish_run(
+        self, readings: Iterator[Reading], changes: list[QualityChange], now_ns: int, now_s: float
+    ) -> tuple[Reading, str | None] | None:
+        """Publish readings until one is invalid or has to wait, and add the changes of quality.
 
-    def _check_size(self, value: object) -> None:
+        Return that reading, and why it is invalid.
+        """
         route = self._options.route
-        if not isinstance(value, float | int) and len(route.encode_value(value)) > VALUE_BYTES_MAX:
-            raise WiringError(f"it is larger than {VALUE_BYTES_MAX} bytes", item="value")
+        publish = self._graph.try_publish
+        published = 0
+        # The readings of one response share their time.
+        time = time_ns = None
+        good_ns = now_ns
+        try:
+            for reading in readings:
+                key = reading.key
+                if reading.id is not None and not self._ids.add(key, reading.id):
+                    self._tally["repeated"] += 1
+                    continue
+                if reading.quality == "refused":
+                    return reading, reading.reason
+                try:
+                    _check_key(key)
+                    if reading.time is not time:
+                        time = reading.time
+                        time_ns = self._options.checked_time(time, now_ns)
+                        good_ns = self._good_since(time_ns, now_ns)
+                    if reading.quality == "good":
+                        _check_size(route, reading.value)
+                        publish(route, reading.value, key=key, time=time_ns)
+                        published += 1
+                        change = self.qualities.heard(key, now_s, good_ns)
+                    else:
+                        self._tally["not_good"] += 1
+                        change = self.qualities.failed(
+                            QualityChange(key, reading.quality, reading.reason, time_ns)
+                        )
+                except _INVALID as error:
+                    return reading, None if isinstance(error, WouldBlock | QueueFull) else str(error)
+                if change:
+                    changes.append(change)
+            return None
+        finally:
+            self._tally.update(+Counter(published=published))
+            self._attributions[route.address].count(published)
+
+    async def _resolve(
+        self, reading: Reading, reason: str | None, now_ns: int, now_s: float
+    ) -> QualityChange | None:
+        """Reject a reading or, without a reason, wait until it can be published."""
+        if reason is None:
+            time_ns = self._options.checked_time(reading.time, now_ns)
+            try:
+                await self._publish(self._options.route, reading.value, reading.key, time_ns)
+            except _INVALID as error:
+                reason = str(error)
+            else:
+                self._tally["published"] += 1
+                return self.qualities.heard(reading.key, now_s, self._good_since(time_ns, now_ns))
+        await self._reject(reading, reason)
+        return None
+
+    def _good_since(self, time_ns: int | None, now_ns: int) -> int:
+        """A value that did not change during a gap has an old time, which must not shorten the gap."""
+        return time_ns if time_ns and time_ns > self.read_ns else now_ns
 
     async def _reject(self, reading: Reading, reason: str) -> None:
         payload = ascii(reading.value).encode() if reading.raw is None else reading.raw
@@ -222,6 +262,11 @@ class SourceStore:
             await self._seal()
             await self._graph.apublish(route, value, key=key, time=time_ns)
         self._attributions[route.address].count()
+
+
+def _check_size(route: Route[Any], value: object) -> None:
+    if not isinstance(value, _NUMBERS) and len(route.encode_value(value)) > VALUE_BYTES_MAX:
+        raise WiringError(f"it is larger than {VALUE_BYTES_MAX} bytes", item="value")
 
 
 def _check_key(key: object) -> None:

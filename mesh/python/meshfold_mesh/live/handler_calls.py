@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import inspect
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Final, Generic, Protocol, TypeVar
@@ -124,13 +124,15 @@ class HandlerCalls(Generic[T]):
             self._changed.clear()
             await self._changed.wait()
 
-    def add(self, event: Event[Any], ticket: T, key: str | None = None) -> None:
-        """Queue an event for the handler, behind earlier events with the same key.
+    def add(
+        self, events: Sequence[Event[Any]], ticket: T, keys: Mapping[int, str | None] | None = None
+    ) -> None:
+        """Queue events for the handler, behind earlier events with the same keys.
 
-        :param key: None uses the key of the event
+        :param keys: replace the keys of the events, by sequence number
         """
-        self.waiting += 1
-        self._keyed_queue.add(event, ticket, self._scope.loop.time(), key)
+        self.waiting += len(events)
+        self._keyed_queue.add(events, ticket, self._scope.loop.time(), keys)
         self._changed.set()
         self._add_worker()
 

@@ -297,6 +297,7 @@ class HandlerRunner(TaskRunner):
         ticket = read.ticket
         verdicts = self._verdicts()
         is_converted = ticket.opened.batch.schema_id != self.definition.route.schema.id
+        usable: list[Event[Any]] = []
         for event in read.events:
             if event.seq in read.shared:
                 self._dead_letter(_FailedEvent(ticket, event.seq, read.shared[event.seq], 0, is_shared=True))
@@ -309,8 +310,10 @@ class HandlerRunner(TaskRunner):
             if reason:
                 self._dead_letter(_FailedEvent(ticket, event.seq, reason, 0))
             else:
-                self._calls.add(event, ticket, read.keys.get(event.seq))
-                self._newest = event
+                usable.append(event)
+        if usable:
+            self._calls.add(usable, ticket, read.keys)
+            self._newest = usable[-1]
 
     def _verdicts(self) -> dict[str, str]:
         """Return the events that must become dead letters without being delivered: the reason for each id."""
@@ -443,7 +446,7 @@ class HandlerRunner(TaskRunner):
                 )
             elif not letter.is_shared or self._owns(letter, event):
                 self._redriving.add(letter.number)
-                self._calls.add(event, letter)
+                self._calls.add([event], letter)
 
     def _owns(self, letter: DeadLetterRecord, event: Event[Any]) -> bool:
         """Return whether the event of a shared letter belongs to this partition.

@@ -69,12 +69,12 @@ class RouteAttribution:
         self.count()
         return event
 
-    def count(self) -> None:
-        """Count an event whose publisher is known.
+    def count(self, events: int = 1) -> None:
+        """Count events whose publisher is known.
 
         Call it in the node's event loop, with no `await` after publishing.
         """
-        self._add(1, 1)
+        self._add(events, events)
 
     def _add(self, begun: int, finished: int) -> None:
         with self._lock:

@@ -70,7 +70,8 @@ class LiveHandler(Bridge):
         scope.defer(calls.stop)
         scope.spawn("waiting for a producer", self._wait_for_producer(bridge))
         while (taken := await self._events.next()) is not None:
-            calls.add(*taken)
+            event, ticket = taken
+            calls.add([event], ticket)
             await calls.wait_for_room()
 
     async def _wait_for_producer(self, bridge: Bridge | None) -> None:
