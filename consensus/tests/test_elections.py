@@ -8,7 +8,8 @@ import pytest
 
 from meshfold.consensus import RaftLog, Token
 from meshfold.core.errors import ConfigError, Fenced, NoQuorum, QueueFull
-from meshfold_consensus import Busy, Elections, LeaseHolder
+from meshfold_consensus import Busy, LeaseHolder
+from meshfold_consensus.elections import Elections
 from meshfold_consensus.timing import LeaseTiming, check_lease
 
 MS = 1_000_000

@@ -20,8 +20,9 @@ from consensus.tests.disks import SimDisk
 from meshfold.consensus import RaftLog, Token
 from meshfold.core.errors import ConfigError, ConsensusError, NoQuorum, NotLeader, StoreUnavailable
 from meshfold.core.ports import LogStatus
-from meshfold_consensus import Busy, Command, Elections, LeaseHolder, Op, RaftTiming, raft_log
+from meshfold_consensus import Busy, Command, LeaseHolder, Op, RaftTiming, raft_log
 from meshfold_consensus.disk import Disk
+from meshfold_consensus.elections import Elections
 
 T = TypeVar("T")
 WAIT_S = 100.0

@@ -41,3 +41,9 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
 def test_only_what_is_used_is_loaded() -> None:
     assert loaded_by("pass") == []
     assert not [name for name in loaded_by("mf.Graph()") if name.startswith(("meshfold_mesh", "nats"))]
+
+
+def test_a_plain_node_loads_neither_raft_nor_the_services_of_a_voter_nor_commands() -> None:
+    program = "import sys; from meshfold import Node; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    assert not {"meshfold_consensus.raft_log", "meshfold_mesh.voter.control", "meshfold_ops"} & set(loaded)

@@ -6,11 +6,12 @@ in the log and give each leader a fencing `Token`, which a `Fence` checks to kee
 resource.
 """
 
-from meshfold_consensus import Fence, RaftLog, Token, election_address
+from meshfold_consensus import Fence, Token, election_address
 from meshfold_consensus import FencedSink as FencedSink
 from meshfold_consensus import LeaderContext as LeaderContext
 from meshfold_consensus import Leadership as Leadership
 from meshfold_consensus import Lease as Lease
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import ConsensusError as ConsensusError
 from meshfold_core.errors import Fenced as Fenced
 from meshfold_core.errors import NoQuorum as NoQuorum

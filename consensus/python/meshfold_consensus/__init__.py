@@ -1,15 +1,14 @@
 """The Raft control log, leader election and fencing.
 
-This module exports the names that the other Meshfold packages import. The public API is `meshfold.consensus`.
+This module exports what every node needs. Voters also import `raft_log` and `elections`.
+The public API is `meshfold.consensus`.
 """
 
 from meshfold_consensus.candidate import Candidate, ElectionClient, Granted, Lease
 from meshfold_consensus.commands import Command, Op
-from meshfold_consensus.elections import Elections
 from meshfold_consensus.fence import Fence, FencedSink
 from meshfold_consensus.leader_context import LeaderContext
 from meshfold_consensus.lease_table import Busy, Leadership, LeaseHolder
-from meshfold_consensus.raft_log import RaftLog, RaftTransport
 from meshfold_consensus.timing import LAN, LEASE_S, LeaseTiming, RaftTiming, check_lease
 from meshfold_consensus.token import Token, check_name, election_address
 from meshfold_core.errors import ConsensusError, Fenced, NoQuorum, NotLeader
@@ -22,7 +21,6 @@ __all__ = (
     "Command",
     "ConsensusError",
     "ElectionClient",
-    "Elections",
     "Fence",
     "Fenced",
     "FencedSink",
@@ -35,9 +33,7 @@ __all__ = (
     "NoQuorum",
     "NotLeader",
     "Op",
-    "RaftLog",
     "RaftTiming",
-    "RaftTransport",
     "Token",
     "check_lease",
     "check_name",

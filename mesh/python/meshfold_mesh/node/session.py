@@ -74,8 +74,8 @@ from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_mesh.rpc.write_client import WriteClient
 from meshfold_mesh.telemetry import TelemetrySettings
 from meshfold_mesh.transport.connect import connect_within
+from meshfold_mesh.voter.voter_parts import VoterParts
 from meshfold_mesh.voter.voter_role import VoterRole
-from meshfold_mesh.voter.voter_services import VoterParts
 
 if TYPE_CHECKING:
     from datetime import datetime

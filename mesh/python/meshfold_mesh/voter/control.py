@@ -9,7 +9,8 @@ from typing import Final
 
 import msgspec
 
-from meshfold_consensus import Elections, RaftLog
+from meshfold_consensus.elections import Elections
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import ConfigError, NoQuorum, NotLeader, WiringError
 from meshfold_core.model.registry import Action
@@ -30,12 +31,13 @@ from meshfold_mesh.protocol.voters import RAFT_CHANNEL
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.voter.election_handlers import ElectionHandlers, election_row
+from meshfold_mesh.voter.folder import group_folder
 from meshfold_mesh.voter.log_handlers import LogHandlers
 from meshfold_mesh.voter.policy.enrol_keys import EnrolKeys
 from meshfold_mesh.voter.policy.policy_signing import PolicySigning
 from meshfold_mesh.voter.policy.policy_store import VOTERS_KEY, PolicyStore
 from meshfold_mesh.voter.policy.shared_keys import SharedKeys
-from meshfold_mesh.voter.raft.files import group_folder, open_group
+from meshfold_mesh.voter.raft.files import open_group
 from meshfold_mesh.voter.raft.transport import RaftTransport, raft_id
 from meshfold_mesh.voter.roster_handlers import RosterHandlers
 from meshfold_mesh.voter.state.credential_renewal import CredentialRenewal

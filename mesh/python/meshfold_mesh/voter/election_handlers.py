@@ -7,7 +7,8 @@ require that consumer's grant instead of LEAD.
 
 from __future__ import annotations
 
-from meshfold_consensus import Busy, Elections, Leadership, LeaseHolder, check_lease, election_address
+from meshfold_consensus import Busy, Leadership, LeaseHolder, check_lease, election_address
+from meshfold_consensus.elections import Elections
 from meshfold_core.errors import WiringError
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.authorization import require_action, require_admin

@@ -14,7 +14,8 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import Final
 
-from meshfold_consensus import Command, Op, RaftLog
+from meshfold_consensus import Command, Op
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_consensus.storage_quota import APP_PREFIX, owner_of
 from meshfold_core.errors import GrantDenied, QueueFull, WiringError
 from meshfold_core.model.address import Address

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from meshfold_consensus import Elections
+from meshfold_consensus.elections import Elections
 from meshfold_core.errors import QueueFull
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock

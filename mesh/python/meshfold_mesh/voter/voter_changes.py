@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import ConfigError, FrameRejected, MeshfoldError, NoQuorum
 from meshfold_mesh.member.authorization import require_admin

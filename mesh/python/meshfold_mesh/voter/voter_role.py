@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import ConfigError, FrameRejected, MeshfoldError
@@ -17,13 +17,15 @@ from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.protocol.voters import VOTER_APPOINT, VOTER_STATE, AppointIssuer, VoterStatus
-from meshfold_mesh.voter.control import Control
-from meshfold_mesh.voter.grants.account_updates import update_outdated_servers
-from meshfold_mesh.voter.members.expected_members import ExpectedMembers
-from meshfold_mesh.voter.raft.files import erase_keys, group_folder
-from meshfold_mesh.voter.voter_services import VoterParts, VoterServices
+from meshfold_mesh.voter.folder import erase_keys, group_folder
+from meshfold_mesh.voter.voter_parts import VoterParts
 from meshfold_security import Identity, PolicyRecord
 from meshfold_security.voter_list import VoterList
+
+if TYPE_CHECKING:
+    from meshfold_mesh.voter.control import Control
+    from meshfold_mesh.voter.members.expected_members import ExpectedMembers
+    from meshfold_mesh.voter.voter_services import VoterServices
 
 __all__ = ("VoterRole",)
 
@@ -90,6 +92,8 @@ class VoterRole:
 
         :raises ConfigError: if neither is the case
         """
+        from meshfold_mesh.voter.grants.account_updates import update_outdated_servers
+
         await self._voter_list.subscribe()
         for _ in range(RECOVERY_ATTEMPTS):
             if not self._is_replica:
@@ -140,6 +144,10 @@ class VoterRole:
             await asyncio.to_thread(self._erase)
 
     async def _open_services(self) -> None:
+        # Only a voter loads these modules.
+        from meshfold_mesh.voter.control import Control
+        from meshfold_mesh.voter.voter_services import VoterServices
+
         parts = self._parts
         scope, log_scope = self._voter_scopes = [parent.child("voter") for parent in self._parents]
         try:

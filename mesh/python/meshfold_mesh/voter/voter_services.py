@@ -5,23 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError
-from meshfold_mesh.live.bridges import Bridges
-from meshfold_mesh.member.connection import BrokerConnection
-from meshfold_mesh.member.diagnostics import Diagnostics
-from meshfold_mesh.member.policy_sync import PolicySync
-from meshfold_mesh.member.sealing import Sealing
-from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol import links
 from meshfold_mesh.protocol.vouchers import SITE_OPEN, SITE_VOUCH
-from meshfold_mesh.rpc.clock_check import ClockCheck
-from meshfold_mesh.rpc.requester import Requester
-from meshfold_mesh.rpc.responder import Responder
-from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
+from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.voter.backup_schedule import BackupSchedule
 from meshfold_mesh.voter.control import Control, LeaderHandlers
 from meshfold_mesh.voter.earlier_key_handlers import EarlierKeyHandlers
@@ -42,9 +32,10 @@ from meshfold_mesh.voter.members.member_handlers import MemberHandlers
 from meshfold_mesh.voter.members.replica_handlers import ReplicaHandlers
 from meshfold_mesh.voter.members.restores import RestoreDetector
 from meshfold_mesh.voter.voter_changes import VoterChanges
+from meshfold_mesh.voter.voter_parts import VoterParts
 from meshfold_security import PolicyRecord
 
-__all__ = ("VoterParts", "VoterServices")
+__all__ = ("VoterServices",)
 
 #: Seconds between two checks for work that the last leader left,
 #: and between two checks of the authority's folder.
@@ -58,22 +49,6 @@ EXPIRY_S: Final = 1.0
 LINKS_S: Final = 3.0
 #: Seconds between two searches for grants that can be deleted.
 FORGET_S: Final = 600.0
-
-
-class VoterParts(NamedTuple):
-    """The node's components from which its voter is built. Each service receives only those that it uses."""
-
-    me: ThisNode
-    trust: MeshTrust
-    sealing: Sealing
-    connection: BrokerConnection
-    diagnostics: Diagnostics
-    requester: Requester
-    responder: Responder
-    voter_client: VoterClient
-    policy_sync: PolicySync
-    clock_check: ClockCheck
-    bridges: Bridges
 
 
 class VoterServices:

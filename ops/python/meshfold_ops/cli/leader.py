@@ -9,7 +9,6 @@ import typer
 
 from meshfold_core.errors import GrantDenied, WiringError
 from meshfold_core.model.registry import ExitCode
-from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
 from meshfold_ops.cli.options import Invocation, on_mesh
 
@@ -50,6 +49,8 @@ def leader(
         row = await fetch(node, group)
         if row.leader is None:
             with contextlib.suppress(WiringError, GrantDenied):
+                from meshfold_mesh.member.consumer_names import TaskName
+
                 task = await fetch(node, TaskName(group, "main").election)
                 return row if task.leader is None else task
         return row

@@ -48,7 +48,6 @@ from meshfold_mesh.protocol.report import (
 )
 from meshfold_mesh.protocol.route_rows import RowsQuery
 from meshfold_mesh.rpc.clock_check import ClockCheck
-from meshfold_mesh.voter.grants.expiring_permissions import expiring_permissions
 from meshfold_mesh.voter.voter_role import VoterRole
 from meshfold_native import VERSION
 from meshfold_security import Identity, Opener
@@ -227,6 +226,8 @@ class Reporter:
             yield from file.problems(self._me.name, now_ms)
         control = self._voter.control
         if control is not None and control.leads and administers(self._trust.book, sender):
+            from meshfold_mesh.voter.grants.expiring_permissions import expiring_permissions
+
             yield from expiring_permissions(control, now_ms)
 
     def _disk(self) -> DiskSpace | None:

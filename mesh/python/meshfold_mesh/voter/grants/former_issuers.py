@@ -11,7 +11,7 @@ import asyncio
 import json
 from typing import Final
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.enrolment.local_enrolment import operator_of
 from meshfold_mesh.member.known_voters import KnownVoters

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.protocol.links import LinkedSite
 from meshfold_mesh.rules import MeshRules, parse_rules

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import VersionConflict
 from meshfold_mesh.protocol.links import LinkedSite
 from meshfold_security import IssuerCertificate

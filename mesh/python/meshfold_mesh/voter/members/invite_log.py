@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import NoQuorum
 from meshfold_mesh.member.enrolment.invites import KEPT_MS, Admission, Invite
 from meshfold_mesh.protocol.subjects import GROUP

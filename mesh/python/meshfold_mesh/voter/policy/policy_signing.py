@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import uninterrupted
 from meshfold_core.errors import FrameRejected, KeyMissing, MeshfoldError, NoQuorum, NotLeader

@@ -14,7 +14,7 @@ import hashlib
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import FrameRejected
 from meshfold_core.ports.control_log import Versioned

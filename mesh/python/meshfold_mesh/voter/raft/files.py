@@ -1,37 +1,22 @@
-"""The files of a voter: `voter/TAG/raft`, `voter/TAG/keys` and `voter/TAG/signed`.
-
-Voters on one machine have separate folders.
-"""
+"""Opens the Raft log in the folder of a voter."""
 
 from __future__ import annotations
 
 import os
-import shutil
 from pathlib import Path
 
-from meshfold_consensus import RaftLog, RaftTransport
 from meshfold_consensus.log_store import SHARED
+from meshfold_consensus.raft_log import RaftLog, RaftTransport
 from meshfold_core.errors import ConfigError
 from meshfold_core.formats import Format
 from meshfold_mesh.base.files import write_private
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.subjects import GROUP
+from meshfold_mesh.voter.folder import group_folder
 from meshfold_mesh.voter.raft.transport import raft_id
-from meshfold_security import Identity
-from meshfold_security.keys import destroy
 
-__all__ = ("erase_keys", "group_folder", "open_group")
-
-
-def group_folder(state_dir: Path, identity: Identity) -> Path:
-    """Return the folder of a voter.
-
-    :raises NewerFormat: if a newer version has written it
-    """
-    folder = state_dir / "voter" / identity.tag.hex()
-    Format.CONTROL_LOG.check_folder(folder)
-    return folder
+__all__ = ("open_group",)
 
 
 def _reject_single_voter_log(state_dir: Path) -> None:
@@ -91,14 +76,3 @@ def open_group(me: ThisNode, trust: MeshTrust, wire: RaftTransport) -> RaftLog:
     )
     write_private(mark, b"")
     return log
-
-
-def erase_keys(state_dir: Path, identity: Identity) -> None:
-    """Overwrite and remove the keys of a former voter.
-
-    Its log is retained, because it records the node's votes in case the node is added again.
-    """
-    folder = group_folder(state_dir, identity) / "keys"
-    for path in folder.glob("*.key"):
-        destroy(path)
-    shutil.rmtree(folder, ignore_errors=True)

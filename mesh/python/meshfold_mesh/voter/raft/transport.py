@@ -14,7 +14,7 @@ import asyncio
 from collections import Counter, deque
 from typing import Final, NamedTuple
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import FrameRejected, MeshfoldError, TransportClosed
 from meshfold_core.model.registry import FrameKind

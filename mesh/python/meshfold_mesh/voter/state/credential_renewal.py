@@ -13,7 +13,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.address import escape_token
 from meshfold_mesh.base.clocks import HybridClock

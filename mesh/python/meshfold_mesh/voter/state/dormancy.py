@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import GrantExpired
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.base.durations import duration_text

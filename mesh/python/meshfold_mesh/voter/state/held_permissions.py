@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant, logged_grants
 from meshfold_security import Capability, Grant

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import ConfigError
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.protocol.replicas import member_of

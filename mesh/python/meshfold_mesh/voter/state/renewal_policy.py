@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_security import Grant
 
 __all__ = ("FOR_EVER", "RENEWABLE", "RenewalPolicy", "logged_renewal_policy")

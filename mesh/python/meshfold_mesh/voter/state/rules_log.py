@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import VersionConflict
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.consumer_names import allow_running

@@ -17,7 +17,7 @@ from typing import Final, Literal, TypeVar
 
 import msgspec
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
 from meshfold_mesh.protocol.consumers import ConsumerKind, TaskProgress
 from meshfold_mesh.protocol.store import Retention, StreamOffset, Writer

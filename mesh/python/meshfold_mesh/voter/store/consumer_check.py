@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock

@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import GrantDenied, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action

@@ -9,7 +9,8 @@ from typing import Final
 
 import msgspec
 
-from meshfold_consensus import RaftLog, Token
+from meshfold_consensus import Token
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.concurrency.fair_semaphore import FairSemaphore
 from meshfold_core.concurrency.scope import Scope, error_text
 from meshfold_core.errors import Fenced, FrameRejected, PayloadGone, TooLarge, WiringError

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from meshfold_consensus import RaftLog
+from meshfold_consensus.raft_log import RaftLog
 from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.protocol.limits import CONSUMERS, NO_ROLE_RECORD_BYTES, RECORD_BYTES, ROUTES
 from meshfold_mesh.protocol.replicas import member_of
