@@ -49,7 +49,7 @@ ROTATION_KEY: Final = "voters/broker-keys"
 HANDOVER_S: Final = 30.0
 STEP_S: Final = 1.0
 #: Seconds between the leader's checks for a server of the cluster that has restarted with old keys.
-SERVERS_S: Final = 30.0
+SERVERS_S: Final = 10.0
 _PROBLEM: Final = "the NATS keys of a removed voter are still valid"
 
 
