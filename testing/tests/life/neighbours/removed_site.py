@@ -67,9 +67,9 @@ class RemovedSite(Neighbour):
         dice = self.dice
         for _ in range(BURST):
             tap.publish(*tap.hellos[0])
-            await asyncio.sleep(0.005)
+            await self.mesh.advance(0.005)
         while True:
-            await asyncio.sleep(PAUSE_S)
+            await self.mesh.advance(PAUSE_S)
             with contextlib.suppress(OSError):
                 await tap.connect()
             subject, data = dice.choice(tap.recorded)

@@ -73,7 +73,7 @@ class RemovedVoter(Neighbour):
         while await accepted_keys(self._authority, self._context.url):
             if self._finished.is_set():
                 return
-            await asyncio.sleep(1)
+            await self.mesh.advance(1)
         expectation.met_at = self.mesh.elapsed_s
 
     async def _administer(self) -> None:

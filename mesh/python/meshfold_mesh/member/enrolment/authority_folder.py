@@ -34,7 +34,7 @@ from meshfold_core.formats import Format
 from meshfold_mesh.base.files import as_config_error, write_private
 from meshfold_mesh.member.enrolment.broker_keys import (
     BrokerKeys,
-    Generation,
+    KeyGeneration,
     LoginScope,
     derive,
     scope_templates,
@@ -193,7 +193,7 @@ class AuthorityFolder:
         issuer.save(path / "issuer")
         save_secret(path / "issuer" / OPERATOR_KEY, operator_signing)
         write_private(
-            path / "issuer" / BROKER_KEYS, msgspec.msgpack.encode(BrokerKeys((Generation.of(first),)))
+            path / "issuer" / BROKER_KEYS, msgspec.msgpack.encode(BrokerKeys((KeyGeneration.of(first),)))
         )
         folder = cls(path, issuer, accounts)
         folder._write_accounts()
@@ -423,7 +423,7 @@ class AuthorityFolder:
         signers = (key_text("account", public_key(keys.account)) for keys in self.broker_keys().generations)
         return jwt_issuer(jwt) in signers
 
-    def system_login(self, inbox: str, subject: str = "", generation: Generation | None = None) -> Login:
+    def system_login(self, inbox: str, subject: str = "", generation: KeyGeneration | None = None) -> Login:
         """Return a one-minute login that may update the accounts on a server, or send to `subject`."""
         signer = (generation or self.broker_keys().current).system
         return _login(self._system_user(signer, inbox, subject, SYSTEM_LOGIN_S))

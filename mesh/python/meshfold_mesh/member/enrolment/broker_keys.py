@@ -18,7 +18,7 @@ from meshfold_mesh.member.enrolment.permissions import base_permissions
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.transport.broker.jwt import SCOPE_ID, Permissions
 
-__all__ = ("ACCOUNTS_CONF", "BrokerKeys", "Generation", "LoginScope", "derive", "scope_templates")
+__all__ = ("ACCOUNTS_CONF", "BrokerKeys", "KeyGeneration", "LoginScope", "derive", "scope_templates")
 
 #: The file in a voter's state directory with the accounts for a server's configuration.
 ACCOUNTS_CONF: Final = "nats-accounts.conf"
@@ -31,25 +31,25 @@ def derive(secret: bytes, purpose: str) -> bytes:
     return hmac.digest(secret, b"MF1 NATS " + purpose.encode(), "sha256")
 
 
-class Generation(NamedTuple):
+class KeyGeneration(NamedTuple):
     """The private signing keys of the two accounts."""
 
     account: bytes
     system: bytes
 
     @classmethod
-    def of(cls, secret: bytes) -> Generation:
+    def of(cls, secret: bytes) -> KeyGeneration:
         """Derive both keys from a secret that the voters share."""
         return cls(derive(secret, "account"), derive(secret, "system"))
 
     def __repr__(self) -> str:
-        return "Generation(REDACTED)"
+        return "KeyGeneration(REDACTED)"
 
 
 class BrokerKeys(msgspec.Struct, frozen=True):
     """All generations, oldest first. A server that restarts with an old configuration needs an old one."""
 
-    generations: tuple[Generation, ...]
+    generations: tuple[KeyGeneration, ...]
     #: the index of the generation that signs, and of the oldest that the server must accept
     signing: int = 0
     oldest: int = 0
@@ -57,12 +57,12 @@ class BrokerKeys(msgspec.Struct, frozen=True):
     version: int = 0
 
     @property
-    def current(self) -> Generation:
+    def current(self) -> KeyGeneration:
         """The generation that signs."""
         return self.generations[self.signing]
 
     @property
-    def trusted(self) -> tuple[Generation, ...]:
+    def trusted(self) -> tuple[KeyGeneration, ...]:
         """The generations that the server must accept."""
         return self.generations[self.oldest :]
 

@@ -29,7 +29,7 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.ports.control_log import Versioned
 from meshfold_mesh.base.files import write_private
-from meshfold_mesh.member.enrolment.broker_keys import ACCOUNTS_CONF, BrokerKeys, Generation
+from meshfold_mesh.member.enrolment.broker_keys import ACCOUNTS_CONF, BrokerKeys, KeyGeneration
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.call import NOTHING
@@ -138,7 +138,7 @@ class BrokerKeyRotation:
         # A rebuild can have lost an earlier key. The newest one takes its place.
         key_ids = (key_id if enrol_keys.has(key_id) else rotation.key_ids[-1] for key_id in rotation.key_ids)
         secrets = (enrol_keys.issuer(key_id).enrol_private.private_bytes_raw() for key_id in key_ids)
-        generations = (self._authority.broker_keys().generations[0], *map(Generation.of, secrets))
+        generations = (self._authority.broker_keys().generations[0], *map(KeyGeneration.of, secrets))
         self._authority.use_broker_keys(BrokerKeys(generations, rotation.signing, rotation.oldest, version))
         _write_configurations(self._me.context.state_dir, self._authority.accounts.config())
 
