@@ -232,9 +232,11 @@ def _scalar(value: Any) -> Any:
             return value.replace(tzinfo=UTC).isoformat()
         case UUID():
             return str(value)
-        case ua.LocalizedText(Text=text) | ua.XmlElement(Value=text) | ua.StatusCode(name=text):
+        case ua.LocalizedText(Text=text) | ua.XmlElement(Value=text):
             return text
-        case ua.NodeId() | ua.QualifiedName():
+        case _ if isinstance(value, ua.StatusCode):
+            return value.name
+        case _ if isinstance(value, (ua.NodeId, ua.QualifiedName)):
             return value.to_string()
         case _:
             raise ValueError(f"the type {type(value).__name__} is not supported")
