@@ -12,7 +12,7 @@ function fieldColumn(field, events) {
   const isNumber = events.every((event) => NUMBER.test(textOf(event, field) ?? "null"));
   const cell = (event) => {
     const text = textOf(event, field);
-    return text === undefined ? "" : html`<span class="name">${text}</span>${picture(event)}`;
+    return text === undefined ? "" : html`<span class="name">${text}</span>`;
   };
   return [field, cell, isNumber ? "number" : "field"];
 }
@@ -24,6 +24,7 @@ export function EventTable({ events, empty, first }) {
   const columns = [
     ["Time", (event) => html`<span title=${new Date(event.time_ms)}>${moment(event.time_ms)}</span>`, "time"],
     ...(events.some((event) => event.key !== null) ? [["Key", (event) => event.key ?? "–", "field"]] : []),
+    ...(events.some((event) => event.picture) ? [["Preview", picture, "field"]] : []),
     ...fields.map((field) => fieldColumn(field, events)),
     ["Causes", (event) => html`${remarks(event)} <a href=${href("why", event.id)}>Why?</a>`, "last"],
   ];
