@@ -109,7 +109,7 @@ class Entry:
                 raise unknown(
                     "parameter", f"{self.name}.{name}", [f"{self.name}.{own}" for own in known.values()]
                 )
-        types = inspect.get_annotations(config)
+        types = _declared_types(config)
         plain: dict[str, Any] = {}
         for name, given in parameters.items():
             item = f"{self.name}.{name}"
@@ -122,7 +122,7 @@ class Entry:
         """Return the description."""
         kind = self.kind()
         config = vars(kind)["Config"]
-        types = inspect.get_annotations(config)
+        types = _declared_types(config)
         return TemplateInfo(
             name=self.name,
             group=group,
@@ -167,3 +167,12 @@ def _plain(given: Any, item: str, depth: int = 0) -> Any:
                 fix=f"use expressions and values of JSON, at most {_DEPTH_MAX} levels deep",
                 item=item,
             )
+
+
+def _declared_types(config: type) -> dict[str, Any]:
+    """Return the annotations of a `Config` as they are written, including those that it inherits."""
+    return {
+        name: kind
+        for base in reversed(config.__mro__)
+        for name, kind in inspect.get_annotations(base).items()
+    }
