@@ -83,6 +83,7 @@ test-connectors: bootstrap
 
 test-library: $(UV)
 	$(UV) sync --inexact --group library
+	$(UV) pip install --editable 'library/media[audio,draw,model,scene]' --group library/media/pyproject.toml:test
 	tools/library_test.sh $(ARGS)
 
 test-wheels: bootstrap

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Test all families of the standard library, and its examples: tools/library_test.sh [ARGUMENTS OF PYTEST]
+# Test all families of the standard library and of meshfold-media: tools/library_test.sh [ARGUMENTS OF PYTEST]
 # It installs Chromium, a Vulkan driver and recordings from Debian, which needs root, and an RTSP server with micromamba.
 # Two models come from the Hugging Face Hub.
 set -euo pipefail
@@ -15,5 +15,7 @@ command -v mediamtx >/dev/null || micromamba create --quiet --yes --prefix "$PWD
 
 .venv/bin/pyright --project library/pyrightconfig.json
 .venv/bin/mypy library/tests_heavy
+.venv/bin/pyright --project library/media
+MYPYPATH=library/media/src .venv/bin/mypy library/media
 .venv/bin/python -m tools.template_page --check-library
-.venv/bin/python -m pytest library/tests library/tests_heavy "$@"
+.venv/bin/python -m pytest library/tests library/tests_heavy library/media/tests "$@"

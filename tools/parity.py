@@ -12,6 +12,7 @@ only if it has such a test that always has to pass. The letter of a row says whi
 from __future__ import annotations
 
 import ast
+import runpy
 import sys
 import tomllib
 from collections.abc import Iterator
@@ -21,7 +22,7 @@ from typing import Any
 from xml.etree import ElementTree
 
 from meshfold_core.actors.reflow.components import COMPONENTS
-from meshfold_core.actors.reflow.library import COVERED, IMPORTED, MISSING
+from meshfold_core.actors.reflow.library import COVERED, IMPORTED
 
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = ROOT / "docs/contributing/parity.toml"
@@ -42,8 +43,9 @@ PLACES = (
 )
 #: Marks of tests that may be skipped or may fail.
 DOUBTFUL = ("skip", "skipif", "xfail")
-#: CI does not run the tests of this folder.
-HEAVY = "library/tests_heavy/"
+#: CI does not run the tests of these folders.
+HEAVY = ("library/tests_heavy/", "library/media/")
+MEDIA = ROOT / "library/media/src/meshfold_media/reflow.py"
 TESTS_SHOWN_MAX = 3
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 HEAD = """# Parity, row by row
@@ -175,21 +177,34 @@ def text(source: dict[str, Any], rows: dict[str, Row]) -> str:
     return "".join(out)
 
 
+def component_states() -> dict[str, list[str]]:
+    """Return the templates of reflow by their state."""
+    media = runpy.run_path(str(MEDIA))
+    # It is in one of reflow's packs, and not among the 248.
+    del media["IMPORTED"]["sdf_marching_cubes"]
+    states: dict[str, list[str]] = {}
+    for name, component in (COMPONENTS | IMPORTED).items():
+        states.setdefault(f"works: imported as `{component.template}`", []).append(name)
+    for name, fields in media["IMPORTED"].items():
+        states.setdefault(f"works: imported as `{fields['template']}` (meshfold-media)", []).append(name)
+    return {
+        **states,
+        **{f"covered by {what}": names.split() for what, names in COVERED.items()},
+        **{f"covered by {what} (meshfold-media)": names.split() for what, names in media["COVERED"].items()},
+        **{f"missing: {why}": names.split() for why, names in media["MISSING"].items()},
+    }
+
+
 def components() -> str:
     """Return the section with each template of reflow."""
-    imported = {name: component.template for name, component in (COMPONENTS | IMPORTED).items()}
-    by_template: dict[str, list[str]] = {}
-    for name, template in imported.items():
-        by_template.setdefault(f"works: imported as `{template}`", []).append(name)
-    states = {
-        **by_template,
-        **{f"covered by {what}": names.split() for what, names in COVERED.items()},
-        **{f"missing: {why}": names.split() for why, names in MISSING.items()},
-    }
-    covered, missing = (sum(len(names.split()) for names in group.values()) for group in (COVERED, MISSING))
+    states = component_states()
+    imported, covered, missing = (
+        sum(len(names) for state, names in states.items() if state.startswith(kind))
+        for kind in ("works", "covered", "missing")
+    )
     head = (
-        f"\n## Each template of reflow\n\nOf {len(imported) + covered + missing},"
-        f" the importer maps {len(imported)}. "
+        f"\n## Each template of reflow\n\nOf {imported + covered + missing},"
+        f" the importer maps {imported}. "
         f"{covered} are covered, and must be rebuilt by hand. {missing} are missing."
         " Names are without `tpl_`.\n\n"
         "| templates | state |\n|---|---|\n"

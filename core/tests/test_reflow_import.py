@@ -85,16 +85,16 @@ def test_tagged_values_become_plain_values(tag: str, data: Any, value: Any) -> N
 @pytest.mark.covers("R32")
 def test_what_has_no_equivalent_is_listed_or_becomes_a_placeholder(tmp_path: Path) -> None:
     script = {"dataOperations": [{"operations": [{"type": "filter", "filterExpression": "item.a > 1"}]}]}
-    processes = {"a": ("tpl_compressor", {}), "b": ("tpl_data_operations", script), "c": ("tpl_map", {})}
+    processes = {"a": ("tpl_ik_solver", {}), "b": ("tpl_data_operations", script), "c": ("tpl_map", {})}
     text = export(processes, [("a stream", "b data"), ("c other", "a stream")], {"a stream": 1})
-    with pytest.raises(WiringError, match=r"3 parts.*tpl_compressor.*JavaScript \(filterExpression.*c.other"):
+    with pytest.raises(WiringError, match=r"3 parts.*tpl_ik_solver.*JavaScript \(filterExpression.*c.other"):
         Network.from_reflow(text)
     net = Network.from_reflow(text, partial=True)
     assert sum(change.startswith("not imported") for change in net.import_report) == 3
     net.save(tmp_path / "partial.json")
     with Network.load(tmp_path / "partial.json") as loaded:
         loaded.start()
-        assert "tpl_compressor" in next(event.error for event in loaded.events(60) if event.kind == "failed")
+        assert "tpl_ik_solver" in next(event.error for event in loaded.events(60) if event.kind == "failed")
 
 
 @actor

@@ -12,13 +12,13 @@ from meshfold.core.actors import Network
 from meshfold.core.errors import WiringError
 from meshfold.library import Signal
 from meshfold_core.actors.catalog import template_names
-from meshfold_core.actors.reflow.components import COMPONENTS
-from meshfold_core.actors.reflow.library import COVERED, IMPORTED, MISSING
+from meshfold_core.actors.reflow.library import IMPORTED
+from tools.parity import component_states
 
 
 def test_each_of_the_248_components_is_accounted_for_once() -> None:
-    others = [name for names in (*COVERED.values(), *MISSING.values()) for name in names.split()]
-    assert len({*COMPONENTS, *IMPORTED, *others}) == len(COMPONENTS) + len(IMPORTED) + len(others) == 248
+    names = [name for group in component_states().values() for name in group]
+    assert len(set(names)) == len(names) == 248
     assert {component.template for component in IMPORTED.values()} <= set(template_names())
 
 

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from meshfold_library.records import Image, Points, Poses, Signal
     from meshfold_library.records import Motion as Motion
     from meshfold_library.records import Spectrum as Spectrum
+    from meshfold_library.signal.blocks import SignalActor as SignalActor
+    from meshfold_library.stateful import StreamState as StreamState
 
 __all__ = ("Image", "Points", "Poses", "Signal")
 
@@ -26,4 +28,7 @@ if not TYPE_CHECKING:
     def __getattr__(name: str) -> object:
         if name in (*__all__, "Box", "Boxes", "Classes", "Motion", "Spectrum"):
             return getattr(import_module("meshfold_library.records"), name)
+        # For the templates of other packages. They need the extra `signal`.
+        if name in ("SignalActor", "StreamState"):
+            return getattr(import_module("meshfold_library.signal.blocks"), name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

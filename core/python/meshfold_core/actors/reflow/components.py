@@ -15,10 +15,10 @@ __all__ = ("COMPONENTS", "INPUTS", "OUTPUTS", "Adapter", "Component")
 
 #: New names of ports, unless the template has a port of the old name.
 INPUTS: Final[dict[str, str]] = dict.fromkeys(
-    ("input", "data", "image", "values", "collection", "stream", "signal", "trigger"), "in"
+    ("input", "data", "image", "values", "collection", "stream", "signal", "trigger", "sdf", "mesh"), "in"
 )
 OUTPUTS: Final = {"metadata": "info"} | dict.fromkeys(
-    ("output", "result", "image", "stream", "signal", "trigger"), "out"
+    ("output", "result", "image", "stream", "signal", "trigger", "sdf", "mesh"), "out"
 )
 
 

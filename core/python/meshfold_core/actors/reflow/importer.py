@@ -21,7 +21,7 @@ from meshfold_core.actors.names import unknown
 from meshfold_core.actors.ports import schema_of
 from meshfold_core.actors.reflow.components import COMPONENTS, INPUTS, OUTPUTS, Adapter, Component
 from meshfold_core.actors.reflow.export import Connection, End, Export, Process, untagged
-from meshfold_core.actors.reflow.library import IMPORTED, advice
+from meshfold_core.actors.reflow.library import advice, library_component
 from meshfold_core.actors.reflow.settings import Settings, no_equivalent
 from meshfold_core.actors.spec import ActorSpec, ConnectionSpec, InitialSpec, NetworkSpec
 from meshfold_core.errors import EncodeError, SchemaMismatch, WiringError
@@ -98,7 +98,8 @@ class Importer:
             raise WiringError(
                 f"{len(self._refused)} parts of {_WHERE} cannot be imported:"
                 f" {'; '.join(self._refused[:_LISTED_MAX])}",
-                fix="pass actors for these components, or import the rest with partial=True or --partial",
+                fix="install meshfold-media for audio effects and graphics, pass actors for the other"
+                " components, or import the rest with partial=True or --partial",
                 item=design.name,
                 refused=tuple(self._refused),
             )
@@ -142,7 +143,7 @@ class Importer:
 
     def _template(self, name: str, old: str, settings: Settings, outputs: Container[str]) -> None:
         short = old.removeprefix("tpl_") if old.startswith("tpl_") else ""
-        component = COMPONENTS.get(short) or IMPORTED.get(short)
+        component = COMPONENTS.get(short) or library_component(short)
         if component is None and advice(short):
             raise WiringError(f"its ports and settings differ, so rebuild it with {advice(short)}", item=old)
         if component is None:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import functools
 import math
+from importlib.metadata import entry_points
 from typing import Any, Final
 
 from meshfold_core.actors.reflow.components import Component
 from meshfold_core.actors.reflow.settings import Settings, choose, no_equivalent
 
-__all__ = ("COVERED", "IMPORTED", "MISSING", "advice")
+__all__ = ("COVERED", "IMPORTED", "advice", "library_component")
 
 _SIGNALS: Final = "it takes blocks of a Signal, which knows its rate, and no byte stream"
 _IMAGES: Final = "it takes an Image, and no byte stream"
@@ -129,54 +131,20 @@ COVERED: Final = {
     "a lazy payload on a `latest` route": "asset_store asset_load asset_query",
 }
 
-_SHADER_NODES: Final = (
-    "brick_texture bump_map checker_texture clamp color_mix color_ramp combine_xyz compiler const_color"
-    " const_float fresnel "
-    "gradient_texture image_texture map_range mapping material_output math musgrave_texture noise_texture"
-    " normal normal_map "
-    "position principled_bsdf separate_xyz texcoord time vertex_color voronoi_texture wave_texture"
-)
-_FIELDS: Final = (
-    "bend box capsule cone cylinder difference displace ellipsoid inf_repeat intersection material mirror"
-    " path plane puddle "
-    "repeat rotate round round_box round_box_shell scale scene shade_slot shell smooth_difference"
-    " smooth_intersection "
-    "smooth_union sphere stamp_compose tapered_capsule torus translate tube_path twist union"
-)
 
-#: Why some components have no counterpart.
-MISSING: Final = {
-    "effects for music and speech, which no measurement needs": (
-        "audio_normalize compressor de_esser limiter noise_gate noise_reduction pitch_shift time_stretch"
-    ),
-    "2D authoring: layers, fonts and layout": (
-        "background blend_mode canvas_2d chroma_key font_load glyph_atlas layout_sync text_sdf"
-        " sprite_animation"
-    ),
-    "3D authoring: distance fields": " ".join(f"sdf_{name}" for name in _FIELDS.split()),
-    "3D authoring: shader nodes": " ".join(f"shader_{name}" for name in _SHADER_NODES.split()),
-    "3D authoring: skeletons and characters": (
-        "animation_blend_tree animation_clip animation_event animation_layer animation_mixer"
-        " animation_sampler behavior_system "
-        "character_controller ik_solver morph_target root_motion skeleton skin_bind skinning"
-    ),
-    "3D authoring: files of meshes": (
-        "fbx_import gltf_export gltf_import mesh_import obj_export obj_import scene_import"
-        " stl_export stl_import"
-    ),
-    "3D authoring: procedural content": (
-        "heightmap_to_image heightmap_to_mesh image_to_heightmap lsystem mesh_combine noise_generator"
-        " particle_emitter terrain "
-        "triplanar_texture tube_mesh uv_texture vertex_color voronoi"
-    ),
-    "3D authoring: scenes, cameras and their effects": (
-        "bloom component instance mat4_look_at mat4_perspective prefab scene_billboard scene_camera"
-        " scene_light_collector "
-        "scene_material scene_physics scene_skybox scene_weather shadow_map ssao tone_map"
-    ),
-}
+@functools.cache
+def _extensions() -> list[Any]:
+    """Return the modules with which installed packages add to `IMPORTED` and `COVERED`."""
+    return [point.load() for point in sorted(entry_points(group="meshfold.reflow"))]
+
+
+def library_component(name: str) -> Component | None:
+    """Return how a component is imported, if the standard library or an installed package has a template."""
+    added = (Component(**module.IMPORTED[name]) for module in _extensions() if name in module.IMPORTED)
+    return IMPORTED.get(name) or next(added, None)
 
 
 def advice(component: str) -> str:
     """Return what does the work of a component that is not imported. Empty if nothing does."""
-    return next((text for text, names in COVERED.items() if component in names.split()), "")
+    tables = (COVERED, *(module.COVERED for module in _extensions()))
+    return next((text for table in tables for text, names in table.items() if component in names.split()), "")

@@ -1,0 +1,103 @@
+"""A digital twin: the joint angles on a route move a model of a robot arm, and the console shows it."""
+
+import asyncio
+import math
+import time
+
+import meshfold as mf
+from meshfold.library import Image
+from meshfold_media import SceneState
+
+joints = mf.route("robot/arm/joints", dict[str, float])
+frames = mf.route("twin/arm/frames", Image)
+
+ORANGE = "#f07818"
+STEEL = "#4a525c"
+
+
+def link(parent: str, at: float, length: float, width: float) -> dict[str, object]:
+    """Return a segment of the arm, which is hinged `at` metres along its parent."""
+    size = [width, length, width]
+    offset = [0, length / 2, 0]
+    return {
+        "shape": "box",
+        "parent": parent,
+        "position": [0, at, 0],
+        "size": size,
+        "offset": offset,
+        "color": ORANGE,
+    }
+
+
+def motor(parent: str, width: float) -> dict[str, object]:
+    return {
+        "shape": "cylinder",
+        "parent": parent,
+        "size": [width] * 3,
+        "rotation": [math.pi / 2, 0, 0],
+        "color": STEEL,
+    }
+
+
+ARM = {
+    "floor": {"shape": "cylinder", "size": [2.4, 0.02, 2.4], "color": "#b8c0c8"},
+    "base": {
+        "shape": "cylinder",
+        "size": [0.4, 0.2, 0.4],
+        "offset": [0, 0.1, 0],
+        "axis": [0, 1, 0],
+        "color": STEEL,
+    },
+    "shoulder": link("base", 0.28, 0.6, 0.14),
+    "elbow": link("shoulder", 0.6, 0.5, 0.1),
+    "wrist": link("elbow", 0.5, 0.15, 0.07),
+    "tool": {
+        "shape": "cone",
+        "parent": "wrist",
+        "position": [0, 0.21, 0],
+        "size": [0.09, 0.12, 0.09],
+        "color": "#2060e0",
+    },
+    "shoulder_motor": motor("shoulder", 0.22),
+    "elbow_motor": motor("elbow", 0.18),
+    "wrist_motor": motor("wrist", 0.13),
+}
+CAMERA = {"position": [1.2, 1.3, 2.0], "target": [0.1, 0.4, 0], "fov": 38}
+
+
+async def robot(node: mf.Node) -> None:
+    """Publish the angles of a simulated arm, in radians."""
+    while True:
+        phase = time.monotonic() / 2
+        reach = 0.3 * math.cos(phase)
+        await node.publish(
+            joints,
+            {
+                "base": 0.4 + 0.6 * math.sin(phase),
+                "shoulder": reach - 0.3,
+                "elbow": -1.3 - reach,
+                "wrist": -1.0,
+            },
+        )
+        await asyncio.sleep(0.2)
+
+
+async def twin(node: mf.Node) -> None:
+    """Render a frame for each set of angles."""
+    with mf.Network(node.graph, "view") as net:
+        net.add("render", mf.template("scene.render", objects=ARM, camera=CAMERA, width=320, height=240))
+        await asyncio.to_thread(net.start)
+        node.graph.pipe(joints).map(lambda angles: SceneState(joints=angles)).into(net.route("render.in"))
+        node.graph.connect(net.route("render.out"), frames)
+        node.share(frames)
+        node.read(joints)
+        await asyncio.Event().wait()
+
+
+async def main() -> None:
+    async with mf.Node.open("robot") as arm, mf.Node.open("twin") as view:
+        await asyncio.gather(robot(arm), twin(view))
+
+
+if __name__ == "__main__":
+    asyncio.run(main())

@@ -1,0 +1,215 @@
+"""The `audio` family: effects for speech and music. Levels are in dB relative to an amplitude of 1."""
+
+from __future__ import annotations
+
+import math
+from typing import Annotated, Any, Final, Literal, TypeAlias
+
+import msgspec
+import noisereduce
+import numpy
+import python_stretch
+import scipy.signal
+from msgspec.structs import replace
+
+from meshfold.core.actors import In, Out, Tick
+from meshfold.library import Signal, SignalActor, StreamState
+from meshfold_media.bases import Function
+from meshfold_media.parameters import Positive, Ratio, Seconds, Settings, check_size
+from meshfold_media.records import Array
+
+Decibels: TypeAlias = Annotated[float, msgspec.Meta(ge=-160, le=160)]
+Knee: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=60)]
+Slope: TypeAlias = Annotated[float, msgspec.Meta(ge=1, le=1000)]
+Semitones: TypeAlias = Annotated[float, msgspec.Meta(ge=-36, le=36)]
+Factor: TypeAlias = Annotated[float, msgspec.Meta(ge=0.1, le=10)]
+Window: TypeAlias = Annotated[int, msgspec.Meta(ge=256, le=16_384)]
+
+_SILENCE_DB: Final = -200.0
+#: The most that a gate attenuates.
+_RANGE_DB: Final = 80.0
+#: An exponential decay loses this much in one time constant.
+_DECAY_DB: Final = 20 / math.log(10)
+
+
+def _samples_of(signal: Signal) -> Array:
+    if not signal.samples.size or not numpy.isfinite(signal.samples).all():
+        raise ValueError("the signal is empty, or contains NaN or infinity")
+    return signal.samples
+
+
+def _check_audio(signal: Signal) -> None:
+    """The libraries size their buffers by the sample rate and the channels."""
+    if not 4000 <= signal.rate <= 384_000 or signal.samples.shape[1] > 64:
+        raise ValueError("audio must have a sample rate from 4 to 384 kHz, and at most 64 channels")
+
+
+class Dynamics(SignalActor):
+    """A compressor, a limiter or a noise gate. All channels get the same gain.
+
+    A `compressor` divides the level above `threshold_db` by `ratio`, with a soft knee of `knee_db`. A
+    `limiter` acts immediately, so no sample exceeds the threshold. A `gate` multiplies the distance below the
+    threshold by `ratio`, and attenuates by at most 80 dB. `gain_db` is applied afterwards.
+
+    `attack` and `release` are time constants. With `above_hz`, only higher frequencies control the gain,
+    which turns a compressor into a de-esser. The result does not depend on the block size.
+
+    The gain curve follows Giannoulis, Massberg and Reiss, "Digital Dynamic Range Compressor Design" (2012).
+    """
+
+    out = Out(Signal)
+
+    class Config(Settings, frozen=True):
+        mode: Literal["compressor", "limiter", "gate"] = "compressor"
+        threshold_db: Decibels = -20.0
+        ratio: Slope = 4.0
+        knee_db: Knee = 6.0
+        attack: Seconds = 0.01
+        release: Seconds = 0.1
+        gain_db: Decibels = 0.0
+        above_hz: Positive | None = None
+
+    def reach(self, rate: float) -> int:
+        return math.ceil(rate * float(self.config.attack + self.config.release) * -_SILENCE_DB / _DECAY_DB)
+
+    def process(self, tick: Tick[Any], signal: Signal, past: StreamState) -> None:
+        config = self.config
+        control = signal.samples
+        filter_state, last_level, last_gain = past.memory or (
+            numpy.zeros((1, 2, control.shape[1])),
+            _SILENCE_DB,
+            0.0,
+        )
+        if config.above_hz is not None:
+            sections = scipy.signal.butter(2, config.above_hz, "highpass", fs=signal.rate, output="sos")
+            control, filter_state = scipy.signal.sosfilt(sections, control, axis=0, zi=filter_state)
+        peaks = 20 * numpy.log10(numpy.maximum(numpy.abs(control).max(axis=1), 10 ** (_SILENCE_DB / 20)))
+        # In dB the release is a straight line, so a running maximum gives the decaying peak level.
+        decay = numpy.arange(1, len(peaks) + 1) * _DECAY_DB / (config.release * signal.rate)
+        levels = numpy.maximum(numpy.maximum.accumulate(peaks + decay), last_level) - decay
+        gains = self._gains_db(levels - config.threshold_db)
+        if config.mode != "limiter":
+            pole = math.exp(-1 / (config.attack * signal.rate))
+            gains, _ = scipy.signal.lfilter([1 - pole], [1, -pole], gains, zi=[pole * last_gain])
+        past.memory = (filter_state, float(levels[-1]), float(gains[-1]))
+        samples = signal.samples * 10 ** ((gains[:, None] + config.gain_db) / 20)
+        past.emit(tick, self.out, replace(signal, samples=samples))
+
+    def _gains_db(self, excess: Array) -> Any:
+        config = self.config
+        if config.mode == "limiter":
+            return -numpy.maximum(excess, 0)
+        if config.mode == "gate":
+            return numpy.clip(excess * (config.ratio - 1), -_RANGE_DB, 0)
+        knee = max(config.knee_db, 1e-9)
+        rounded = numpy.clip(excess + knee / 2, 0, knee) ** 2 / (2 * knee)
+        return (1 / config.ratio - 1) * numpy.maximum(excess, rounded)
+
+
+class Normalize(Function):
+    """Scales a recording so that its `peak` or `rms` level is `level_db`. Silence is passed on unchanged.
+
+    Each event is treated as a whole recording, because the gain depends on all of its samples. To level a
+    continuous signal, use `audio.dynamics`.
+    """
+
+    in_ = In(Signal)
+    out = Out(Signal)
+
+    class Config(Settings, frozen=True):
+        level_db: Decibels = -1.0
+        measure: Literal["peak", "rms"] = "peak"
+
+    def compute(self, tick: Tick[Any]) -> Signal:
+        signal = tick[self.in_]
+        if not (peak := numpy.abs(_samples_of(signal)).max()):
+            return signal
+        samples = signal.samples / peak
+        if self.config.measure == "rms":
+            samples /= numpy.sqrt(numpy.mean(samples**2))
+        return replace(signal, samples=samples * 10 ** (self.config.level_db / 20))
+
+
+class Denoise(SignalActor):
+    """Removes steady background noise by spectral gating, with noisereduce.
+
+    The start of each stream, for the duration `profile`, must contain only the noise. Blocks that end before
+    that are passed on unchanged. `strength` is the fraction of the noise to remove, and `window` is the
+    length of the Fourier transform in samples.
+
+    The result depends on the block size near the edges of a block, because the library smooths its mask with
+    later samples. Use blocks of half a second or more.
+    """
+
+    runs = "thread"
+    out = Out(Signal)
+
+    class Config(Settings, frozen=True):
+        profile: Seconds = 0.5
+        strength: Ratio = 1.0
+        window: Window = 1024
+
+    def reach(self, rate: float) -> int:
+        return max(int(self.config.window), math.ceil(self.config.profile * rate))
+
+    def process(self, tick: Tick[Any], signal: Signal, past: StreamState) -> None:
+        _check_audio(signal)
+        samples = signal.samples
+        window = self.config.window
+        needed = self.reach(signal.rate)
+        check_size(needed * samples[0].nbytes)
+        noise = samples[:0] if past.memory is None else past.memory
+        if len(noise) < needed:
+            noise = past.memory = numpy.concatenate((noise, samples[: needed - len(noise)]))
+        if len(noise) == needed:
+            channels = [
+                noisereduce.reduce_noise(
+                    channel,
+                    signal.rate,
+                    stationary=True,
+                    y_noise=profile,
+                    prop_decrease=self.config.strength,
+                    n_fft=window,
+                    # Smoothing across frequencies would attenuate tones.
+                    freq_mask_smooth_hz=None,
+                    time_mask_smooth_ms=1000 * window / signal.rate,
+                    padding=4 * window,
+                    # With several chunks, the library would write a temporary file.
+                    chunk_size=max(len(channel), needed),
+                )
+                for channel, profile in zip(samples.T, noise.T, strict=True)
+            ]
+            signal = replace(signal, samples=numpy.stack(channels, axis=1))
+        past.emit(tick, self.out, signal)
+
+
+class Stretch(Function):
+    """Multiplies the duration of a recording by `factor`, and shifts its pitch by `semitones`.
+
+    The two are independent. Each event is treated as a whole recording, because the Python binding of
+    Signalsmith Stretch keeps no state between calls.
+    """
+
+    in_ = In(Signal)
+    out = Out(Signal)
+
+    class Config(Settings, frozen=True):
+        factor: Factor = 1.0
+        semitones: Semitones = 0.0
+
+    def compute(self, tick: Tick[Any]) -> Signal:
+        signal = tick[self.in_]
+        factor = self.config.factor
+        _check_audio(signal)
+        samples = _samples_of(signal)
+        check_size(samples.nbytes * factor)
+        stretch = python_stretch.Signalsmith.Stretch()
+        stretch.preset(samples.shape[1], signal.rate)
+        stretch.setTransposeSemitones(self.config.semitones)
+        stretch.setTimeFactor(1 / factor)
+        # The library needs more input than its latency.
+        padded = numpy.pad(samples, ((0, math.ceil(stretch.blockSamples() / min(1, factor))), (0, 0)))
+        result = numpy.transpose(stretch.process(numpy.ascontiguousarray(padded.T, "float32")))
+        first = round(signal.index * factor)
+        end = round((signal.index + len(samples)) * factor)
+        return replace(signal, samples=numpy.ascontiguousarray(result[: end - first], "float64"), index=first)

@@ -1,0 +1,1 @@
+"""The `draw` family: 2D graphics, built on Pillow."""

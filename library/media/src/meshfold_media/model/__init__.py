@@ -1,0 +1,1 @@
+"""The `model` family: triangle meshes, height maps and signed distance fields."""

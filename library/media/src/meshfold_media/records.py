@@ -1,0 +1,83 @@
+"""The records that the templates exchange. Coordinates are right-handed with y up, as in glTF."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, TypeAlias
+
+import msgspec
+import numpy
+
+from meshfold.core import Schema
+from meshfold_media.parameters import Color, Finite, NonNegative, Ratio, Vector
+
+Array: TypeAlias = numpy.ndarray[Any, Any]
+
+
+class Mesh(msgspec.Struct, frozen=True):
+    """A triangle mesh.
+
+    :param vertices: a float32 array of shape (n, 3), in metres
+    :param faces: an int32 array of shape (m, 3), with the indices of each triangle's vertices. They are
+        counter-clockwise when seen from outside
+    :raises ValueError: if there is no triangle, an index is out of range, or a coordinate is not finite
+    """
+
+    vertices: Annotated[Array, Schema.tensor("float32", (None, 3))]
+    faces: Annotated[Array, Schema.tensor("int32", (None, 3))]
+
+    def __post_init__(self) -> None:
+        if not self.faces.size:
+            raise ValueError("the mesh has no triangles")
+        if self.faces.min() < 0 or self.faces.max() >= len(self.vertices):
+            raise ValueError("a triangle refers to a vertex that does not exist")
+        if not numpy.isfinite(self.vertices).all():
+            raise ValueError("a vertex is not finite")
+
+    @classmethod
+    def of(cls, vertices: Any, faces: Any) -> Mesh:
+        """Create a mesh from lists, or from arrays of any numeric type."""
+        return cls(numpy.ascontiguousarray(vertices, "float32"), numpy.ascontiguousarray(faces, "int32"))
+
+
+class HeightMap(msgspec.Struct, frozen=True):
+    """Heights on a regular grid.
+
+    :param heights: a float32 array of shape (rows, columns), normally from 0 to 1
+    :raises ValueError: if the grid is smaller than 2 by 2, or a height is not finite
+    """
+
+    heights: Annotated[Array, Schema.tensor("float32", 2)]
+
+    def __post_init__(self) -> None:
+        if min(self.heights.shape) < 2 or not numpy.isfinite(self.heights).all():
+            raise ValueError("a height map needs at least 2 by 2 heights, which must be finite")
+
+
+class Clip(msgspec.Struct, frozen=True):
+    """A position in an animation clip.
+
+    :param time: in seconds. The clip loops
+    :param weight: its share when clips are blended. Below a total of 1, the rest pose gets the remainder
+    """
+
+    time: NonNegative
+    weight: Ratio = 1.0
+
+
+class SceneState(msgspec.Struct, frozen=True):
+    """How one frame differs from the scene's parameters. It does not depend on earlier frames.
+
+    Each key is the name of an object, or `OBJECT/NAME` for a node, bone or clip in the file of an object.
+
+    :param joints: angles in radians, by which objects turn around their `axis`
+    :param positions: in metres, relative to the parent
+    :param rotations: quaternions as (x, y, z, w), relative to the parent
+    :param colors: as `#rrggbb`, for objects that are not loaded from a file
+    :param clips: the clips to blend. They are applied before the other fields
+    """
+
+    joints: dict[str, Finite] = msgspec.field(default_factory=dict)
+    positions: dict[str, Vector] = msgspec.field(default_factory=dict)
+    rotations: dict[str, tuple[Finite, Finite, Finite, Finite]] = msgspec.field(default_factory=dict)
+    colors: dict[str, Color] = msgspec.field(default_factory=dict)
+    clips: dict[str, Clip] = msgspec.field(default_factory=dict)

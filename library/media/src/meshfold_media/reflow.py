@@ -1,0 +1,282 @@
+"""Tells the importer of Meshfold how the components of reflow 0.2 map to the templates of this package.
+
+The names of ports and settings and their defaults are those of the crate `reflow_components` 0.2.1. Component
+names are without `tpl_`. This module imports no other, so the parity table can be built without the package.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any, Final, TypeAlias
+
+#: Returns the parameters of a template. Its argument has `get(name, type, default)` for the settings.
+Translation: TypeAlias = Callable[[Any], dict[str, Any]]
+
+_SIGNAL: Final = "it takes a Signal, which has its own sample rate"
+_RECORDING: Final = f"{_SIGNAL}, and treats each event as a whole recording"
+_MESH: Final = "a mesh has only vertices and triangles"
+_NOISE: Final = "the noise comes from another generator, so its pattern differs"
+
+
+def _component(template: str, translation: Translation, ports: str = "", differs: str = "") -> dict[str, Any]:
+    return {"template": template, "translation": translation, "ports": ports, "differs": differs}
+
+
+def _numbers(fixed: dict[str, Any], **parameters: tuple[Any, ...]) -> Translation:
+    """Translate numeric settings, each given as its name, its default, and optionally a factor.
+
+    A vector has several names, separated by spaces, and a tuple of defaults.
+    """
+
+    def number(settings: Any, names: str, default: Any, factor: float = 1) -> Any:
+        if isinstance(default, tuple):
+            return [number(settings, *pair, factor) for pair in zip(names.split(), default, strict=True)]
+        return settings.get(names, type(default), default) * factor
+
+    return lambda settings: fixed | {name: number(settings, *source) for name, source in parameters.items()}
+
+
+def _xyz(prefix: str) -> str:
+    return f"{prefix}X {prefix}Y {prefix}Z"
+
+
+def _dynamics(mode: str, **parameters: tuple[Any, ...]) -> dict[str, Any]:
+    return _component(
+        "audio.dynamics",
+        _numbers({"mode": mode}, **parameters),
+        differs=f"{_SIGNAL}, and follows its peak level",
+    )
+
+
+def _shape(shape: str, **parameters: tuple[Any, ...]) -> dict[str, Any]:
+    return _component("model.sdf_shape", _numbers({"shape": shape}, **parameters), "sdf:out _trigger:trigger")
+
+
+def _transform(operation: str, **parameters: tuple[Any, ...]) -> dict[str, Any]:
+    return _component("model.sdf_transform", _numbers({"operation": operation}, **parameters))
+
+
+def _combination(operation: str, **parameters: tuple[Any, ...]) -> dict[str, Any]:
+    return _component(
+        "model.sdf_combine", _numbers({"operation": operation}, **parameters), "sdf_a:a sdf_b:b"
+    )
+
+
+def _capsule(settings: Any) -> dict[str, Any]:
+    return {
+        "shape": "capsule",
+        "radius": settings.get("radius", float, 0.3),
+        "end": [0, settings.get("height", float, 1.0), 0],
+    }
+
+
+def _scale(settings: Any) -> dict[str, Any]:
+    factor = settings.get("factor", float)
+    by = [settings.get(name, float, 1.0) if factor is None else factor for name in _xyz("factor").split()]
+    return {"operation": "scale", "by": by}
+
+
+def _displace(settings: Any) -> dict[str, Any]:
+    noise = _numbers({"kind": "value"}, frequency=("frequency", 3.0), octaves=("octaves", 4))
+    return {
+        "operation": "displace",
+        "amount": settings.get("amplitude", float, 0.1),
+        "noise": noise(settings),
+    }
+
+
+def _blend(settings: Any) -> dict[str, Any]:
+    mode = settings.get("mode", str, "normal")
+    renamed = {"darken": "darker", "lighten": "lighter", "softLight": "soft_light", "hardLight": "hard_light"}
+    return {"mode": renamed.get(mode, mode), "opacity": settings.get("opacity", float, 1.0)}
+
+
+def _chroma_key(settings: Any) -> dict[str, Any]:
+    color = "#0000ff" if settings.get("keyColor", str) == "blue" else "#00ff00"
+    return {"color": color, "tolerance": settings.get("tolerance", float, 0.3)}
+
+
+def _height_colors(settings: Any) -> dict[str, Any]:
+    is_terrain = settings.get("colorMode", str) == "terrain"
+    return {"colors": ["#12407a", "#3c8cc8", "#4c9a45", "#7a6a50", "#ffffff"]} if is_terrain else {}
+
+
+def _noise(settings: Any) -> dict[str, Any]:
+    frequency = settings.get("scale", float, 4.0)
+    return _numbers(
+        {
+            "kind": settings.get("noiseType", str, "perlin"),
+            "frequency": frequency,
+            "seed": round(settings.get("seed", float, 0)),
+        },
+        width=("width", 256),
+        height=("height", 256),
+        octaves=("octaves", 6),
+        lacunarity=("lacunarity", 2.0),
+        persistence=("persistence", 0.5),
+        offset=("offsetX offsetY", (0.0, 0.0), 1 / (frequency or math.inf)),
+    )(settings)
+
+
+_ZERO: Final = (0.0, 0.0, 0.0)
+_ONE: Final = (1.0, 1.0, 1.0)
+_UP: Final = (0.0, 1.0, 0.0)
+_OPERATIONS: Final = ("union", "intersection", "difference")
+
+IMPORTED: Final[dict[str, dict[str, Any]]] = {
+    "audio_normalize": _component(
+        "audio.normalize", _numbers({}, level_db=("targetDb", -1.0)), differs=_RECORDING
+    ),
+    "compressor": _dynamics(
+        "compressor",
+        threshold_db=("thresholdDb", -20.0),
+        ratio=("ratio", 4.0),
+        attack=("attackMs", 10.0, 0.001),
+        release=("releaseMs", 100.0, 0.001),
+        knee_db=("kneeDb", 6.0),
+        gain_db=("makeupDb", 0.0),
+    ),
+    "de_esser": _dynamics(
+        "compressor",
+        threshold_db=("thresholdDb", -20.0),
+        ratio=("ratio", 4.0),
+        above_hz=("frequency", 6000.0),
+    ),
+    "limiter": _dynamics("limiter", threshold_db=("ceilingDb", -1.0), release=("releaseMs", 50.0, 0.001)),
+    "noise_gate": _dynamics(
+        "gate",
+        threshold_db=("thresholdDb", -40.0),
+        ratio=("ratio", 10.0),
+        attack=("attackMs", 1.0, 0.001),
+        release=("releaseMs", 50.0, 0.001),
+    ),
+    "noise_reduction": _component(
+        "audio.denoise",
+        _numbers(
+            {}, window=("fftSize", 2048), profile=("profileMs", 500.0, 0.001), strength=("strength", 1.0)
+        ),
+        differs=f"{_SIGNAL}, and gates the noise instead of subtracting it",
+    ),
+    "pitch_shift": _component(
+        "audio.stretch", _numbers({}, semitones=("semitones", 0.0)), differs=_RECORDING
+    ),
+    "time_stretch": _component("audio.stretch", _numbers({}, factor=("ratio", 1.0)), differs=_RECORDING),
+    "blend_mode": _component("draw.blend", _blend, differs="it takes two Images"),
+    "chroma_key": _component(
+        "draw.chroma_key", _chroma_key, differs="it takes an Image, and compares chroma instead of hue"
+    ),
+    **{
+        f"{name}_import": _component("model.decode", _numbers({"format": kind}), "file_data:in", _MESH)
+        for name, kind in {"gltf": "gltf", "obj": "obj", "stl": "stl", "mesh": "auto"}.items()
+    },
+    **{
+        f"{name}_export": _component("model.encode", _numbers({"format": kind}), differs=_MESH)
+        for name, kind in {"gltf": "glb", "obj": "obj", "stl": "stl"}.items()
+    },
+    "mesh_combine": _component("model.combine", _numbers({}), "mesh_a:a mesh_b:b", _MESH),
+    "noise_generator": _component("model.noise", _noise, "_trigger:trigger", _NOISE),
+    "image_to_heightmap": _component("model.heights_from_image", _numbers({}), differs="it takes an Image"),
+    "heightmap_to_image": _component(
+        "model.heights_to_image", _height_colors, differs="it emits an Image, with its own terrain colours"
+    ),
+    "heightmap_to_mesh": _component(
+        "model.terrain",
+        _numbers({}, size=("meshWidth heightScale meshDepth", (10.0, 10.0, 10.0))),
+        differs=_MESH,
+    ),
+    # reflow gives half of each extent.
+    "sdf_box": _shape("box", size=(_xyz("size"), _ONE, 2)),
+    "sdf_round_box": _shape("box", size=(_xyz("size"), _ONE, 2), grow=("radius", 0.05)),
+    "sdf_ellipsoid": _shape("ellipsoid", size=(_xyz("radius"), _ONE, 2)),
+    "sdf_cylinder": _shape("cylinder", radius=("radius", 0.5), height=("height", 1.0, 2)),
+    "sdf_sphere": _shape("sphere", radius=("radius", 1.0)),
+    "sdf_torus": _shape("torus", radius=("majorRadius", 1.0), second_radius=("minorRadius", 0.3)),
+    "sdf_plane": _shape("plane", end=(_xyz("normal"), _UP), grow=("offset", 0.0, -1)),
+    "sdf_capsule": _shape("capsule") | {"translation": _capsule},
+    "sdf_tapered_capsule": _shape(
+        "capsule",
+        start=("ax ay az", _ZERO),
+        end=("bx by bz", _UP),
+        radius=("radiusA", 0.3),
+        second_radius=("radiusB", 0.2),
+    ),
+    "sdf_translate": _transform("translate", by=("x y z", _ZERO)),
+    # reflow rotates the points, and so the solid turns the other way.
+    "sdf_rotate": _transform("rotate", by=("x y z", _ZERO, -math.pi / 180)),
+    "sdf_scale": _component("model.sdf_transform", _scale),
+    "sdf_mirror": _transform("mirror", by=(_xyz("axis"), (1.0, 0.0, 0.0))),
+    "sdf_repeat": _transform(
+        "repeat", by=(_xyz("spacing"), (2.0, 2.0, 2.0)), copies=(_xyz("count"), (3, 1, 3))
+    ),
+    "sdf_twist": _transform("twist", amount=("strength", 0.5)),
+    "sdf_bend": _transform("bend", amount=("strength", 0.5)),
+    "sdf_round": _transform("grow", amount=("radius", 0.05)),
+    "sdf_shell": _transform("shell", amount=("thickness", 0.05, 2)),
+    "sdf_displace": _component("model.sdf_transform", _displace, differs=_NOISE),
+    **{f"sdf_{operation}": _combination(operation) for operation in _OPERATIONS},
+    **{
+        f"sdf_smooth_{operation}": _combination(operation, smoothness=("smoothness", 0.3))
+        for operation in _OPERATIONS
+    },
+    # This one is from reflow's pack `gpu`.
+    "sdf_marching_cubes": _component(
+        "model.sdf_mesh",
+        _numbers({}, resolution=("resolution", 64), bound=("bound", 3.0)),
+        differs=f"{_MESH}, and is closed at the bound",
+    ),
+}
+
+#: What does the work of components whose ports or settings differ too much to import them.
+COVERED: Final = {
+    "`draw.canvas`, and `draw.blend` for images as layers": "background canvas_2d font_load",
+    "`draw.sprite`": "sprite_animation",
+    "`model.noise` with the kind `worley`, without the ids of cells": "voronoi",
+    "`model.tube`, with points instead of an SVG path, and one radius": "tube_mesh",
+    "`model.sdf_shape`, `model.sdf_transform` and `model.sdf_combine`": (
+        "sdf_cone sdf_inf_repeat sdf_path sdf_puddle sdf_round_box_shell sdf_tube_path"
+    ),
+    "`model.sdf_mesh`, then `scene.render`": "sdf_material sdf_scene",
+    "`model.terrain`, then `scene.render`": "terrain",
+    "the objects of `scene.render` and their materials": (
+        "instance prefab scene_material shader_material_output shader_principled_bsdf"
+    ),
+    "the camera, lights and bloom of `scene.render`": (
+        "bloom mat4_look_at mat4_perspective scene_camera scene_light_collector shadow_map"
+    ),
+    "a glTF file in `scene.render`, with the clips of its `SceneState`": (
+        "animation_clip animation_mixer animation_sampler morph_target scene_import skeleton skinning"
+        " uv_texture"
+    ),
+}
+
+_SHADER_NODES: Final = (
+    "brick_texture bump_map checker_texture clamp color_mix color_ramp combine_xyz compiler const_color"
+    " const_float fresnel gradient_texture image_texture map_range mapping math musgrave_texture"
+    " noise_texture normal normal_map position separate_xyz texcoord time vertex_color voronoi_texture"
+    " wave_texture"
+)
+
+#: Why the other components have no counterpart.
+MISSING: Final = {
+    "they need a compiler for shader graphs, which pygfx does not have": " ".join(
+        [*(f"shader_{name}" for name in _SHADER_NODES.split()), "sdf_shade_slot sdf_stamp_compose"]
+    ),
+    "they need the character animation of a game engine: controllers, solvers, masks and automatic weights": (
+        "animation_blend_tree animation_event animation_layer character_controller ik_solver root_motion"
+        " skin_bind"
+    ),
+    "they need the entity database and the simulation loop of a game engine": (
+        "behavior_system component layout_sync particle_emitter scene_billboard scene_physics"
+        " scene_skybox scene_weather"
+    ),
+    "pygfx has no such render pass": "ssao tone_map",
+    "they supply glyphs to reflow's GPU renderers; `draw.canvas` draws text, but only in 2D": (
+        "glyph_atlas text_sdf"
+    ),
+    "a `Mesh` has no vertex colours; a glTF file can have colours and textures": (
+        "triplanar_texture vertex_color"
+    ),
+    "trimesh and pygfx cannot read FBX; convert the file to glTF": "fbx_import",
+    "none of the libraries has L-systems": "lsystem",
+}

@@ -1,0 +1,1 @@
+"""The `scene` family: off-screen 3D rendering, built on pygfx."""

@@ -1,0 +1,157 @@
+"""The template that renders a scene."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Mapping
+from typing import Any, ClassVar, Final
+
+import numpy
+import pygfx
+from pygfx.renderers.wgpu import PhysicalBasedBloomPass
+from rendercanvas.offscreen import RenderCanvas
+
+from meshfold.core.actors import Effects, In, Out, Tick
+from meshfold.core.errors import WiringError
+from meshfold.library import Image
+from meshfold_media.bases import Function
+from meshfold_media.records import Mesh, SceneState
+from meshfold_media.scene.scene_graph import SceneGraph
+from meshfold_media.scene.settings import Camera, Light, SceneSettings
+
+_DEFAULT_LIGHTS: Final = (Light("ambient", intensity=0.8), Light("directional", shadows=True))
+_LIGHTS: Final = {
+    "ambient": pygfx.AmbientLight,
+    "directional": pygfx.DirectionalLight,
+    "point": pygfx.PointLight,
+    "spot": pygfx.SpotLight,
+}
+#: All renderers of a process share one device and its caches, which are not thread-safe.
+_PYGFX_LOCK: Final = threading.Lock()
+
+
+class Render(Function):
+    """Renders a 3D scene to an RGBA image, for each `SceneState` and each new input mesh.
+
+    It needs no display. Without a graphics card, it needs a software Vulkan driver, such as that in Debian's
+    `mesa-vulkan-drivers`. Lengths are in metres, y is up, and colours are `#rrggbb`.
+
+    `objects` maps names to objects, which have these optional fields:
+
+    - `shape`: a `box`, `sphere`, `cylinder` or `cone` that fills the unit cube, or `input` for the latest
+      mesh on an input with the object's name. Its material has `color`, `emissive`, `metalness` and
+      `roughness`.
+    - `file`: instead of a shape, a self-contained glTF file within `Effects.files`, with its materials,
+      skins, morph targets and animation clips.
+    - `size` and `offset` scale and move the shape or file, but not the object's children.
+    - `parent`, `position` and `rotation` place the object. The rotation is in radians around x, y and z.
+    - `axis` is what `SceneState.joints` turns it around, by default z.
+
+    The `camera` has a `position`, a `target` and a vertical `fov` in degrees. With `extent`, it is
+    orthographic and sees that height. With `parent`, it moves with that object.
+
+    Each of the `lights` has a `kind` (`ambient`, `directional`, `point` or `spot`), a `color`, an
+    `intensity`, a `position` from which it points at the origin, and `shadows`. By default there is ambient
+    light and a sun. `bloom` is the strength of the glow around bright pixels.
+    """
+
+    wait = "latest"
+    in_ = In(SceneState)
+    out = Out(Image)
+    Config = SceneSettings
+    needs = ("files",)
+    example: ClassVar[dict[str, Any]] = {"objects": {"crate": {"shape": "box", "color": "#d08030"}}}
+
+    @property
+    def _mesh_inputs(self) -> list[str]:
+        return [name for name, item in self.config.objects.items() if item.shape == "input"]
+
+    def ports(self) -> Mapping[str, In[Any] | Out[Any]]:
+        return {**super().ports(), **{name: In(Mesh) for name in self._mesh_inputs}}
+
+    def check_effects(self) -> None:
+        for item in self.config.objects.values():
+            if item.file is not None:
+                (self.effects or Effects()).check_path(item.file)
+
+    def start(self, tick: Tick[Any]) -> None:
+        config = self.config
+        #: the id of the event whose mesh each input object has
+        self._mesh_events: dict[str, object] = {}
+        with _PYGFX_LOCK:
+            self._graph = SceneGraph(config.objects, (self.effects or Effects()).read_config)
+            self._lights = [
+                _light(light) for light in (_DEFAULT_LIGHTS if config.lights is None else config.lights)
+            ]
+            scene = pygfx.Scene().add(
+                pygfx.Background.from_color(config.background), self._graph.root, *self._lights
+            )
+            view = config.camera or Camera()
+            camera = _camera(view, config.width / config.height)
+            self._graph.nodes.get(view.parent or "", scene).add(camera)
+            self._canvas = RenderCanvas(size=(config.width, config.height))
+            self._renderer = _renderer(self._canvas, config.bloom)
+            self._scene = scene
+            self._camera = camera
+
+    def compute(self, tick: Tick[Any]) -> Image:
+        with _PYGFX_LOCK:
+            for name in self._mesh_inputs:
+                event = tick.event(name)
+                if self._mesh_events.get(name) != event.id:
+                    self._graph.set_mesh(name, event.value)
+                    self._mesh_events[name] = event.id
+            self._graph.pose(tick[self.in_])
+            self._fit_shadows()
+            # Not as the canvas's draw function, whose exceptions would only be logged.
+            self._renderer.render(self._scene, self._camera)
+            return Image(numpy.array(self._canvas.draw()), "rgba")
+
+    def _fit_shadows(self) -> None:
+        """Let the shadow map of each sun cover the objects, and no more."""
+        sphere = self._graph.root.get_world_bounding_sphere()
+        reach = 1.0 if sphere is None else math.hypot(*sphere[:3]) + sphere[3]
+        for light in self._lights:
+            if isinstance(light, pygfx.DirectionalLight):
+                distance = math.hypot(*light.local.position)
+                light.shadow.camera.width = light.shadow.camera.height = 2 * reach
+                light.shadow.camera.depth_range = (distance - reach, distance + reach)
+                light.shadow.bias = 0.003
+
+
+def _renderer(canvas: Any, bloom: float) -> Any:
+    try:
+        renderer = pygfx.WgpuRenderer(canvas, pixel_ratio=1)
+    except RuntimeError as error:
+        raise WiringError(
+            f"no graphics adapter is available: {error}",
+            fix="install a Vulkan driver, such as mesa-vulkan-drivers",
+            item="scene.render",
+        ) from None
+    if bloom:
+        renderer.effect_passes = [PhysicalBasedBloomPass(bloom_strength=bloom), *renderer.effect_passes]
+    return renderer
+
+
+def _camera(view: Camera, aspect: float) -> Any:
+    distance = math.dist(view.position, view.target)
+    depth_range = (distance / 100, distance * 100)
+    if view.extent is None:
+        # pygfx measures the angle across the mean of the width and the height.
+        fov = 2 * math.atan(math.tan(math.radians(view.fov) / 2) * (1 + aspect) / 2)
+        camera = pygfx.PerspectiveCamera(math.degrees(fov), aspect, depth_range=depth_range)
+    else:
+        camera = pygfx.OrthographicCamera(view.extent * aspect, view.extent, depth_range=depth_range)
+    camera.local.position = view.position
+    if view.position[::2] == view.target[::2]:
+        camera.local.reference_up = (0, 0, -1)
+    camera.look_at(view.target)
+    return camera
+
+
+def _light(settings: Light) -> Any:
+    light = _LIGHTS[settings.kind](settings.color, settings.intensity)
+    light.local.position = settings.position
+    light.cast_shadow = settings.shadows and settings.kind != "ambient"
+    return light
