@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from meshfold_core.budget import Budget, BudgetPolicy, Limit
 from meshfold_core.concurrency.fair_semaphore import FairSemaphore
-from meshfold_core.errors import BudgetExceeded
+from meshfold_core.errors import WouldBlock
 
 SLOTS = Limit("slots", "slots", 40, total=100)
 
@@ -41,7 +41,7 @@ def test_a_raised_budget_takes_nothing_from_the_others() -> None:
     budget = Budget(SLOTS, policy=Tenfold())
     budget.charge("large", 400)
     assert budget.limit_of("small") == 30
-    with pytest.raises(BudgetExceeded, match="large has exceeded its budget of 400 slots"):
+    with pytest.raises(WouldBlock, match="large has exceeded its budget of 400 slots"):
         budget.charge("large")
 
 

@@ -147,7 +147,7 @@ class WebFeed:
             options["ssl_cert_reqs"] = ssl.CERT_NONE if tls.ca is None else ssl.CERT_REQUIRED
         family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
         listener = socket.create_server((self._host, self._port), family=family)
-        guard = ConnectionGuard(TIMEOUT_S)
+        guard = ConnectionGuard(TIMEOUT_S, setup.problems)
         self._serving = serve_asgi(scope, Starlette(routes=routes), listener, guard, grace_s=1, **options)
         scope.defer(self._disconnect_clients)
 

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from typing import Final
 
-from meshfold_core.errors import BudgetExceeded, MeshfoldError
+from meshfold_core.errors import MeshfoldError, WouldBlock
 
 __all__ = ("Budget", "BudgetPolicy", "Limit", "fair_share")
 
@@ -48,7 +48,7 @@ class Limit:
     #: advice for a party that has reached the limit
     fix: str = ""
     #: what `Budget.charge` raises. Use an error that is not retryable if only an operator can make room
-    error: type[MeshfoldError] = BudgetExceeded
+    error: type[MeshfoldError] = WouldBlock
 
 
 class BudgetPolicy:
@@ -131,7 +131,7 @@ class Budget:
     def charge(self, party: str, amount: int = 1) -> None:
         """Charge a party.
 
-        :raises BudgetExceeded: or the limit's own error, if the party is over its budget
+        :raises WouldBlock: or the limit's own error, if the party is over its budget
         """
         if not self.try_charge(party, amount):
             raise self.error(party)

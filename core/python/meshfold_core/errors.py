@@ -8,7 +8,6 @@ from __future__ import annotations
 from typing import ClassVar
 
 __all__ = (
-    "BudgetExceeded",
     "CallFailed",
     "ClockSkew",
     "ConfigError",
@@ -127,16 +126,13 @@ class DecodeError(CoreError):
 
 
 class WouldBlock(CoreError):
-    """The call would have to block until a full queue has free capacity. Fields: `route`."""
+    """The call would have to wait until a full queue or a budget has free capacity.
+
+    Fields: `route` for a queue; `party` and `budget` for a budget.
+    """
 
     code = "core.would_block"
     retryable = True
-
-
-class BudgetExceeded(WouldBlock):
-    """A party has used up its share of a resource, and may retry later. Fields: `party`, `budget`."""
-
-    code = "core.budget_exceeded"
 
 
 class QueueFull(CoreError):

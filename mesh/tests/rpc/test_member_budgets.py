@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 
 import pytest
 
@@ -14,7 +15,7 @@ from meshfold.testing import SimulatedMesh
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.discovery import CLOCK
-from meshfold_mesh.protocol.limits import OPEN_CALLS
+from meshfold_mesh.protocol.limits import LINK_LIMITS, OPEN_CALLS, ROLE_LIMITS
 from meshfold_mesh.rules import parse_rules
 
 QUOTE = mf.call("pricing/sales/quote", int, int)
@@ -108,3 +109,9 @@ async def test_the_rules_raise_a_budget_for_one_role_at_every_node(mesh: Simulat
 def test_an_invalid_budget_is_rejected_with_its_line(budget: str, message: str) -> None:
     with pytest.raises(ConfigError, match=f"rules.toml:4: .*{message}"):
         parse_rules(RULES.format(f"budgets = {{ {budget} }}"))
+
+
+def test_the_manual_lists_every_budget_that_the_rules_can_raise() -> None:
+    page = (Path(__file__).parents[3] / "docs/concepts/security.md").read_text()
+    table = page.partition("## Parties and budgets")[2].partition("\n## ")[0]
+    assert [name for name in (*ROLE_LIMITS, *LINK_LIMITS) if f"`{name}`" not in table] == []

@@ -5,7 +5,6 @@ attributes. Its message says what happened, where, and what to do next.
 """
 
 from meshfold_core.errors import (
-    BudgetExceeded,
     CallFailed,
     ClockSkew,
     ConfigError,
@@ -48,7 +47,6 @@ from meshfold_core.errors import (
 )
 
 __all__ = (
-    "BudgetExceeded",
     "CallFailed",
     "ClockSkew",
     "ConfigError",

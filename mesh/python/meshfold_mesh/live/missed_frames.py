@@ -69,7 +69,7 @@ class MissedFrames:
 
         Only frames that were sent while the requester was reading the route are returned.
 
-        :raises BudgetExceeded: if the requester has fetched too many pages
+        :raises WouldBlock: if the requester has fetched too many pages
         :raises FrameRejected: with reason `route` if the query names something that is not a route
         """
         self._pages.charge(sender.name)

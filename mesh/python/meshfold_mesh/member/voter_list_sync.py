@@ -13,7 +13,7 @@ from typing import Final
 
 from meshfold_core.budget import Budget, Limit
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import BudgetExceeded, FrameRejected, GrantDenied
+from meshfold_core.errors import FrameRejected, GrantDenied, WouldBlock
 from meshfold_core.ports.transport import Message, Subscribed, TransportEvent
 from meshfold_mesh.base.files import write_private
 from meshfold_mesh.member.connection import BrokerConnection
@@ -110,7 +110,7 @@ class VoterListSync:
         try:
             tag = bytes.fromhex(message.subject[-16:])
             self._answers.charge(tag.hex())
-        except BudgetExceeded:
+        except WouldBlock:
             self._refusals.reject("limit", message.subject)
         except ValueError:
             self._refusals.reject("address", message.subject)

@@ -106,7 +106,7 @@ class KeyRelay:
 
         Raises the same errors as `VoterClient.ask_once`.
 
-        :raises BudgetExceeded: if the sender has made too many such requests
+        :raises WouldBlock: if the sender has made too many such requests
         """
         self._relayed.charge(sender.name)
         if self._policy_is_late():

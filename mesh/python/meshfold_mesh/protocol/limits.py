@@ -12,6 +12,36 @@ from meshfold_core.budget import Limit
 from meshfold_core.errors import QueueFull, TooLarge
 from meshfold_mesh.protocol.paging import ROUTES_MAX
 
+__all__ = (
+    "CONSUMERS",
+    "FAILOVER_CONSUMERS",
+    "HEARTBEAT_BYTES",
+    "LINK_LIMITS",
+    "NO_ROLE_RECORD_BYTES",
+    "OPEN_ADMISSIONS",
+    "OPEN_CALLS",
+    "OPEN_REQUESTS",
+    "READERS",
+    "RECORD_BYTES",
+    "RELAYED_REQUESTS",
+    "REPLAYED_HANDSHAKES",
+    "REPLICAS",
+    "REQUEST_BYTES",
+    "REQUEST_WORK",
+    "RESENT_PAGES",
+    "ROLE_LIMITS",
+    "ROUTES",
+    "SHREDDABLE_ROUTES",
+    "SITE_ADMISSIONS",
+    "SITE_CALLS",
+    "SITE_CALL_BYTES",
+    "SITE_HANDSHAKES",
+    "SITE_JOURNAL",
+    "SITE_OPEN_CALLS",
+    "SITE_VOTER_CHANGES",
+    "WATCHES",
+)
+
 _MIB: Final = 1024 * 1024
 
 #: The limits that `budgets` can raise in a role and in a link, by name.

@@ -9,8 +9,6 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from msgspec import Raw
-
 from meshfold_core.errors import TooLarge
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -26,9 +24,9 @@ BYTES_PER_UNIT: Final = 256
 DELAY_S_MAX: Final = 5.0
 
 
-def work_of(document: bytes | Raw, value_work: int = REQUEST_VALUE_WORK) -> int:
+def work_of(document: bytes, value_work: int = REQUEST_VALUE_WORK) -> int:
     """Estimate the work for a JSON document from its size and its number of values, without parsing it."""
-    return len(document) // BYTES_PER_UNIT + value_work * bytes(document).count(b",")
+    return len(document) // BYTES_PER_UNIT + value_work * document.count(b",")
 
 
 class RequestWork:

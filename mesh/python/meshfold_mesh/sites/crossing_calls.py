@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 from msgspec import structs
 
 from meshfold_core.concurrency.fair_semaphore import FairSemaphore
-from meshfold_core.errors import BudgetExceeded, GrantDenied, TransportTimeout, WiringError
+from meshfold_core.errors import GrantDenied, TransportTimeout, WiringError, WouldBlock
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.payloads.reference import Reference
@@ -97,7 +97,7 @@ class CrossingCalls:
         try:
             request = structs.replace(invocation, address=address.at_home.text)
             outcome = await self._link_to(address).exchange.ask(_CALL, request, left_s)
-        except BudgetExceeded:
+        except WouldBlock:
             outcome = InvocationOutcome("busy", 0)
         except TransportTimeout as error:
             outcome = InvocationOutcome("cancelled" if error.fields.get("may_have_run") else "not_served", 0)

@@ -17,7 +17,7 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import BudgetExceeded, ConfigError, FrameRejected, MeshfoldError, TransportTimeout
+from meshfold_core.errors import ConfigError, FrameRejected, MeshfoldError, TransportTimeout, WouldBlock
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX
@@ -132,7 +132,7 @@ class SiteExchange:
         try:
             self._rate.charge(self._party, load)
             self._open.charge(self._party, load)
-        except BudgetExceeded as error:
+        except WouldBlock as error:
             self._post(_RESPONSE, _encode(envelope.id, None, ErrorRecord.of(error)))
         else:
             self._scope.isolate("answering the other site", self._respond(rpc, envelope, load))

@@ -94,7 +94,7 @@ class HostileRequests:
                 return None
             case types.AnyType() | types.RawType():
                 return msgspec.Raw(b"[" * DEPTH + b"]" * DEPTH)
-        raise NotImplementedError(f"no hostile value for {name}: {kind}")
+        raise TypeError(f"no hostile value for {name}: {kind}")
 
     def _items(self, kind: types.Type, name: str, max_length: int | None, extreme: bool) -> list[Any]:
         first = self._value(kind, name, False)

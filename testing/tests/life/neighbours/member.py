@@ -23,6 +23,7 @@ from testing.tests.life.plant import OFFICE, Plant
 
 INTRUDER: Final = "intruder"
 QUOTE: Final = mf.call(f"{OFFICE}/sales/quote", int, int)
+QUOTE_S: Final = 0.25
 #: Seconds between two drawn requests.
 PAUSE_S: Final = 2.0
 #: The lines of Python in one step of an event loop, which take a few tenths of a second.
@@ -90,7 +91,7 @@ class HostileMember(Neighbour):
         with contextlib.suppress(MeshfoldError):
             for server in filter(None, map(self.mesh.node, [target] if target else self.plant.voters)):
                 self._meter.attach(server)
-            untyped = replace(raw_call(call.name), answered_by=call.answered_by)
+            untyped = replace(raw_call(call.name), answered_by=call.answered_by, is_binary=call.is_binary)
             await node.admin.query(untyped, request, node=target, timeout=5)
             return True
         return False
@@ -128,7 +129,7 @@ class HostileMember(Neighbour):
 
         @office.serve(QUOTE, concurrency=2)
         async def quote(count: int) -> int:
-            await asyncio.sleep(0.25)
+            await asyncio.sleep(QUOTE_S)
             return 2 * count
 
         await mesh.command(f"grant issue {INTRUDER} {OFFICE}/sales/quote --action calls --for 1h")

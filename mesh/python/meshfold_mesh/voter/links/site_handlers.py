@@ -251,7 +251,7 @@ class SiteHandlers:
         """Handle `link_voters_changed`. An earlier list is ignored.
 
         :raises FrameRejected: if that site has not signed the statement
-        :raises BudgetExceeded: if its voters change too often
+        :raises WouldBlock: if its voters change too often
         """
         require_link_node(self._book, sender)
         site = self._registry.site(query.site)

@@ -40,7 +40,7 @@ class ConsumerQuotas:
     async def admit(self, stream: str, reader: Identity, inbox: str) -> None:
         """Count a consumer that is about to be created.
 
-        :raises BudgetExceeded: if the node is at its quota
+        :raises WouldBlock: if the node is at its quota
         """
         name = self._stream.consumer_name(reader.tag, inbox)
         if self._is_list_due(reader):
