@@ -312,6 +312,20 @@ pub fn decode(
     Ok(events)
 }
 
+/// Iterate over the payloads of a payload section. It stops at a malformed one, which `decode` rejects.
+pub fn payloads(section: &[u8]) -> impl Iterator<Item = Option<&[u8]>> {
+    let mut reader = Reader::new(section).ok();
+    let count = reader.as_mut().and_then(|reader| reader.uint().ok());
+    let next = move || {
+        let reader = reader.as_mut()?;
+        match reader.uint().ok()? {
+            0 => Some(None),
+            size => reader.take((size - 1) as usize).ok().map(Some),
+        }
+    };
+    std::iter::from_fn(next).take(BATCH_EVENTS_MAX.min(count.unwrap_or(0) as usize))
+}
+
 fn decode_event(m: &mut Reader, e: &mut Event, previous: Times) -> Result<(), BatchError> {
     let has = m.uint()?;
     if has & !HAS_ALL != 0 {

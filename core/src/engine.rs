@@ -340,7 +340,10 @@ impl Engine {
             failures: VecDeque::new(),
             origin: None,
             supervision: None,
-            out: Out::default(),
+            out: Out {
+                producer,
+                ..Out::default()
+            },
             closed: false,
             gates: 0,
             topology: 0,

@@ -40,6 +40,14 @@ impl Track {
         true
     }
 
+    /// Count an event as dropped, because its value does not fit the schema.
+    pub(crate) fn reject(&mut self, seq: u64) {
+        if self.accept(seq) {
+            self.counters.delivered -= 1;
+            self.counters.dropped[DropReason::Schema as usize] += 1;
+        }
+    }
+
     /// Accept `count` numbers from `first` on, all of them new. Returns how many were lost before them.
     pub(crate) fn accept_run(&mut self, first: u64, count: u64) -> u64 {
         let lost = self.lose_up_to(first - 1);

@@ -89,6 +89,8 @@ impl From<Number> for Value {
 
 /// In place of the index of a route: the payload was encoded for the route that it is sent to.
 const ANY_ROUTE: u32 = u32::MAX;
+/// The same, but the caller has yet to validate the payload with the schema of that route.
+pub const UNVALIDATED: u32 = u32::MAX - 1;
 
 impl Serialize for Value {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

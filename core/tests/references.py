@@ -5,7 +5,7 @@ They keep all events and search through them.
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Any
@@ -235,6 +235,7 @@ class Rolling:
         self.keys_max = keys_max
         self.result = result
         self.last: OrderedDict[Hashable, deque[int]] = OrderedDict()
+        self.sources: dict[Hashable, str] = {}
         self.results: list[Any] = []
 
     def take(self, entry: Entry) -> None:
@@ -242,7 +243,15 @@ class Rolling:
         if values is None:
             values = deque(maxlen=self.size)
             if len(self.last) == self.keys_max:
-                self.last.popitem(last=False)
+                del self.last[self.victim(entry.source)]
+            self.sources[entry.key] = entry.source
         self.last[entry.key] = values
         values.append(entry.value)
         self.results.append(self.result(values))
+
+    def victim(self, source: str) -> Hashable:
+        """The oldest key of a source that is above an equal share, or else the oldest of all."""
+        wanted = Counter([source, *(self.sources[key] for key in self.last)])
+        ((largest, count),) = wanted.most_common(1)
+        is_above = count > -(-self.keys_max // len(wanted))
+        return next(key for key in self.last if not is_above or self.sources[key] == largest)

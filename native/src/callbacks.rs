@@ -3,14 +3,14 @@
 use std::slice;
 
 use meshfold_core::engine::{Outcome, SideItem};
-use meshfold_core::value::Value;
+use meshfold_core::value::{UNVALIDATED, Value};
 use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyTuple};
 
 use crate::call::call;
-use crate::codec::encode;
+use crate::codec::{decode, encode};
 use crate::graph::GraphBase;
 use crate::observers::call_observer;
 use crate::route::RouteBase;
@@ -188,7 +188,13 @@ impl GraphBase {
         let Some(route) = self.route_at(py, side.route as u32) else {
             return Ok(Outcome::Discard);
         };
-        let payload = encode(route.get(), &self.given(py, &side.item.value)?)?;
+        let payload = match &side.item.value {
+            Value::Encoded(payload, UNVALIDATED, _) => {
+                decode(py, route.get(), payload)?;
+                payload.clone()
+            }
+            value => encode(route.get(), &self.given(py, value)?)?,
+        };
         Ok(Outcome::Value(Value::encoded(payload)))
     }
 }

@@ -108,14 +108,14 @@ impl Event {
     /// :raises `PayloadGone`: if only the metadata of the event is here
     /// :raises `DecodeError`: if the payload does not fit the schema
     #[getter]
-    fn value(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+    pub(crate) fn value(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         if let Some(value) = self.known.as_ref().or_else(|| self.value.get()) {
             return Ok(value.clone_ref(py));
         }
         let route = self.route.get();
         let Some(payload) = &self.inner.payload else {
             let what = format!("event {} of {} has no payload here", self.id(), route.text);
-            let fix = "this reader has only META_READ, or could not upcast the event";
+            let fix = "this reader has only META_READ, or the payload is lazy";
             return Err(error(py, "PayloadGone", &what, fix, ("route", &route.text)));
         };
         let value = decode(py, route, payload)?;

@@ -14,12 +14,14 @@ pub(crate) fn wants_progress(graph: &GraphBase, r: &Bound<'_, RouteBase>) -> PyR
 }
 
 /// Note that a producer has reached an event time on a route, with events that this graph does not get.
+/// `route_tag` is the route in the ids of those events, which differs if `r` has placeholders.
 #[pyfunction]
 pub(crate) fn tell_progress(
     graph: &GraphBase,
     r: &Bound<'_, RouteBase>,
     producer: Tag,
     incarnation: Tag,
+    route_tag: Tag,
     time: i64,
 ) -> PyResult<()> {
     let py = r.py();
@@ -27,7 +29,8 @@ pub(crate) fn tell_progress(
     let source = EventId {
         producer,
         incarnation,
-        ..EventId::default()
+        route: route_tag,
+        seq: 0,
     };
     graph.between_turns(py, || {
         let now = graph.clock.now(py)?;
@@ -36,6 +39,16 @@ pub(crate) fn tell_progress(
         engine.tell_progress(route, source, time);
         Ok(())
     })
+}
+
+/// Return the producer, the route tag and the kind of each fault that operators have seen after a steady time.
+#[pyfunction]
+pub(crate) fn producer_faults(graph: &GraphBase, since_ns: i64) -> Vec<(Tag, Tag, &'static str)> {
+    let state = graph.state();
+    let faults = state.engine.producer_faults().since(since_ns);
+    faults
+        .map(|(producer, route, fault)| (producer, route, fault.name()))
+        .collect()
 }
 
 /// Tell each stage that its input has ended, after the stages before it have emitted what they held.

@@ -1,5 +1,10 @@
 //! Batches from remote producers. Each is decoded once, and its events are accepted as credit allows.
 
+#![allow(
+    clippy::needless_pass_by_value,
+    reason = "extracted from Python objects"
+)]
+
 use std::sync::Mutex;
 
 use meshfold_core::counters::Counters;
@@ -60,6 +65,7 @@ pub(crate) fn unpack_batch(
     producer: Tag,
     incarnation: Tag,
     taints: &Bound<'_, PyAny>,
+    invalid: Vec<usize>,
 ) -> PyResult<Incoming> {
     let bits = taint_bits(py, taints)?;
     let index = graph.index(py, r)?;
@@ -68,7 +74,8 @@ pub(crate) fn unpack_batch(
         unpacked = Some(engine.unpack(index, (meta, payload), producer, incarnation, bits)?);
         Ok(())
     })?;
-    let inner = unpacked.ok_or_else(|| PyValueError::new_err("not unpacked"))?;
+    let mut inner = unpacked.ok_or_else(|| PyValueError::new_err("not unpacked"))?;
+    inner.reject(&invalid);
     Ok(Incoming {
         inner: Mutex::new(inner),
     })
@@ -89,6 +96,7 @@ pub(crate) fn push_batch(
     producer: Tag,
     incarnation: Tag,
     taints: &Bound<'_, PyAny>,
+    invalid: Vec<usize>,
 ) -> PyResult<Taken> {
     let bits = taint_bits(py, taints)?;
     let now = graph.clock.now(py)?;
@@ -97,7 +105,14 @@ pub(crate) fn push_batch(
     graph.submit(py, &r.get().text, Full::Wait, |engine| {
         engine.read_clocks(now);
         let sender = (producer, incarnation);
-        taken = Some(engine.take_in(index, (meta, payload), sender, bits, now.steady)?);
+        taken = Some(if invalid.is_empty() {
+            engine.take_in(index, (meta, payload), sender, bits, now.steady)?
+        } else {
+            let mut batch = engine.unpack(index, (meta, payload), producer, incarnation, bits)?;
+            batch.reject(&invalid);
+            let receipt = engine.push(index, &mut batch, now.steady)?;
+            (receipt, Some(batch).filter(|rest| rest.waiting() > 0))
+        });
         Ok(())
     })?;
     let (r, rest) = taken.ok_or_else(|| PyValueError::new_err("not pushed"))?;

@@ -49,6 +49,7 @@ mod stores;
 mod tasks;
 mod templates;
 mod turn;
+mod validation;
 mod values;
 mod versions;
 mod waiting;
@@ -90,7 +91,7 @@ mod meshfold_native {
         push_events, slice_batch, split_by_key, unpack_events, with_payload,
     };
     #[pymodule_export]
-    use crate::event_time::{end_input, tell_progress, wants_progress};
+    use crate::event_time::{end_input, producer_faults, tell_progress, wants_progress};
     #[pymodule_export]
     use crate::failures::{failure_rows, note_failure};
     #[pymodule_export]
@@ -155,6 +156,8 @@ mod meshfold_native {
     use crate::stores::{EventLogBase, KeyspaceBase, derive_all, pack_event, restore};
     #[pymodule_export]
     use crate::templates::settle_template;
+    #[pymodule_export]
+    use crate::validation::{invalid_events, invalid_payloads};
 
     #[pymodule_export]
     use crate::tasks::{this_thread, work_for};

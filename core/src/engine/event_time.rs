@@ -5,8 +5,8 @@ use super::turn::Work;
 use super::{Engine, Kind};
 use crate::event::EventId;
 use crate::node::Sink;
-use crate::operator::PROGRESS;
 use crate::operator::lookout::progress;
+use crate::operator::{PROGRESS, ProducerFaults};
 
 /// A stage that waits for the sources of a route.
 struct Listener {
@@ -59,17 +59,27 @@ impl Engine {
     /// `step` until it returns `Idle`.
     pub fn tell_progress(&mut self, route: usize, source: EventId, time: i64) {
         for listener in self.listeners(route).into_iter().rev() {
-            let mut id = self.next_id(listener.route);
-            if listener.route == route {
-                (id.producer, id.incarnation) = (source.producer, source.incarnation);
+            let id = if listener.route == route {
+                source
+            } else {
+                self.next_id(listener.route)
+            };
+            let mut item = progress(listener.port, id, time, self.clock);
+            if listener.route != route {
+                item.lineage.causality = source;
             }
             self.stack.push(Work {
                 node: listener.node,
                 stage: listener.stage,
                 port: PROGRESS,
-                item: progress(listener.port, id, time, self.clock),
+                item,
             });
         }
+    }
+
+    /// Return the producers that operators have found at fault.
+    pub fn producer_faults(&self) -> &ProducerFaults {
+        &self.out.producer_faults
     }
 
     /// Return all native stages as (node, stage). Each is behind those whose results it gets.

@@ -9,6 +9,7 @@ use crate::batch;
 use crate::counters::Counters;
 use crate::event::{Event, Tag};
 use crate::inlet::Track;
+use crate::registry::DropReason;
 use crate::taint;
 
 /// A decoded batch whose events are not all accepted yet.
@@ -21,6 +22,8 @@ pub struct Incoming {
     first: u64,
     last: u64,
     waiting: VecDeque<Event>,
+    /// The numbers of the invalid events that are not counted yet.
+    invalid: VecDeque<u64>,
     /// Payload bytes of the waiting events.
     bytes: usize,
     /// Whether the events were retained by the producer before this reader attached. They then count as replays.
@@ -28,6 +31,32 @@ pub struct Incoming {
 }
 
 impl Incoming {
+    /// Remove the events at these sorted indices. `push` counts them as dropped.
+    pub fn reject(&mut self, indices: &[usize]) {
+        self.waiting.retain(|event| {
+            let is_valid = indices
+                .binary_search(&((event.seq - self.first) as usize))
+                .is_err();
+            if !is_valid {
+                self.bytes -= size(event);
+                self.invalid.push_back(event.seq);
+            }
+            is_valid
+        });
+    }
+
+    /// Count the invalid events that precede the first waiting one, and return that.
+    fn next(&mut self, track: &mut Track) -> Option<&Event> {
+        let next = self.waiting.front();
+        while let Some(&seq) = self.invalid.front()
+            && next.is_none_or(|next| seq < next.seq)
+        {
+            self.invalid.pop_front();
+            track.reject(seq);
+        }
+        next
+    }
+
     /// Return the numbers of the first and the last event.
     pub fn numbers(&self) -> (u64, u64) {
         (self.first, self.last)
@@ -108,6 +137,7 @@ impl Engine {
             last,
             bytes: events.iter().map(size).sum(),
             waiting: events.into(),
+            invalid: VecDeque::new(),
             retained: false,
         };
         self.check_bound(route, &incoming)?;
@@ -139,6 +169,7 @@ impl Engine {
             last: next.saturating_sub(1),
             bytes: waiting.iter().map(size).sum(),
             waiting,
+            invalid: VecDeque::new(),
             retained: true,
         };
         self.check_bound(route, &incoming)?;
@@ -222,11 +253,11 @@ impl Engine {
         }
         let intake = Intake::Events(incoming.waiting.len());
         let as_run = self.path_of(route, intake, self.now) != Path::Queue;
-        let mut made = Vec::new();
-        while let Some(next) = incoming.waiting.front() {
+        let (mut made, retained) = (Vec::new(), incoming.retained);
+        while let Some(next) = incoming.next(&mut self.routes[route].tracks[track]) {
             let (seq, bytes) = (next.seq, size(next));
             let r = &mut self.routes[route];
-            let fresh = if incoming.retained {
+            let fresh = if retained {
                 !r.supersedes(next)
             } else {
                 seq > r.tracks[track].last
@@ -272,7 +303,7 @@ impl Engine {
         }
         self.line_up_run(route, ingest, made);
         let after = self.routes[route].tracks[track].counters.dropped;
-        receipt.lost = after.iter().sum::<u64>() - before.iter().sum::<u64>();
+        receipt.lost = after[DropReason::LinkLoss as usize] - before[DropReason::LinkLoss as usize];
         Ok(receipt)
     }
 

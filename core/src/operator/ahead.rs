@@ -53,11 +53,16 @@ impl Ahead {
             (self.latest, self.agreed) = (Some(time), live);
             return if live { Fits::Yes } else { Fits::Unknown };
         }
+        self.accept(time);
+        Fits::Yes
+    }
+
+    /// Record a time that is plausible.
+    pub(super) fn accept(&mut self, time: i64) {
         *self = Self {
-            latest: Some(latest.max(time)),
+            latest: self.latest.max(Some(time)),
             agreed: true,
             row: 0,
         };
-        Fits::Yes
     }
 }

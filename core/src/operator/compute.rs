@@ -207,6 +207,7 @@ impl Operator for Rolling {
             Ok(number) => number,
             Err(fault) => return out.fail(fault),
         };
+        self.keys.charge(&item.key, &item, out);
         let entry = self.keys.touch(&item.key);
         let state = &mut entry.state;
         let most = self.size.unwrap_or(usize::MAX);

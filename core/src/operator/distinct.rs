@@ -29,6 +29,7 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
 
 impl Operator for Distinct {
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
+        self.last.charge(&item.key, &item, out);
         let entry = self.last.touch(&item.key);
         if entry
             .state

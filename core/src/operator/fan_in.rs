@@ -1,7 +1,8 @@
 //! `fan_in`: merges several routes into one, in a chosen order.
 //!
 //! - `timestamp`: by device time. An event waits until every source has reached its time or was silent for `wait_ns`.
-//!   An event that is older than the last result goes to `late` and is counted.
+//!   An event that is older than the last result goes to `late` and is counted. A source whose time runs at less than
+//!   half speed counts as silent for other producers, and a result in the future does not make their events late.
 //! - `priority`: events that arrive within `wait_ns` of each other are sorted by the order of their sources.
 //! - `partition`: a key belongs to the source that sent it first, so its order is kept. Events with this key from other
 //!   sources are refused. If there are too many keys, the one that was silent for the longest time is forgotten, and
@@ -16,9 +17,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use super::keyed::Keyed;
+use super::producers::{ProducerFault, party_of};
 use super::scatter::{NUMBERED, WAYS_MAX};
 use super::set_back::TimeOfDay;
+use super::watermark::credible;
 use super::{BuildError, Item, Operator, Out, Table, config, load, save};
+use crate::event::Tag;
 use crate::registry::{DropReason, ORDER_POSSIBLY_OUT_OF_ORDER};
 
 const BUDGET_MAX: usize = 1 << 20;
@@ -56,11 +60,15 @@ type Place = (i64, u64);
 struct State {
     waiting: BTreeMap<Place, Item>,
     came: u64,
-    /// For each source, the device time of its newest event and the time when it arrived.
+    /// For each source, the device time of its newest event and the time when it last made progress.
     heard: Vec<Option<(i64, i64)>>,
+    /// The device time that each source had then.
+    progress: Vec<i64>,
     /// When the first event of any source arrived. A source without events counts as silent since then.
     began: Option<i64>,
-    emitted: Option<i64>,
+    /// The latest time of a result, with its producer, and the latest one that is `credible`.
+    emitted: Option<(i64, Tag)>,
+    credible: Option<i64>,
     /// When the waiting items are emitted by priority.
     due: Option<i64>,
     /// The latest time seen on the steady clock.
@@ -86,6 +94,8 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         heard: vec![None; settings.sources],
         began: None,
         emitted: None,
+        credible: None,
+        progress: vec![i64::MIN; settings.sources],
         due: None,
         now: 0,
         day: TimeOfDay::default(),
@@ -111,7 +121,12 @@ impl FanIn {
         if let Some((_, mut item)) = self.state.waiting.pop_first() {
             out.release(&item);
             if self.settings.order == Order::Timestamp {
-                self.state.emitted = Some(item.time.max(self.state.emitted.unwrap_or(item.time)));
+                let state = &mut self.state;
+                if state.emitted.is_some_and(|(time, _)| item.time < time) {
+                    item.mark(ORDER_POSSIBLY_OUT_OF_ORDER);
+                }
+                state.emitted = state.emitted.max(Some((item.time, party_of(&item.id))));
+                state.credible = state.credible.max(credible(item.time, out.wall(state.now)));
             }
             item.ingest = item.ingest.max(now);
             item.mark(taints);
@@ -154,21 +169,45 @@ impl FanIn {
         if (self.state.day).begins_anew(item.time, latest, now, out.wall(now)) {
             self.release_all(now, out);
             self.state.heard.fill(None);
-            (self.state.emitted, self.state.began) = (None, None);
+            self.state.progress.fill(i64::MIN);
+            (self.state.emitted, self.state.credible, self.state.began) = (None, None, None);
         }
         self.state.began.get_or_insert(now);
-        let newest = self.state.heard[port].map_or(item.time, |(time, _)| time.max(item.time));
-        self.state.heard[port] = Some((newest, now));
-        if self
-            .state
-            .emitted
-            .is_some_and(|emitted| item.time < emitted)
-        {
+        let party = party_of(&item.id);
+        let is_overtaken = |(time, by)| item.time < time && by == party;
+        let is_late =
+            Some(item.time) < self.state.credible || self.state.emitted.is_some_and(is_overtaken);
+        self.hear(port, &item, is_late, out);
+        if is_late {
             out.drop(DropReason::Late, &item);
             return out.side(LATE, item.made());
         }
         self.wait(item.time, item, out);
         self.release_ripe(now, out);
+    }
+
+    /// Record the time of a source.
+    fn hear(&mut self, port: usize, item: &Item, is_late: bool, out: &mut Out) {
+        let (state, now, party) = (&mut self.state, item.ingest, party_of(&item.id));
+        let (mut newest, mut came) = state.heard[port].unwrap_or((item.time, now));
+        let is_ahead = |time| credible(time, out.wall(now)).is_none();
+        if item.time > newest || (is_ahead(newest) && !is_ahead(item.time)) {
+            newest = item.time;
+        }
+        let waiting = state
+            .waiting
+            .values()
+            .next_back()
+            .map(|last| party_of(&last.id));
+        let leader = waiting.or(state.emitted.map(|(_, by)| by));
+        let elapsed = now.saturating_sub(came);
+        let is_slow = is_late || newest.abs_diff(state.progress[port]) < elapsed.unsigned_abs() / 2;
+        if !is_slow || leader.is_none_or(|leader| leader == party) {
+            (came, state.progress[port]) = (now, newest);
+        } else if elapsed >= self.settings.wait_ns {
+            out.blame(item, ProducerFault::Behind);
+        }
+        state.heard[port] = Some((newest, came));
     }
 
     fn by_priority(&mut self, port: usize, item: Item, out: &mut Out) {
@@ -193,6 +232,7 @@ impl FanIn {
         if item.key.is_none() {
             return out.fail("the item has no key");
         }
+        self.owners.charge(&item.key, &item, out);
         let known = self.owners.touch_or(&item.key, || port);
         if known.state == port {
             if std::mem::take(&mut known.mark) != 0 {
@@ -285,7 +325,7 @@ impl Operator for FanIn {
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
         let mut state: State = load(state)?;
-        if state.heard.len() != self.settings.sources {
+        if [state.heard.len(), state.progress.len()] != [self.settings.sources; 2] {
             return Err(BuildError(
                 "the saved state has another number of sources".into(),
             ));

@@ -14,7 +14,8 @@ use serde_json::Value as Config;
 use super::ahead::Fits;
 use super::compute::Keys;
 use super::keyed::{Key, Keyed, Undone, keys_default};
-use super::watermark::{Beat, Clock, TimeSettings, Watermark};
+use super::producers::{ProducerFault, Usage, party_of};
+use super::watermark::{Arrival, Beat, Clock, TimeSettings, Watermark};
 use super::window::ITEMS_DEFAULT;
 use super::{BuildError, Item, Operator, Out, Table, Upstream, config, load, save};
 use crate::event::{EventId, Tag};
@@ -86,6 +87,8 @@ struct Interval {
     /// A copy of it, because saved bytes leave out when each source was heard.
     at_savepoint: State,
     sides: [Side; 2],
+    /// The items of both sides.
+    items: Usage,
     /// The place of each item, oldest first. This saves a search when items are removed.
     places: BTreeMap<(i64, u64), (usize, Key)>,
 }
@@ -116,13 +119,19 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         state: State::default(),
         at_savepoint: State::default(),
         sides: [Side::new(), Side::new()],
+        items: Usage::default(),
         places: BTreeMap::new(),
     }))
 }
 
 impl Interval {
-    fn items(&self) -> usize {
-        self.sides.iter().map(|side| side.len).sum()
+    /// See `Watermark::rewind`.
+    fn rewind(&mut self, arrival: &Arrival, out: &mut Out) {
+        if let Some(at) = self.state.watermark.rewind(&self.clock, arrival, out)
+            && self.leads
+        {
+            out.watermark(at, arrival.now);
+        }
     }
 
     fn pair(&mut self, port: usize, mut item: Item, out: &mut Out) {
@@ -136,13 +145,14 @@ impl Interval {
         if !self.unsafe_cross && item.key.is_none() {
             return out.fail("the item has no partition key, which a join by key needs");
         }
-        let (now, id) = (item.ingest, item.id);
-        let (wall, watermark) = (out.wall(now), &mut self.state.watermark);
+        let arrival = Arrival::of_item(&self.clock, port, &item, time, out);
+        let (now, wall, watermark) = (arrival.now, arrival.wall, &mut self.state.watermark);
         if watermark.begins_anew(&self.clock, time, now, wall) {
             // Stored items would otherwise match later items with the same time of day.
             self.forget_all();
         }
-        let fits = self.state.watermark.fits(&self.clock, time, wall);
+        self.rewind(&arrival, out);
+        let fits = self.state.watermark.fits(&self.clock, &arrival, out);
         if fits == Fits::No {
             self.state.ahead += 1;
             out.drop(DropReason::Ahead, &item);
@@ -151,6 +161,7 @@ impl Interval {
         let closed = self.state.watermark.closed(&self.clock);
         if closed.is_some_and(|closed| time.saturating_add(self.within) <= closed) {
             self.state.late += 1;
+            self.state.watermark.note_late(&self.clock, &arrival, out);
             out.drop(DropReason::Late, &item);
             return out.side(port, item.made());
         }
@@ -158,25 +169,19 @@ impl Interval {
             self.state.duplicates += 1;
             return out.drop(DropReason::Coalesced, &item);
         }
-        if self.items() >= self.items_max {
-            // Time continues even if an item is dropped, because that makes room.
-            self.state.mark |= DELIVERY_DROPPED;
-            out.drop(DropReason::OverflowNewest, &item);
-        } else {
+        if self.items.allows(party_of(&item.id), self.items_max) {
             let key = item.key.clone().filter(|_| !self.unsafe_cross);
             self.meet(port, &key, time, &item, out);
             self.keep(port, key, time, item);
-        }
-        let source = if port == 0 {
-            self.clock.source_of(id)
         } else {
-            Some(id).filter(|_| !self.clock.watermark)
-        };
-        let watermark = &mut self.state.watermark;
-        if let Some(source) = source
-            && fits == Fits::Yes
-            && watermark.advance(&self.clock, port, &source, now, time)
-        {
+            // Time continues even if an item is dropped, because that makes room.
+            self.state.mark |= DELIVERY_DROPPED;
+            out.drop(DropReason::OverflowNewest, &item);
+            if self.items.is_shared() {
+                out.blame(&item, ProducerFault::Items);
+            }
+        }
+        if fits == Fits::Yes && self.state.watermark.advance(&self.clock, &arrival, out) {
             self.advanced(now, out);
         }
     }
@@ -216,6 +221,7 @@ impl Interval {
         let place = (time, self.state.order);
         let side = &mut self.sides[port];
         side.len += 1;
+        self.items.add(party_of(&item.id), 1);
         if item.edge != 0 {
             side.ids.insert(item.id);
         }
@@ -230,6 +236,7 @@ impl Interval {
             side.len = 0;
         }
         self.places.clear();
+        self.items = Usage::default();
     }
 
     fn forget(&mut self) {
@@ -248,6 +255,7 @@ impl Interval {
             if let Some(gone) = kept.remove(&place) {
                 side.len -= 1;
                 side.ids.remove(&gone.id);
+                self.items.remove(party_of(&gone.id), 1);
             }
             if kept.is_empty() {
                 side.kept.remove(&key);
@@ -285,8 +293,9 @@ impl Operator for Interval {
         if port < 2 {
             return self.pair(port, item, out);
         }
-        let wall = out.wall(item.ingest);
-        if self.state.watermark.receive(&self.clock, port, &item, wall) {
+        let mark = Arrival::of_mark(port, &item, out);
+        self.rewind(&mark, out);
+        if self.state.watermark.receive(&self.clock, port, &mark, out) {
             self.advanced(item.ingest, out);
         }
     }
@@ -300,7 +309,7 @@ impl Operator for Interval {
     }
 
     fn on_time(&mut self, now: i64, out: &mut Out) {
-        if self.state.watermark.settle(&self.clock, now) {
+        if self.state.watermark.settle(&self.clock, now, out.wall(now)) {
             self.advanced(now, out);
         }
     }
@@ -332,6 +341,7 @@ impl Operator for Interval {
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
         self.state = load(state)?;
         self.places.clear();
+        self.items = Usage::default();
         for (port, side) in self.sides.iter_mut().enumerate() {
             side.ids.clear();
             side.len = 0;
@@ -344,6 +354,9 @@ impl Operator for Interval {
                 let events = entry.state.values().filter(|item| item.edge != 0);
                 side.ids.extend(events.map(|item| item.id));
                 side.len += entry.state.len();
+                for item in entry.state.values() {
+                    self.items.add(party_of(&item.id), 1);
+                }
             }
         }
         Ok(())
@@ -362,9 +375,11 @@ impl Operator for Interval {
                     if undone == Undone::Leaves {
                         side.len -= 1;
                         side.ids.remove(&item.id);
+                        self.items.remove(party_of(&item.id), 1);
                         self.places.remove(place);
                     } else {
                         side.len += 1;
+                        self.items.add(party_of(&item.id), 1);
                         side.ids.extend((item.edge != 0).then_some(item.id));
                         self.places.insert(*place, (port, entry.key.clone()));
                     }

@@ -8,6 +8,7 @@ use serde_json::Value as Config;
 
 use super::compute::Keys;
 use super::keyed::{Key, Keyed, keys_default};
+use super::producers::{ProducerFault, Usage, party_of};
 use super::{BuildError, Chunk, Column, Item, Operator, Out, Ran, Table, config, load, save};
 use crate::registry::{DELIVERY_DROPPED, DET_EXTERNAL_LOOKUP, DropReason};
 use crate::value::Value;
@@ -119,6 +120,7 @@ impl Operator for Latest {
             return out.fail(fault);
         }
         let key = if self.keyed { item.key.clone() } else { None };
+        self.known.charge(&key, &item, out);
         let sides = &mut self.known.touch(&key).state;
         sides.resize(self.inputs, None);
         sides[port] = Some(item.clone());
@@ -290,16 +292,34 @@ impl Lookup {
             }
             Missing::Wait => {
                 out.hold(&item);
+                let is_full = self.state.waiting.len() >= self.settings.waiting_max;
+                let victim = is_full.then(|| self.victim(&item, out));
                 self.state.waiting.push_back(item);
-                if self.state.waiting.len() > self.settings.waiting_max {
-                    self.give_up(DropReason::OverflowOldest, out);
+                if let Some(index) = victim {
+                    self.give_up(index, DropReason::OverflowOldest, out);
                 }
             }
         }
     }
 
-    fn give_up(&mut self, reason: DropReason, out: &mut Out) {
-        if let Some(item) = self.state.waiting.pop_front() {
+    /// Return the index of the waiting item that makes room for a new one: the oldest of a producer above its share.
+    fn victim(&self, new: &Item, out: &mut Out) -> usize {
+        let party = party_of(&new.id);
+        let mut parties = self.state.waiting.iter().map(|item| party_of(&item.id));
+        if parties.clone().all(|own| own == party) {
+            return 0;
+        }
+        let mut usage = Usage::default();
+        parties.clone().for_each(|own| usage.add(own, 1));
+        let yields = usage.must_yield(party, self.settings.waiting_max);
+        if yields == Some(party) && usage.is_shared() {
+            out.blame(new, ProducerFault::Items);
+        }
+        parties.position(|own| Some(own) == yields).unwrap_or(0)
+    }
+
+    fn give_up(&mut self, index: usize, reason: DropReason, out: &mut Out) {
+        if let Some(item) = self.state.waiting.remove(index) {
             self.state.mark |= DELIVERY_DROPPED;
             out.drop_held(reason, &item);
         }
@@ -307,6 +327,7 @@ impl Lookup {
 
     fn right(&mut self, item: &Item, out: &mut Out) {
         let key = self.key(item);
+        self.right.charge(&key, item, out);
         self.right.touch(&key).state = Some(item.clone());
         for left in std::mem::take(&mut self.state.waiting) {
             if self.key(&left) == key || (self.settings.shared && key.is_none()) {
@@ -368,7 +389,7 @@ impl Operator for Lookup {
 
     fn on_time(&mut self, now: i64, out: &mut Out) {
         while self.deadline().is_some_and(|due| due <= now) {
-            self.give_up(DropReason::Expired, out);
+            self.give_up(0, DropReason::Expired, out);
         }
     }
 

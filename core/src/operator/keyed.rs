@@ -1,9 +1,11 @@
 //! A state for each partition key, for any number of keys unless the user sets a maximum.
 //!
 //! If there is then no room for a new key, the state of the key that was silent for the longest time is evicted. If an
-//! evicted key returns, it starts with a new state, and its next result is tainted.
+//! evicted key returns, it starts with a new state, and its next result is tainted. With several producers, `shares.rs`
+//! decides whose key that is.
 
 mod changes;
+mod shares;
 mod undo;
 
 use std::collections::{HashMap, VecDeque};
@@ -14,9 +16,10 @@ use hashbrown::HashTable;
 use serde::{Deserialize, Serialize};
 
 use self::changes::{Change, Changes};
+use self::shares::Shares;
 pub(super) use self::undo::Undone;
 use self::undo::{Logged, LostLogged, Undo};
-use crate::event::mix;
+use crate::event::{Tag, mix};
 use crate::registry::DELIVERY_DROPPED;
 
 /// Maximum number of keys of which it is remembered that they have lost something.
@@ -40,6 +43,11 @@ pub(super) struct Entry<S> {
     pub(super) mark: u64,
     /// The state of the key.
     pub(super) state: S,
+    /// Who is charged for the key.
+    party: Option<Tag>,
+    /// Changes whenever the entry becomes the newest.
+    #[serde(skip)]
+    used: u32,
     #[serde(skip)]
     hash: u64,
     #[serde(skip)]
@@ -67,6 +75,7 @@ pub(super) struct Keyed<S> {
     evicted: u64,
     changes: Changes,
     undo: Undo<S>,
+    shares: Shares,
 }
 
 /// Hashes of evicted keys. It holds the latest ones, at most as many as there may be keys.
@@ -150,6 +159,7 @@ impl<S: Clone> Keyed<S> {
             evicted: 0,
             changes: Changes::default(),
             undo: Undo::new(),
+            shares: Shares::default(),
         }
     }
 
@@ -203,7 +213,7 @@ impl<S: Clone> Keyed<S> {
         if self.len() < self.max || self.place(key).is_some() {
             return None;
         }
-        let gone = self.entries[self.oldest].key.clone();
+        let gone = self.victim();
         let entry = self.take(&gone)?;
         self.evicted += 1;
         self.lost.add(Lost::hash(&gone), self.max);
@@ -297,23 +307,28 @@ impl<S: Clone> Keyed<S> {
             return;
         }
         self.changes = Changes::default();
+        self.shares = Shares::default();
         self.places.clear();
         self.entries.clear();
         (self.oldest, self.newest) = (NONE, NONE);
     }
 
     fn add(&mut self, key: Key, state: S, mark: u64) -> usize {
+        let party = self.shares.party.filter(|_| key.is_some());
         let entry = Entry {
             hash: self.hasher.hash_one(&key),
             key,
             mark,
             state,
+            party,
+            used: 0,
             older: NONE,
             newer: NONE,
             change: Change::New,
             copied_in: self.undo.number,
         };
         self.undo.note(Logged::Added);
+        self.shares.add(&entry);
         self.entries.push(entry);
         let place = self.entries.len() - 1;
         self.index(place);
@@ -343,6 +358,7 @@ impl<S: Clone> Keyed<S> {
         self.unindex(self.len() - 1);
         self.unlink(place);
         let gone = self.entries.swap_remove(place);
+        self.shares.remove(&gone);
         if gone.change != Change::New {
             self.changes.removed.push(key.clone());
         }
@@ -370,6 +386,8 @@ impl<S: Clone> Keyed<S> {
 
     /// Make an entry the newest.
     fn link(&mut self, place: usize) {
+        self.shares.uses = self.shares.uses.wrapping_add(1);
+        self.entries[place].used = self.shares.uses;
         self.join(self.newest, place);
         self.join(place, NONE);
     }

@@ -65,8 +65,11 @@ impl Lookout {
     /// Return the mark that must follow an item, if one must.
     #[inline]
     pub(crate) fn mark_of(&mut self, item: &Item) -> Option<Item> {
-        self.is_news(&item.id, item.time)
-            .then(|| progress(0, item.id, item.time, item.ingest))
+        self.is_news(&item.id, item.time).then(|| {
+            let mut mark = progress(0, item.id, item.time, item.ingest);
+            mark.lineage.causality = item.lineage.causality;
+            mark
+        })
     }
 
     /// Put marks between the items of a run.

@@ -36,6 +36,7 @@ mod order;
 mod pace;
 mod partition;
 mod probe;
+mod producers;
 mod quorum;
 mod resistor;
 pub(crate) mod saved;
@@ -57,6 +58,7 @@ pub use fold::{Aggregate, Fold};
 pub use item::{Item, Lineage, Record};
 pub use partition::partition_of;
 pub use probe::Probe;
+pub use producers::{ProducerFault, ProducerFaults};
 pub use saved::{Extent, Table};
 pub(crate) use scatter::NUMBERED;
 pub use trail::Trail;
@@ -246,6 +248,9 @@ pub struct Out {
     pub(crate) more: bool,
     /// The difference between the wall clock and the steady clock, ns.
     pub(crate) ahead: i64,
+    /// The producer of this graph's own events.
+    pub(crate) producer: Tag,
+    pub(crate) producer_faults: ProducerFaults,
 }
 
 /// The key and the time of a result.
@@ -329,6 +334,23 @@ impl Out {
     /// Like `fail`, for the row of a chunk that the value `row` of the run caused.
     pub fn fail_row(&mut self, row: u32, why: &'static str) {
         self.faults.push((row, why));
+    }
+
+    /// Report a fault of an item's producer.
+    pub fn blame(&mut self, item: &Item, fault: ProducerFault) {
+        let culprit = self.culprit(item);
+        self.producer_faults.record(culprit, fault, item.ingest);
+    }
+
+    /// Return the event whose producer is responsible for an item: its own, or its first cause if this graph derived it.
+    #[inline]
+    fn culprit<'a>(&self, item: &'a Item) -> &'a EventId {
+        let origin = &item.lineage.causality;
+        if item.id.producer == self.producer && origin.producer != Tag::default() {
+            origin
+        } else {
+            &item.id
+        }
     }
 
     /// Whether another port of this node has items in the same turn. A join that waits for them never combines old and

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use super::keyed::{Key, Keyed, keys_default};
-use super::watermark::{Beat, Clock, TimeSettings, Watermark};
+use super::watermark::{Arrival, Beat, Clock, TimeSettings, Watermark};
 use super::{
     BuildError, Chunk, Column, Item, Operator, Out, Ran, Record, Table, Upstream, config, load,
     save,
@@ -99,6 +99,15 @@ fn tick(watermark: Option<i64>, now: i64, out: &mut Out) {
     out.emit(record.into());
 }
 
+impl WithTime {
+    /// See `Watermark::rewind`.
+    fn rewind(&mut self, arrival: &Arrival, out: &mut Out) {
+        if let Some(at) = self.watermark.rewind(&self.clock, arrival, out) {
+            tick(Some(at), arrival.now, out);
+        }
+    }
+}
+
 impl Operator for WithTime {
     fn follow(&mut self, upstream: Upstream) -> bool {
         self.clock.follow(upstream)
@@ -111,7 +120,9 @@ impl Operator for WithTime {
     fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {
         let (now, wall) = (item.ingest, out.wall(item.ingest));
         if port != 0 {
-            if self.watermark.receive(&self.clock, port, &item, wall) {
+            let mark = Arrival::of_mark(port, &item, out);
+            self.rewind(&mark, out);
+            if self.watermark.receive(&self.clock, port, &mark, out) {
                 tick(self.watermark.at(), now, out);
             }
             return;
@@ -123,9 +134,9 @@ impl Operator for WithTime {
         if self.watermark.begins_anew(&self.clock, time, now, wall) {
             tick(Some(i64::MAX), now, out);
         }
-        if let Some(source) = self.clock.source_of(item.id) {
-            self.watermark.advance(&self.clock, 0, &source, now, time);
-        }
+        let arrival = Arrival::of_item(&self.clock, 0, &item, time, out);
+        self.rewind(&arrival, out);
+        self.watermark.advance(&self.clock, &arrival, out);
         let arguments = [
             value_of(item.key.clone()),
             std::mem::take(&mut item.value),
@@ -145,7 +156,7 @@ impl Operator for WithTime {
     }
 
     fn on_time(&mut self, now: i64, out: &mut Out) {
-        if self.watermark.settle(&self.clock, now) {
+        if self.watermark.settle(&self.clock, now, out.wall(now)) {
             tick(self.watermark.at(), now, out);
         }
     }

@@ -1,28 +1,39 @@
 //! Watermarks: how far event time has advanced. A watermark `w` promises that no more items at or before `w` will
-//! arrive. It only goes back if the clock that dates the items was set back.
+//! arrive. It only goes back if the clock that dates the items was set back, or was ahead (`future.rs`).
 //!
 //! The slowest source determines the watermark. A producer with a name keeps its place when it restarts. A producer
 //! without a name looks like a new one after a restart. So if a new nameless producer is ahead of an older one on the
 //! same route, the older one may be its previous run. It then no longer holds the watermark back, until it sends
 //! another item.
 //!
-//! A source that is silent for `idle` no longer holds the watermark back. Without that setting it is `IDLE_DEFAULT`,
-//! and only the time counts in which other sources send: after an outage, all inputs have time to catch up.
+//! A source whose time has not advanced for `idle` no longer holds the watermark back. Without that setting it is
+//! `IDLE_DEFAULT`, and only the time counts in which some source sends: after an outage, all inputs have time to catch
+//! up. `lag.rs` has the rule for a source whose time advances too slowly.
 //!
 //! Behind a join or a window, the sources are different: see `upstream.rs`.
+
+mod arrival;
+mod future;
+mod lag;
+mod progress;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use serde::{Deserialize, Serialize};
 
-use super::ahead::{Ahead, Fits};
+pub use self::arrival::Arrival;
+pub(super) use self::future::credible;
+use self::progress::{Progress, Standing};
+use super::ahead::Ahead;
+use super::producers::ProducerFault;
 use super::set_back::TimeOfDay;
-use super::{BuildError, Item, PROGRESS, Upstream, WATERMARK};
+use super::{BuildError, Item, Out, PROGRESS, Upstream};
 use crate::event::{EventId, NAMELESS, Tag};
 use crate::expr::{Expr, Fault};
 use crate::value::Value;
 
+const SECOND: i64 = 1_000_000_000;
 /// Maximum number of tracked sources. Beyond that, the one that was silent for the longest time is removed.
 const SOURCES_MAX: usize = 65_536;
 /// Beyond this number it is removed if it no longer holds the watermark back, or may be an earlier run of another.
@@ -111,36 +122,6 @@ pub struct TimeSettings {
     pub ahead_max: Option<i64>,
 }
 
-/// What has happened since the last item of a source.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Standing {
-    /// Nothing.
-    Active,
-    /// It has no name, and another source without a name started on the same route.
-    Doubted,
-    /// One item of another route was far ahead of it. That item may have been dated by another clock.
-    Overtaken,
-    /// Several such items were. It does not hold the watermark back.
-    LeftBehind,
-}
-
-/// How far a source has advanced.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-struct Progress {
-    incarnation: Tag,
-    time: i64,
-    standing: Standing,
-    /// When the last item arrived, on the steady clock.
-    #[serde(skip, default = "never")]
-    seen: i64,
-}
-
-impl Progress {
-    fn is_doubted(&self) -> bool {
-        self.standing == Standing::Doubted
-    }
-}
-
 /// An input port, a producer and a route.
 type Source = (usize, Tag, Tag);
 
@@ -171,6 +152,21 @@ pub struct Watermark {
     began: i64,
     #[serde(skip, default = "never")]
     heard: i64,
+    /// The wall-clock time of the present item or timer.
+    #[serde(skip)]
+    wall: i64,
+    /// Whether it has sources that are peers.
+    is_shared: bool,
+    /// The number of sources that are not ahead, and the last watermark that was not.
+    sound: usize,
+    sound_at: Option<i64>,
+    /// Whether one of those sources is idle.
+    #[serde(skip)]
+    is_capped: bool,
+    /// When the sources were last reviewed, on the steady clock, and the seconds from then to the last item.
+    #[serde(skip, default = "never")]
+    reviewed_at: i64,
+    since_review_s: Option<i64>,
     ahead: Ahead,
     day: TimeOfDay,
 }
@@ -185,6 +181,13 @@ impl Default for Watermark {
             until: NEVER,
             began: NEVER,
             heard: NEVER,
+            wall: 0,
+            is_shared: false,
+            sound: 0,
+            sound_at: None,
+            is_capped: false,
+            reviewed_at: NEVER,
+            since_review_s: None,
             ahead: Ahead::default(),
             day: TimeOfDay::default(),
         }
@@ -244,6 +247,13 @@ impl Clock {
     /// Return for how long a silent source holds the watermark back, ns.
     fn patience(&self) -> i64 {
         self.idle.unwrap_or(IDLE_DEFAULT)
+    }
+
+    /// Whether two sources may have different clocks: they have different producers, or are two routes of a fleet.
+    fn are_peers(&self, a: &Source, b: &Source) -> bool {
+        let in_fleet = a.0 == b.0 && a.2 != b.2 && (a.0 > 0 || self.upstream == Upstream::Events);
+        let are_nameless = a.1.starts_with(&NAMELESS) && b.1.starts_with(&NAMELESS);
+        a.1 != STAGE && b.1 != STAGE && (in_fleet || (a.1 != b.1 && !are_nameless))
     }
 
     /// See `Operator::follow`.
@@ -319,11 +329,6 @@ impl Clock {
     }
 }
 
-/// Return the time of a watermark event: its value if that is a number, else its device time.
-fn watermark_of(item: &Item) -> i64 {
-    whole(&item.value).unwrap_or(item.time)
-}
-
 /// Convert a value to ns. An int must not become a float: floats have 53 bits, but a current time needs 61.
 fn whole(value: &Value) -> Option<i64> {
     if let Value::Int(ns) = value {
@@ -350,13 +355,6 @@ impl Watermark {
         self.at.map(|at| at.saturating_sub(clock.grace))
     }
 
-    /// Whether an event time is plausible. `wall` is the wall-clock time.
-    pub(super) fn fits(&mut self, clock: &Clock, time: i64, wall: i64) -> Fits {
-        clock
-            .ahead_max
-            .map_or(Fits::Yes, |max| self.ahead.judge(max, time, wall))
-    }
-
     /// Whether this is the first item dated by a clock that was set back. The watermark has then started again, and the
     /// operator must do the same.
     pub(super) fn begins_anew(&mut self, clock: &Clock, time: i64, now: i64, wall: i64) -> bool {
@@ -378,54 +376,61 @@ impl Watermark {
         !clock.watermark && self.day.step(now, wall) > 0
     }
 
-    /// Record that a source has reached `time`. `now` is the steady time. Returns whether the watermark advanced.
-    pub fn advance(
-        &mut self,
-        clock: &Clock,
-        port: usize,
-        id: &EventId,
-        now: i64,
-        time: i64,
-    ) -> bool {
+    /// Record that a source has reached a time. Returns whether the watermark advanced.
+    pub fn advance(&mut self, clock: &Clock, arrival: &Arrival, out: &mut Out) -> bool {
+        let Some(id) = &arrival.source else {
+            return false;
+        };
+        let (now, idle) = (arrival.now, clock.patience());
+        self.wall = arrival.wall;
         self.discount_pause(clock, now);
-        let key = (port, id.producer, id.route);
-        let idle = clock.patience();
+        let is_suspect = arrival.time > arrival.wall && self.has_sound_peer(clock, arrival);
+        if is_suspect && arrival.is_ahead() {
+            arrival.blame(ProducerFault::Ahead, out);
+        }
         // Whether the active sources may have changed, and whether the least of their times may have.
         let (mut changed, mut was_slowest) = (true, false);
-        match self.sources.get_mut(&key) {
-            Some(source) if source.incarnation == id.incarnation => {
-                // Only the slowest source, or one that was ignored, can change the minimum.
-                let standing = std::mem::replace(&mut source.standing, Standing::Active);
-                changed = standing != Standing::Active || source.seen.saturating_add(idle) <= now;
-                was_slowest = source.time <= self.least;
-                source.time = source.time.max(time);
-                source.seen = source.seen.max(now);
+        if let Some(source) = self.sources.get_mut(&arrival.key()) {
+            source.resume(now);
+            // Only the slowest source, or one that was ignored, can change the minimum.
+            let was_idle = source.is_idle(idle, now);
+            was_slowest = !was_idle && source.time <= self.least;
+            changed = source.record(id.incarnation, arrival, self.at);
+            let is_idle = source.is_idle(idle, now);
+            changed |= was_idle != is_idle;
+            if is_idle && self.is_shared && !arrival.is_ahead() {
+                arrival.blame(ProducerFault::Behind, out);
             }
-            _ => {
-                self.make_room(&key, now.saturating_sub(idle));
-                let progress = Progress {
-                    incarnation: id.incarnation,
-                    time,
-                    standing: Standing::Active,
-                    seen: now,
-                };
-                if self.sources.insert(key, progress).is_none() {
-                    let others = self.sources.iter_mut();
-                    for (_, other) in others.filter(|(other, _)| may_be_one(&key, other)) {
-                        if other.standing != Standing::LeftBehind {
-                            other.standing = Standing::Doubted;
-                        }
-                    }
-                }
-            }
+        } else {
+            self.add_source(clock, id.incarnation, arrival);
         }
-        if port == 0 && clock.upstream == Upstream::Mixed {
-            changed |= self.overtake(id.route, time.saturating_sub(clock.lag));
+        changed |= self.review(clock, now);
+        if arrival.port == 0 && clock.upstream == Upstream::Mixed {
+            let time = if is_suspect {
+                credible(arrival.time, arrival.wall)
+            } else {
+                Some(arrival.time)
+            };
+            changed |=
+                time.is_some_and(|time| self.overtake(id.route, time.saturating_sub(clock.lag)));
         }
         if changed || self.until <= now || (was_slowest && self.slowest.is_empty()) {
-            return self.settle(clock, now);
+            return self.settle(clock, now, arrival.wall);
         }
         was_slowest && self.follow_slowest(clock)
+    }
+
+    fn add_source(&mut self, clock: &Clock, incarnation: Tag, arrival: &Arrival) {
+        let key = arrival.key();
+        self.make_room(&key, arrival.now.saturating_sub(clock.patience()));
+        for (other, source) in &mut self.sources {
+            self.is_shared |= clock.are_peers(&key, other);
+            if may_be_one(&key, other) && source.standing != Standing::LeftBehind {
+                source.standing = Standing::Doubted;
+            }
+        }
+        self.sources
+            .insert(key, Progress::new(incarnation, arrival));
     }
 
     /// Find the least time of the active sources again. Returns whether the watermark advanced.
@@ -443,7 +448,16 @@ impl Watermark {
 
     /// Move the watermark behind `least`. Returns whether it advanced.
     fn rise(&mut self, clock: &Clock) -> bool {
-        let next = Some(self.least.saturating_sub(clock.behind()));
+        let credible = credible(self.least, self.wall);
+        let least = if self.is_capped {
+            credible
+        } else {
+            Some(self.least)
+        };
+        let next = least.map(|least| least.saturating_sub(clock.behind()));
+        if credible.is_some() {
+            self.sound_at = self.sound_at.max(next);
+        }
         let moved = next > self.at;
         self.at = self.at.max(next);
         moved
@@ -462,28 +476,23 @@ impl Watermark {
         self.heard = self.heard.max(now);
         if pause > 0 {
             let seen = self.sources.values_mut().map(|source| &mut source.seen);
-            for time in seen.chain([&mut self.began]).filter(|time| **time != NEVER) {
+            for time in seen
+                .chain([&mut self.began, &mut self.reviewed_at])
+                .filter(|time| **time != NEVER)
+            {
                 *time = time.saturating_add(pause);
             }
             self.until = NEVER;
         }
     }
 
-    /// Take a watermark from a route or from an earlier stage, or the progress of a source. Returns whether this
-    /// watermark advanced. `wall` is the wall-clock time.
-    pub fn receive(&mut self, clock: &Clock, port: usize, item: &Item, wall: i64) -> bool {
-        if port == PROGRESS {
-            let admits = |max| self.ahead.admits(max, item.time, wall);
-            let port = item.logical as usize;
-            return clock.ahead_max.is_none_or(admits)
-                && self.advance(clock, port, &item.id, item.ingest, item.time);
-        }
-        if port != WATERMARK {
-            return self.advance(clock, port, &item.id, item.ingest, watermark_of(item));
-        }
-        // The earliest time that is still in time for the earlier stage.
-        let time = item.time.saturating_add(1);
-        self.advance(clock, 0, &PASSED, item.ingest, time)
+    /// Take the `Arrival::of_mark` of a port. Returns whether this watermark advanced.
+    pub fn receive(&mut self, clock: &Clock, port: usize, mark: &Arrival, out: &mut Out) -> bool {
+        let admits = |max| {
+            (self.is_shared && mark.time <= mark.wall)
+                || self.ahead.admits(max, mark.time, mark.wall)
+        };
+        (port != PROGRESS || clock.ahead_max.is_none_or(admits)) && self.advance(clock, mark, out)
     }
 
     /// Record that an item of `route` has overtaken the sources of other routes that are before `time`. Returns whether
@@ -539,12 +548,13 @@ impl Watermark {
         let source = self.sources.get(&(0, id.producer, id.route));
         let known = source.is_some_and(|source| {
             source.incarnation == id.incarnation
-                && source.seen != NEVER
+                && !source.is_idle(clock.patience(), now)
                 && source.standing == Standing::Active
         });
         let mut others = self.sources.iter().filter(|(key, _)| key.2 != id.route);
         known
             && self.until > now
+            && !self.is_review_due(clock, now)
             && self.pause(clock, now) <= 0
             && (clock.upstream != Upstream::Mixed
                 || others.all(|(_, other)| other.standing == Standing::LeftBehind))
@@ -568,14 +578,15 @@ impl Watermark {
             // A doubted source is ignored once the new source is further ahead.
             let over = other.standing == Standing::LeftBehind
                 || (other.is_doubted() && (may_be_one(&own, key) || self.is_over(key)));
-            other.seen.saturating_add(idle) > now && other.time < needed && !over
+            !other.is_idle(idle, now) && other.time < needed && !over
         });
         let there = self.sources.get(&own)?.time >= needed;
         (!held).then_some(if there { i64::MIN } else { needed })
     }
 
     /// Determine the active sources again. Returns whether the watermark advanced.
-    pub fn settle(&mut self, clock: &Clock, now: i64) -> bool {
+    pub fn settle(&mut self, clock: &Clock, now: i64, wall: i64) -> bool {
+        (self.wall, self.sound, self.is_capped) = (wall, 0, false);
         let (mut ports, mut port) = (0, None);
         let mut least: Option<i64> = None;
         self.until = i64::MAX;
@@ -592,12 +603,14 @@ impl Watermark {
             if port.replace(key.0) != Some(key.0) {
                 ports += 1;
             }
-            if source.seen == NEVER {
-                source.seen = now;
-            }
+            source.resume(now);
             let until = source.seen.saturating_add(clock.patience());
             let ignored = source.standing == Standing::LeftBehind || over.contains(key);
-            if until > now && !ignored {
+            let is_sound = !source.is_ahead && !over.contains(key);
+            self.sound += usize::from(is_sound);
+            if ignored || source.is_idle(clock.patience(), now) {
+                self.is_capped |= is_sound && self.is_shared;
+            } else {
                 self.until = self.until.min(until);
                 least = Some(least.map_or(source.time, |least| least.min(source.time)));
                 if are_many {

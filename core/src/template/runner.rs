@@ -21,7 +21,7 @@ use crate::event::EventId;
 use crate::operator::inbox::Verdict;
 use crate::operator::tick::inputs_of;
 use crate::operator::{BuildError, Fate, Item, NUMBERED, Operator, Out, config, load, save};
-use crate::value::Value;
+use crate::value::{UNVALIDATED, Value};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -97,11 +97,16 @@ pub(crate) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     }))
 }
 
-fn send(item: Item, (port, payload, origin): Emitted, out: &mut Out) {
+fn send(outputs: &[Output], item: Item, (port, payload, origin): Emitted, out: &mut Out) {
     let ingest = item.ingest;
     let mut item = origin.unwrap_or(item);
     item.ingest = ingest;
-    out.side(port, item.made().with(Value::encoded(payload)));
+    let value = if outputs.get(port).is_some_and(|output| output.validate) {
+        Value::Encoded(payload, UNVALIDATED, true)
+    } else {
+        Value::encoded(payload)
+    };
+    out.side(port, item.made().with(value));
 }
 
 impl Runner {
@@ -158,9 +163,9 @@ impl Runner {
             });
         } else if let Some(last) = self.results.pop_back() {
             while let Some(result) = self.results.pop_front() {
-                send(item.clone(), result, out);
+                send(&self.settings.outputs, item.clone(), result, out);
             }
-            send(item, last, out);
+            send(&self.settings.outputs, item, last, out);
         }
         outcome
     }
@@ -394,7 +399,7 @@ impl Operator for Runner {
         };
         next.item.ingest = self.now.max(now);
         if let Some(result) = next.results.pop_front() {
-            send(next.item.clone(), result, out);
+            send(&self.settings.outputs, next.item.clone(), result, out);
         }
         if next.results.is_empty() {
             out.release(&next.item);

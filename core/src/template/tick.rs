@@ -23,6 +23,9 @@ pub(super) struct Output {
     codec: Codec,
     /// The identity of the schema.
     schema: String,
+    /// Whether the schema may reject results. The caller then validates each one.
+    #[serde(default)]
+    pub(super) validate: bool,
 }
 
 pub(super) struct Tick<'a> {

@@ -14,7 +14,7 @@ import pytest
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import until
 from meshfold.core import Event, Route, Schema, route
-from meshfold.core.errors import PayloadGone, SchemaMismatch
+from meshfold.core.errors import SchemaMismatch
 from meshfold.mesh import Node
 from meshfold_mesh.node.local_mesh import LocalMesh
 
@@ -84,15 +84,13 @@ async def test_an_event_its_upcaster_refuses_is_counted_and_the_others_go_on(mes
     new = thermo(V2.accepts(V1, convert))
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(old).ready(WAIT_S)
-        await hub.read(new).ready(WAIT_S)
-        reading = asyncio.ensure_future(read(hub, new, 3))
+        bridge = await hub.read(new).ready(WAIT_S)
+        reading = asyncio.ensure_future(read(hub, new, 2))
         await asyncio.sleep(0)
         edge.graph.publish_many(old, [Old(32.0), Old(-1000.0), Old(212.0)])
         events = await reading
-        assert events[0].value == New(0.0)
-        assert events[2].value == New(100.0)
-        with pytest.raises(PayloadGone, match="upcast"):
-            _ = events[1].value
+        assert [event.value for event in events] == [New(0.0), New(100.0)]
+        assert bridge.counters["dropped"] == {"schema": 1}
         assert parts_of(hub).diagnostics.refusals.rejected["schema"] == 1
 
 

@@ -88,6 +88,7 @@ class Inlet:
         producer: bytes,
         incarnation: bytes,
         taints: Sequence[Taint] = (),
+        invalid: Sequence[int] = (),
     ) -> InletReceipt:
         """Receive one batch. Never waits.
 
@@ -99,6 +100,7 @@ class Inlet:
         :param producer: the producer id of the events
         :param incarnation: the incarnation of the producer
         :param taints: taints that are added to every event
+        :param invalid: the ascending indices of events to drop. They are counted with the reason `schema`
         :raises DecodeError: with reason `batch` if the bytes are not a valid batch; nothing was changed
         :raises WouldBlock: if 64 batches are waiting; nothing was changed.
             Push the batch again when `credit` is above 0
@@ -113,7 +115,7 @@ class Inlet:
                     route=self._route.text,
                 )
             names = tuple(map(str, taints)) if taints else ()
-            whole = (self._graph, self._route, meta, payload, producer, incarnation, names)
+            whole = (self._graph, self._route, meta, payload, producer, incarnation, names, invalid)
             of = (producer, incarnation)
             if self._held:
                 # Queued behind the waiting batches, to keep the order of numbers.

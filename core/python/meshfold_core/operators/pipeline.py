@@ -827,16 +827,19 @@ class Pipeline(Generic[T, End]):
         :param grace: the allowed lateness: how long after firing a window still accepts updates
         :param ahead_max: a value that is further than this ahead of the others is sent to `late`, is counted
             as `ahead`, and does not advance the watermark. After 100 consecutive such values, the new time is
-            accepted. A time within `ahead_max` of this machine's clock is always accepted
+            accepted. A time within `ahead_max` of this machine's clock is always accepted. With several
+            producers, so is any earlier time, and a jump into the future only if all are ahead
         :param late: the route for values that are late or too far ahead. Without it, they are only counted
         :param idle: the idle timeout, after which a partition of a `size` window is evicted, or a source
             stops holding the watermark back. By default, partitions are kept, and a silent source is waited
-            for until others have been sending for five minutes
+            for until others have been sending for five minutes. A source whose event time stands still
+            or lags behind the others counts as silent
         :param items_max: the maximum number of individually stored values. Further values are dropped and
-            counted, and taint the next result DELIVERY_DROPPED
+            counted, and taint the next result DELIVERY_DROPPED. A producer that has less than an equal
+            share may still add values, up to twice the maximum in all
         :param keys_max: the maximum number of partition keys, unlimited by default. A new key evicts the
             least recently used one, whose open windows fire immediately. If the evicted key returns, its next
-            result is tainted DELIVERY_DROPPED
+            result is tainted DELIVERY_DROPPED. A producer with more than an equal share loses its keys first
         :raises WiringError: unless exactly one of `size`, `width`, `every` and `gap` is given;
             when the pipeline is installed, for invalid settings
         """

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeAlias, TypeV
 from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.errors import DecodeError, EncodeError, MeshfoldError, SchemaMismatch
 from meshfold_core.schema.codec import (
-    CODEC_ERRORS,
     SCALARS,
     VALUE_BYTES_MAX,
     Codec,
@@ -379,12 +378,11 @@ class Schema(Generic[T]):
 
         :raises DecodeError: if the bytes are invalid, or this schema cannot represent the value
         """
-        unfit: tuple[type[BaseException], ...] = (EncodeError, *_unfit(self.kind))
         try:
             if self.codec is None or writer.codec is None:
                 return self.encode(writer.decode(data))
             return self.codec.adapt(data, writer.codec)
-        except unfit as error:
+        except Exception as error:  # noqa: BLE001 - the validators of a type may raise anything
             raise DecodeError(
                 f"cannot convert {writer.name} to {self.name}: {one_line(error)}",
                 reason="schema",
@@ -546,7 +544,7 @@ class Schema(Generic[T]):
             return call(value)
         except MeshfoldError:
             raise
-        except _unfit(self.kind) as error:
+        except Exception as error:  # noqa: BLE001 - the validators of a type may raise anything
             raise EncodeError(
                 f"{where or 'the route'} does not accept this value: {one_line(error)}",
                 fix=f"publish a valid {self.name}",
@@ -557,7 +555,8 @@ class Schema(Generic[T]):
     def decode(self, data: Bytes) -> T:
         """Decode a value.
 
-        :raises DecodeError: if the bytes are not a valid value of this schema
+        :raises DecodeError: if the bytes are not a valid value of this schema, or a validator of its type
+            raises any exception
         """
         if self.codec is None:
             return cast("T", decode_scalar(self.kind, self.name, data))
@@ -569,9 +568,9 @@ class Schema(Generic[T]):
             )
         try:
             return cast("T", self.codec.decode(data))
-        except MeshfoldError:
+        except (DecodeError, SchemaMismatch):
             raise
-        except _unfit(self.kind) as error:
+        except Exception as error:  # noqa: BLE001 - the validators of a type may raise anything
             raise DecodeError(
                 f"not a {self.name}: {one_line(error)}", reason="decode", schema=self.name
             ) from None
@@ -599,16 +598,3 @@ def _check_merge(rule: object, kind: str, codec: Codec | None) -> None:
             expected=", ".join(get_args(MergeRule)),
             found=str(rule)[:80],
         )
-
-
-def _unfit(kind: str) -> tuple[type[BaseException], ...]:
-    """Return the exceptions that encoding or decoding may raise, including those of the schema's library."""
-    if kind == "protobuf":
-        from google.protobuf.message import Error
-
-        return (*CODEC_ERRORS, Error)
-    if kind in ("json", "tensor"):
-        import msgspec
-
-        return (*CODEC_ERRORS, msgspec.MsgspecError)
-    return CODEC_ERRORS

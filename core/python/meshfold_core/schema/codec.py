@@ -53,8 +53,7 @@ VALUE_BYTES_MAX: Final = 64 * 1024 * 1024
 class Codec(Protocol):
     """Encodes and decodes the values of one schema.
 
-    `encode` and `decode` raise TypeError, ValueError or another exception of `CODEC_ERRORS` for invalid
-    input. `Schema` converts it to a typed error.
+    `encode` and `decode` may raise any exception for invalid input. `Schema` converts it to a typed error.
     """
 
     #: plain JSON data that is equal for equal codecs; part of the schema's identity

@@ -17,12 +17,13 @@ from typing import Any, get_args, get_type_hints, is_typeddict
 import msgspec
 
 from meshfold_core.errors import SchemaMismatch
-from meshfold_core.schema.codec import Codec, Rows, finite, one_line
+from meshfold_core.schema.codec import CODEC_ERRORS, Codec, Rows, finite, one_line
 from meshfold_core.schema.exact_types import Description, exact_type
 from meshfold_core.schema.json_shape import Shape, alternatives, normal_form
+from meshfold_core.schema.shape_type import type_of_shape
 from meshfold_native import RecordCodec, check_json, plain_scalar
 
-__all__ = ("JsonCodec", "json_codec", "untyped_json")
+__all__ = ("JsonCodec", "json_codec", "untyped_json", "validated_json")
 
 
 class JsonCodec:
@@ -58,7 +59,9 @@ class JsonCodec:
         self._null_hides = of is None or _null_may_hide_a_number(self.shape)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return (untyped_json, (self.shape,)) if self.declared is None else (json_codec, (self.declared,))
+        if self.declared is not None:
+            return json_codec, (self.declared,)
+        return untyped_json if self._read is msgspec.json.decode else validated_json, (self.shape,)
 
     def datetime_fields(self) -> list[str]:
         """Return the fields of a record that hold a `datetime`, and that msgspec describes as any text."""
@@ -151,6 +154,23 @@ def _omitted_defaults(part: object, seen: set[int]) -> Iterator[str]:
 def untyped_json(shape: dict[str, Any]) -> Codec:
     """Return the codec of a JSON Schema without its Python type. Values are dicts and lists."""
     return JsonCodec(None, shape, _ENCODER.encode, msgspec.json.decode, _builtins)
+
+
+def validated_json(shape: dict[str, Any]) -> Codec:
+    """Like `untyped_json`, but the codec rejects values that do not have the shape.
+
+    :raises SchemaMismatch: if the shape is malformed
+    """
+    try:
+        validator = msgspec.json.Decoder(type_of_shape(shape))
+    except CODEC_ERRORS as error:
+        raise SchemaMismatch(f"not a valid JSON shape: {one_line(error)}") from None
+
+    def read(data: bytes) -> Any:
+        validator.decode(data)
+        return msgspec.json.decode(data)
+
+    return JsonCodec(None, shape, _ENCODER.encode, read, _builtins)
 
 
 def _has_model(kind: Any, seen: set[object]) -> bool:

@@ -48,6 +48,8 @@ class NumpyCodec:
         fields = _described(self.dtype)
         self.shape: dict[str, Any] = {"dtype": fields, "shape": list(self.axes)}
         self._checks = list(_checks(self.dtype))
+        #: whether all payloads of a valid size are valid, so that a reader need not decode each one
+        self.is_valid_by_size = not self._checks
 
     def _fits(self, value: Any, lead: int = 0) -> Any:
         """Return `value` as a contiguous array of this dtype and shape, with `lead` further axes in front."""

@@ -71,6 +71,7 @@ impl<S: Clone> Keyed<S> {
             let entry = &mut self.entries[place];
             entry.hash = self.hasher.hash_one(&entry.key);
             hashes.push(entry.hash);
+            self.shares.add(entry);
             self.link(place);
         }
         for (place, hash) in hashes.iter().enumerate() {
@@ -94,6 +95,7 @@ impl<S: Clone> Keyed<S> {
         }
         for saved in layer.touched {
             self.take(&saved.key);
+            self.shares.party = saved.party;
             self.add(saved.key, saved.state, saved.mark);
         }
         for hash in &layer.returned {

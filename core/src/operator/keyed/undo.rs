@@ -173,6 +173,7 @@ impl<S: Clone> Keyed<S> {
                     index(Undone::Leaves, &self.entries[place]);
                     self.unindex(place);
                     self.unlink(place);
+                    self.shares.remove(&self.entries[place]);
                     self.entries.pop();
                 }
                 Logged::Taken(place) => {
@@ -183,6 +184,7 @@ impl<S: Clone> Keyed<S> {
                 }
             }
         }
+        self.shares.oldest.clear();
         self.lost.roll_back();
         self.lost.count = before.lost;
         self.lost.returned.truncate(before.returned);
@@ -195,6 +197,7 @@ impl<S: Clone> Keyed<S> {
     /// Undo `take`, which has moved the last entry to this place.
     fn put_back(&mut self, place: usize, entry: Entry<S>) {
         let last = self.len();
+        self.shares.add(&entry);
         self.entries.push(entry);
         if place != last {
             self.unindex(place);

@@ -126,6 +126,7 @@ impl Operator for CountWindow {
             Ok(input) => input,
             Err(fault) => return out.fail(fault),
         };
+        self.keys.charge(&item.key, &item, out);
         let entry = self.keys.touch(&item.key);
         let partition = &mut entry.state;
         if partition.trail.is_empty() {

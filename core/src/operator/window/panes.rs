@@ -18,7 +18,8 @@ use crate::operator::ahead::Fits;
 use crate::operator::chunk::{Chunk, Ran};
 use crate::operator::fold::Numbers;
 use crate::operator::keyed::{Key, Keyed, Undone};
-use crate::operator::watermark::{Beat, Clock, Watermark};
+use crate::operator::producers::{ProducerFault, Usage, party_of};
+use crate::operator::watermark::{Arrival, Beat, Clock, Watermark};
 use crate::operator::{BuildError, Item, Operator, Out, Table, Upstream, load, save};
 use crate::registry::DropReason;
 use crate::value::Value;
@@ -82,10 +83,10 @@ pub(super) trait Panes: Clone + Default + Serialize + DeserializeOwned + Send {
     fn fire(&mut self, shape: &Self::Shape, content: &Content, until: i64) -> Option<Pane>;
 
     /// Remove closed windows. Returns how many items were removed.
-    fn forget(&mut self, shape: &Self::Shape, closed: i64) -> usize;
+    fn forget(&mut self, shape: &Self::Shape, closed: i64) -> Usage;
 
     /// The number of items that it holds one by one.
-    fn items(&self) -> usize;
+    fn items(&self) -> Usage;
 
     /// Return the function that adds rows that are all in windows that have not fired. None if rows must be added one
     /// by one.
@@ -143,7 +144,7 @@ pub(super) struct Windowed<P: Panes> {
     /// Keys by the watermark at which something may be due. So an event needs to check only its own key and those that
     /// are due.
     due: BTreeSet<(i64, Key)>,
-    items: usize,
+    items: Usage,
     /// If a later stage wants the watermark: the watermark from which it is passed on again.
     passes_at: Option<i64>,
 }
@@ -166,7 +167,7 @@ impl<P: Panes> Windowed<P> {
             at_savepoint: State::default(),
             keys: Keyed::new(limits.keys),
             due: BTreeSet::new(),
-            items: 0,
+            items: Usage::default(),
             passes_at: None,
         }
     }
@@ -176,8 +177,8 @@ impl<P: Panes> Windowed<P> {
             (Ok(time), Ok(value)) => (time, value),
             (Err(fault), _) | (_, Err(fault)) => return out.fail(fault),
         };
-        let (now, id, key) = (item.ingest, item.id, item.key.clone());
-        let wall = out.wall(now);
+        let arrival = Arrival::of_item(&self.clock, 0, &item, time, out);
+        let (now, wall, key) = (arrival.now, arrival.wall, item.key.clone());
         if self
             .state
             .watermark
@@ -185,8 +186,10 @@ impl<P: Panes> Windowed<P> {
         {
             self.close_all(now, out);
         }
-        let fits = self.state.watermark.fits(&self.clock, time, wall);
-        if fits == Fits::No {
+        self.rewind(&arrival, out);
+        let watermark = &mut self.state.watermark;
+        let fits = watermark.fits(&self.clock, &arrival, out);
+        if fits == Fits::No || !watermark.may_open_window(&self.clock, &arrival, out) {
             self.state.ahead += 1;
             out.drop(DropReason::Ahead, &item);
             return out.side(0, item.made());
@@ -195,15 +198,20 @@ impl<P: Panes> Windowed<P> {
         match self.place(&key, time, closed) {
             Place::Late => {
                 self.state.late += 1;
+                self.state.watermark.note_late(&self.clock, &arrival, out);
                 out.drop(DropReason::Late, &item);
                 return out.side(0, item.made());
             }
             // Time continues even if an item is dropped, because that makes room.
-            Place::Window if self.items >= self.items_max => {
+            Place::Window if !self.items.allows(party_of(&item.id), self.items_max) => {
+                if self.items.is_shared() {
+                    out.blame(&item, ProducerFault::Items);
+                }
                 self.keys.lose(&key);
                 out.drop(DropReason::OverflowNewest, &item);
             }
             Place::Window => {
+                self.keys.charge(&key, &item, out);
                 self.make_room(&key, now, out);
                 item.value = value;
                 item.time = time;
@@ -211,11 +219,23 @@ impl<P: Panes> Windowed<P> {
             }
             Place::Nowhere => {}
         }
-        if let Some(source) = self.clock.source_of(id).filter(|_| fits == Fits::Yes) {
-            let watermark = &mut self.state.watermark;
-            watermark.advance(&self.clock, 0, &source, now, time);
+        if fits == Fits::Yes {
+            self.state.watermark.advance(&self.clock, &arrival, out);
         }
         self.sweep(now, out);
+    }
+
+    /// See `Watermark::rewind`.
+    fn rewind(&mut self, arrival: &Arrival, out: &mut Out) {
+        if self
+            .state
+            .watermark
+            .rewind(&self.clock, arrival, out)
+            .is_some()
+        {
+            self.passes_at = self.passes_at.map(|_| i64::MIN);
+            self.sweep(arrival.now, out);
+        }
     }
 
     fn place(&self, key: &Key, time: i64, closed: Option<i64>) -> Place {
@@ -226,6 +246,8 @@ impl<P: Panes> Windowed<P> {
     }
 
     fn insert(&mut self, key: Key, item: Item, closed: Option<i64>, out: &mut Out) {
+        self.items
+            .add(party_of(&item.id), self.content.keeps_all().into());
         let panes = &mut self.keys.touch(&key).state.panes;
         for void in panes.insert(&self.shape, &self.content, item, closed) {
             // The next revision has the result of an empty window.
@@ -234,7 +256,6 @@ impl<P: Panes> Windowed<P> {
             item.logical = void.revision;
             out.emit(self.with_bounds(item, void.bounds));
         }
-        self.items += usize::from(self.content.keeps_all());
         self.schedule(key);
     }
 
@@ -284,7 +305,7 @@ impl<P: Panes> Windowed<P> {
         let Some((gone, mut entry)) = self.keys.evict_for(key) else {
             return;
         };
-        self.items -= entry.state.panes.items();
+        self.items -= &entry.state.panes.items();
         self.due.remove(&(entry.state.due, gone.clone()));
         let mut mark = entry.mark;
         while let Some(pane) = entry.state.panes.fire(&self.shape, &self.content, i64::MAX) {
@@ -328,7 +349,7 @@ impl<P: Panes> Windowed<P> {
             entry.state.due = nothing();
             let pane = entry.state.panes.fire(&self.shape, &self.content, due);
             let fired = pane.map(|pane| (pane, std::mem::take(&mut entry.mark)));
-            self.items -= entry.state.panes.forget(&self.shape, closed);
+            self.items -= &entry.state.panes.forget(&self.shape, closed);
             let next = entry.state.panes.next(&self.shape, self.clock.grace);
             if let Some((pane, mark)) = fired {
                 self.emit(&key, pane, mark, now, out);
@@ -371,8 +392,9 @@ impl<P: Panes> Operator for Windowed<P> {
         if port == 0 {
             return self.take_in(item, out);
         }
-        let wall = out.wall(item.ingest);
-        if self.state.watermark.receive(&self.clock, port, &item, wall) {
+        let mark = Arrival::of_mark(port, &item, out);
+        self.rewind(&mark, out);
+        if self.state.watermark.receive(&self.clock, port, &mark, out) {
             self.sweep(item.ingest, out);
         }
     }
@@ -390,7 +412,7 @@ impl<P: Panes> Operator for Windowed<P> {
     }
 
     fn on_time(&mut self, now: i64, out: &mut Out) {
-        if self.state.watermark.settle(&self.clock, now) {
+        if self.state.watermark.settle(&self.clock, now, out.wall(now)) {
             self.sweep(now, out);
         }
     }
@@ -403,7 +425,7 @@ impl<P: Panes> Operator for Windowed<P> {
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         let mut gauges = vec![
             ("partitions", self.keys.len() as u64),
-            ("items", self.items as u64),
+            ("items", self.items.total() as u64),
             ("late", self.state.late),
             ("ahead", self.state.ahead),
             ("evicted", self.keys.evicted()),
@@ -446,10 +468,10 @@ impl<P: Panes> Operator for Windowed<P> {
         self.keys.roll_back_with(|undone, entry| {
             let (items, due) = (entry.state.panes.items(), entry.state.due);
             if undone == Undone::Leaves {
-                self.items -= items;
+                self.items -= &items;
                 self.due.remove(&(due, entry.key.clone()));
             } else {
-                self.items += items;
+                self.items += &items;
                 self.due
                     .extend((due != nothing()).then(|| (due, entry.key.clone())));
             }

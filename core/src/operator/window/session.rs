@@ -9,6 +9,7 @@ use super::content::Content;
 use super::panes::{Pane, Panes, Place, Void};
 use super::summary::Summary;
 use crate::operator::Item;
+use crate::operator::producers::Usage;
 
 #[derive(Clone, Serialize, Deserialize)]
 struct Session {
@@ -127,19 +128,19 @@ impl Panes for Sessions {
         })
     }
 
-    fn forget(&mut self, gap: &i64, closed: i64) -> usize {
-        let mut gone = 0;
+    fn forget(&mut self, gap: &i64, closed: i64) -> Usage {
+        let mut gone = Usage::default();
         while let Some(first) = self.all.first_entry() {
             let over = first.get().last.saturating_add(*gap) <= closed;
             if !over || self.open.contains(first.key()) {
                 break;
             }
-            gone += first.remove().summary.held;
+            gone += &first.remove().summary.held;
         }
         gone
     }
 
-    fn items(&self) -> usize {
-        self.all.values().map(|session| session.summary.held).sum()
+    fn items(&self) -> Usage {
+        self.all.values().map(|session| &session.summary.held).sum()
     }
 }

@@ -12,6 +12,7 @@ use crate::event::{PARENT_RANGES_MAX, ParentRange, add_spaced_range};
 use crate::expr::Fault;
 use crate::operator::chunk::Parents;
 use crate::operator::fold::Numbers;
+use crate::operator::producers::{Usage, party_of};
 use crate::operator::{Chunk, Item};
 use crate::registry::LINEAGE_TRUNCATED;
 use crate::value::Value;
@@ -88,7 +89,7 @@ pub(super) struct Summary {
     causes: Causes,
     partials: Partials,
     /// How many items it holds one by one.
-    pub(super) held: usize,
+    pub(super) held: Usage,
 }
 
 impl Summary {
@@ -98,9 +99,9 @@ impl Summary {
         let input = std::mem::take(&mut item.value);
         content.push(&mut partials, item.time, &input);
         Self {
+            held: Usage::of(party_of(&item.id), content.keeps_all().into()),
             causes: Causes::of(item),
             partials,
-            held: content.keeps_all().into(),
         }
     }
 
@@ -108,8 +109,9 @@ impl Summary {
     pub(super) fn add(&mut self, content: &Content, mut item: Item) {
         let input = std::mem::take(&mut item.value);
         content.push(&mut self.partials, item.time, &input);
+        self.held
+            .add(party_of(&item.id), content.keeps_all().into());
         self.causes.add(item);
-        self.held += usize::from(content.keeps_all());
     }
 
     /// Add rows of a chunk that are sorted by time, like `add`. There must be at least one.
@@ -129,11 +131,12 @@ impl Summary {
             None => Self {
                 causes: Causes::of(first),
                 partials: content.begin(),
-                held: 0,
+                held: Usage::default(),
             },
         };
         content.push_rows(&mut summary.partials, chunk, numbers, &rows);
-        summary.held += rows.len() * usize::from(content.keeps_all());
+        let held = rows.len() * usize::from(content.keeps_all());
+        summary.held.add(party_of(&chunk.ids.at(0)), held);
         let (causes, last) = (&mut summary.causes, rows.end - 1);
         // The rows between the first and the last add only their parents: all rows have the same taints, and each has
         // its own trace.
@@ -162,7 +165,7 @@ impl Summary {
         }
         self.causes.add(later.causes.latest.clone());
         content.join(&mut self.partials, &later.partials);
-        self.held += later.held;
+        self.held += &later.held;
     }
 
     /// Return the result, whose parents are the items.

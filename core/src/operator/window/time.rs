@@ -14,6 +14,7 @@ use super::summary::Summary;
 use crate::operator::Item;
 use crate::operator::chunk::{Chunk, first_from};
 use crate::operator::fold::Numbers;
+use crate::operator::producers::Usage;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Windows {
@@ -98,22 +99,22 @@ impl Panes for Windows {
         })
     }
 
-    fn forget(&mut self, frame: &Frame, closed: i64) -> usize {
+    fn forget(&mut self, frame: &Frame, closed: i64) -> Usage {
         while let Some(first) = self.fired.first_entry().filter(|end| *end.key() <= closed) {
             first.remove();
         }
         let fired = self.fired.first_key_value().map(|(end, _)| end);
         let first = self.open.first().into_iter().chain(fired).min();
         let begin = first.map_or(i64::MAX, |end| frame.begin(*end));
-        let mut gone = 0;
+        let mut gone = Usage::default();
         while let Some(oldest) = self.slices.first_entry().filter(|at| *at.key() <= begin) {
-            gone += oldest.remove().held;
+            gone += &oldest.remove().held;
         }
         gone
     }
 
-    fn items(&self) -> usize {
-        self.slices.values().map(|slice| slice.held).sum()
+    fn items(&self) -> Usage {
+        self.slices.values().map(|slice| &slice.held).sum()
     }
 
     fn rows(frame: &Frame) -> Option<InsertRows<Self>> {

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from itertools import groupby
 from typing import Any, NamedTuple
 
-from msgspec import structs
-
 from meshfold_core.errors import DecodeError, SchemaMismatch, WiringError
-from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
-from meshfold_mesh.consumers.packed import converted_items
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.live.intake import Intake
 from meshfold_mesh.log import DurableLog
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.member.refusals import Refusals
 
 __all__ = ("BatchDecoder", "DecodedBatch", "incomplete_input")
 
@@ -24,7 +22,7 @@ __all__ = ("BatchDecoder", "DecodedBatch", "incomplete_input")
 class DecodedBatch(NamedTuple):
     """The new events of a batch.
 
-    Events that cannot be converted keep their stored form, in separate work items.
+    Invalid events keep their stored form, in separate work items.
     """
 
     items: list[WorkItem]
@@ -35,18 +33,13 @@ class DecodedBatch(NamedTuple):
 
 
 class BatchDecoder:
-    """Decodes the batches of a set of inputs.
+    """Decodes the batches of a set of inputs."""
 
-    :param reject: counts a rejection by reason and route
-    """
-
-    def __init__(
-        self, log: DurableLog, inputs: Sequence[Route[Any]], reject: Callable[[str, str], object]
-    ) -> None:
+    def __init__(self, log: DurableLog, inputs: Sequence[Route[Any]], refusals: Refusals) -> None:
         self._log = log
-        self._reject = reject
+        self._reject = refusals.reject
         self._routes = RouteFinder(inputs)
-        self._intakes = {route: Intake(route, reject) for route in inputs}
+        self._intakes = {route: Intake(route, refusals) for route in inputs}
 
     async def decode(self, batch: Batch) -> DecodedBatch:
         """Return the events of a batch. It raises the errors of `DurableLog.state`.
@@ -68,24 +61,29 @@ class BatchDecoder:
 
     async def _converted(self, batch: Batch, intake: Intake) -> list[WorkItem]:
         route = batch.route
-        events: list[Event[Any]] = intake.events(structs.replace(batch, schema_id=route.schema.id))
+        try:
+            events, invalid = intake.events(batch)
+        except SchemaMismatch as error:
+            if not intake.route.placeholders and await self._log.awaits_newer_program(batch):
+                raise _waiting_for_program(route.text, error.what) from None
+            events, invalid = intake.incompatible_events(batch, error)
         if [event.seq for event in events] != list(range(batch.first_seq + batch.seen, batch.last_seq + 1)):
             raise DecodeError(
                 "the events of the batch do not match its frame header",
                 reason="batch",
                 schema=route.schema.name,
             )
-        if not events:
-            return []
-        if batch.schema_id == route.schema.id:
-            return [WorkItem(events)]
-        try:
-            convert = intake.converters.find(batch.schema_id, batch.description)
-        except SchemaMismatch as error:
-            if not intake.route.placeholders and await self._log.awaits_newer_program(batch):
-                raise _waiting_for_program(route.text, error.what) from None
-            return [WorkItem(events, error.what, batch.description)]
-        return converted_items(events, batch.description, convert)
+        if not invalid:
+            return [WorkItem(events)] if events else []
+        stored = {event.seq: event for event in intake.stored_events(batch)}
+        return [
+            WorkItem(list(run))
+            if reason is None
+            else WorkItem(
+                [stored[event.seq] for event in run], reason, intake.description_of(batch), is_invalid=True
+            )
+            for reason, run in groupby(events, lambda event: invalid.get(event.seq))
+        ]
 
 
 def _waiting_for_program(route: str, why: str) -> SchemaMismatch:

@@ -6,6 +6,7 @@ checkpoint is therefore proportional to what has changed.
 
 Invariants:
 - No dead letter is dropped to make room. A task whose store is full accepts no new events.
+- Invalid values never fill the store. They are charged to their producer, and are skipped beyond its share.
 - An event has at most one dead letter per group.
 - A redriven dead letter is kept until its event has been processed or has a new dead letter.
 """
@@ -28,6 +29,7 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_core.operators.state_changes import Increment
 from meshfold_core.schema import Schema
 from meshfold_mesh.consumers.checkpoints.records import SavedParts, framed, unframed
+from meshfold_mesh.consumers.producer_shares import ProducerShares
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.protocol.queues import REASON_CHARS_MAX
 from meshfold_native import pack_events, redact, unpack_events
@@ -66,11 +68,13 @@ class DeadLetterRecord(msgspec.Struct, array_like=True, frozen=True):
     schema: bytes = b""
     #: Whether every partition has a copy, because the partition of the event is unknown.
     is_shared: bool = False
+    #: For an invalid value, the name of the producer that is charged for it.
+    producer: str = ""
 
     @property
     def size_bytes(self) -> int:
         """The approximate size in a checkpoint."""
-        texts = self.id + self.group + self.address + self.reason
+        texts = self.id + self.group + self.address + self.reason + self.producer
         return len(texts.encode()) + len(self.packed) + 48
 
 
@@ -102,7 +106,9 @@ class DeadLetters:
         saved: Mapping[str, bytes],
         limit_bytes: int | None,
         now_ms: Callable[[], int],
+        shares: ProducerShares | None = None,
     ) -> None:
+        self._shares = shares or ProducerShares(limit_bytes)
         self._routes = RouteFinder(routes)
         self._bytes_max = DEAD_BYTES_MAX if limit_bytes is None else min(DEAD_BYTES_MAX, limit_bytes // 4)
         self._keeps_large_payloads = limit_bytes is None
@@ -118,6 +124,11 @@ class DeadLetters:
         self._highest: dict[tuple[bytes, bytes], int] = {}
         self._number = 0
         self._size_bytes = 0
+        #: the number and the size of the letters that are charged to no producer
+        self._failed = 0
+        self._failed_bytes = 0
+        #: who is charged for the description of each schema
+        self._schema_producers: dict[bytes, str] = {}
         #: the events in all letters, and in the shared ones
         self.events = 0
         self.shared_events = 0
@@ -175,12 +186,12 @@ class DeadLetters:
     @property
     def is_full(self) -> bool:
         """Whether the task must pause. Events that it has already accepted can still be added."""
-        return len(self._letters) >= DEAD_MAX or self._size_bytes >= self._bytes_max
+        return self._failed >= DEAD_MAX or self._failed_bytes >= self._bytes_max
 
     @property
     def has_reserve(self) -> bool:
         """Whether there is room for another event that the task has already accepted."""
-        return self._size_bytes < self._bytes_max * 5 // 4
+        return self._failed_bytes < self._bytes_max * 5 // 4
 
     def gauges(self) -> dict[str, int]:
         """Return its values for `status` and the metrics."""
@@ -188,13 +199,26 @@ class DeadLetters:
 
     def room_for(self, events: Sequence[Event[Any]]) -> int:
         """Return how many of these events a step may process, assuming that all fail. The minimum is one."""
-        room_bytes = self._bytes_max * 5 // 4 - self._size_bytes
+        room_bytes = self._bytes_max * 5 // 4 - self._failed_bytes
         count = min(len(events), room_bytes // OVERHEAD_BYTES)
         while count > 1 and count * OVERHEAD_BYTES + sum(map(_PAYLOAD_SIZE, events[:count])) > room_bytes:
             count //= 2
         return max(1, count)
 
     # Adding
+
+    def admits_invalid(self, event: Event[Any], description: bytes) -> bool:
+        """Return whether the producer of an invalid value has room for its dead letter.
+
+        If not, the caller skips the event and counts it.
+        """
+        size_bytes = OVERHEAD_BYTES + len(description) + event.payload_size * self._keeps_payload(event)
+        return (
+            self._shares.allows(self._shares.name_of(event.producer), size_bytes) or event.id in self._by_id
+        )
+
+    def _keeps_payload(self, event: Event[Any]) -> bool:
+        return self._keeps_large_payloads or event.payload_size <= self._bytes_max // 4
 
     def add(
         self,
@@ -205,16 +229,23 @@ class DeadLetters:
         attempts: int = 0,
         group: str = "",
         is_shared: bool = False,
+        is_invalid: bool = False,
     ) -> None:
-        """Add a dead letter for an event, with the description of its schema."""
+        """Add a dead letter for an event, with the description of its schema.
+
+        :param is_invalid: charge its producer. Ask `admits_invalid` first
+        """
         if attempts and event.id not in self._by_id:
             self.on_failed(event)
-        fits = self._keeps_large_payloads or event.payload_size <= self._bytes_max // 4
+        producer = self._shares.name_of(event.producer) if is_invalid else ""
         letter = self._new_letter(event.id, group, event.route.address, 1, attempts, reason)
-        packed = pack_events([event if fits else redact(event)])
+        packed = pack_events([event if self._keeps_payload(event) else redact(event)])
         schema = hashlib.sha256(description).digest()[:8]
         self._retain(
-            msgspec.structs.replace(letter, packed=packed, schema=schema, is_shared=is_shared), description
+            msgspec.structs.replace(
+                letter, packed=packed, schema=schema, is_shared=is_shared, producer=producer
+            ),
+            description,
         )
 
     def add_without_event(
@@ -223,13 +254,26 @@ class DeadLetters:
         """Add a dead letter that cannot be redriven. `letter_id` has at most 64 characters."""
         self._retain(self._new_letter(letter_id, "", route.address, events, attempts, reason), b"")
 
-    def add_undecodable(self, batch: Batch, reason: str, *, is_shared: bool = False) -> None:
-        """Add one dead letter for the new events of a batch that cannot be decoded."""
+    def add_undecodable(self, batch: Batch, reason: str, *, is_shared: bool = False) -> bool:
+        """Call `add_unreadable` for the new events of a batch that cannot be decoded."""
         first = event_id(
             batch.producer, batch.incarnation, batch.route.addr.tag, batch.first_seq + batch.seen
         )
-        letter = self._new_letter(first, "", batch.route.address, batch.count - batch.seen, 0, reason)
-        self._retain(msgspec.structs.replace(letter, is_shared=is_shared), b"")
+        return self.add_unreadable(first, batch.route, reason, batch.count - batch.seen, is_shared=is_shared)
+
+    def add_unreadable(
+        self, first_id: str, route: Route[Any], reason: str, events: int, *, is_shared: bool = False
+    ) -> bool:
+        """Add one dead letter for the events of a malformed frame.
+
+        Return False instead if their producer has used its share.
+        """
+        producer = self._shares.name_of(parse_event_id(first_id)[0])
+        if first_id not in self._by_id and not self._shares.allows(producer, OVERHEAD_BYTES):
+            return False
+        letter = self._new_letter(first_id, "", route.address, events, 0, reason)
+        self._retain(msgspec.structs.replace(letter, is_shared=is_shared, producer=producer), b"")
+        return True
 
     def copy(self, other: DeadLetters, letter: DeadLetterRecord) -> None:
         """Copy a dead letter from another store, unless this store already has one for its event."""
@@ -255,7 +299,7 @@ class DeadLetters:
         self._number = letter.number
         self._letters[letter.number] = letter
         self._by_id.setdefault(letter.id, {})[letter.group] = letter
-        self._size_bytes += letter.size_bytes
+        self._charge(letter.producer, 1, letter.size_bytes)
         self.events += letter.events
         self.shared_events += letter.events * letter.is_shared
         self._unsaved.added.append(letter)
@@ -264,9 +308,18 @@ class DeadLetters:
             if letter.schema not in self._schemas:
                 self._schemas[letter.schema] = description
                 self._unsaved.schemas[letter.schema] = description
-                self._size_bytes += len(description)
+                self._schema_producers[letter.schema] = letter.producer
+                self._charge(letter.producer, 0, len(description))
             producer, incarnation, _, seq = parse_event_id(letter.id)
             self._highest[producer, incarnation] = max(seq, self._highest.get((producer, incarnation), 0))
+
+    def _charge(self, producer: str, letters: int, size_bytes: int) -> None:
+        self._size_bytes += size_bytes
+        if producer:
+            self._shares.add(producer, letters, size_bytes)
+        else:
+            self._failed += letters
+            self._failed_bytes += size_bytes
 
     # Reading
 
@@ -346,13 +399,14 @@ class DeadLetters:
             del groups[letter.group]
             if not groups:
                 del self._by_id[letter.id]
-        self._size_bytes -= letter.size_bytes
+        self._charge(letter.producer, -1, -letter.size_bytes)
         self.events -= letter.events
         self.shared_events -= letter.events * letter.is_shared
         if letter.packed:
             self._uses[letter.schema] -= 1
             if not self._uses[letter.schema]:
                 del self._uses[letter.schema]
-                self._size_bytes -= len(self._schemas.pop(letter.schema))
+                description = self._schemas.pop(letter.schema)
+                self._charge(self._schema_producers.pop(letter.schema), 0, -len(description))
         if not self._letters:
             self._highest.clear()

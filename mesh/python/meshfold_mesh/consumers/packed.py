@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from typing import Any, Final
 
-from meshfold_core.errors import DecodeError, SchemaMismatch
+from meshfold_core.errors import DecodeError, MeshfoldError
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.schema import rewrite_payloads
@@ -13,7 +13,7 @@ from meshfold_core.schema.compatibility import Convert
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_native import with_payload
 
-__all__ = ("convert_event", "converted_items", "described", "split_described")
+__all__ = ("convert_event", "converted_item", "described", "split_described")
 
 _LENGTH: Final = struct.Struct(">I")
 #: A packed event begins with its route, producer and incarnation, and the length of its metadata.
@@ -43,30 +43,18 @@ def convert_event(packed: bytes, convert: Convert) -> bytes:
     return packed[:payload_at] + rewrite_payloads(packed[payload_at:], convert)
 
 
-def converted_items(
-    events: list[Event[Any]], description: bytes, convert: Convert | None = None
-) -> list[WorkItem]:
-    """Return events in the schema of their route.
+def converted_item(event: Event[Any], description: bytes) -> WorkItem:
+    """Return a saved event in the schema of its route, or unchanged and unusable if it is not valid there.
 
-    Those that cannot be converted are unchanged, in separate work items.
-
-    :param description: the description of the schema of their values
-    :param convert: converts from that schema, if the caller has found it already
+    :param description: the description of the schema of its value
     """
-    route = events[0].route
-    if description == route.schema.description:
-        return [WorkItem(events)]
+    route = event.route
     try:
-        convert = convert or route.schema.converter(description)
-    except SchemaMismatch as error:
-        return [WorkItem(events, error.what, description)]
-    items = [WorkItem([])]
-    for event in events:
-        try:
-            payload = event.payload
-            items[-1].events.append(
-                event if payload is None else with_payload(event, route, convert(payload))
-            )
-        except DecodeError as error:
-            items += [WorkItem([event], error.what, description), WorkItem([])]
-    return [item for item in items if item.events]
+        convert = route.schema.converter(description)
+        if (payload := event.payload) is None:
+            return WorkItem([event])
+        converted = with_payload(event, route, convert(payload))
+        _ = converted.value
+    except MeshfoldError as error:
+        return WorkItem([event], error.what, description, is_invalid=True)
+    return WorkItem([converted])

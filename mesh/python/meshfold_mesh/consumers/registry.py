@@ -33,6 +33,7 @@ COUNTERS: Final = (
     "expired",
     "lost_commits",
     "skipped",
+    "invalid",
 )
 
 

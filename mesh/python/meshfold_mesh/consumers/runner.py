@@ -24,6 +24,7 @@ from meshfold_mesh.consumers.fair_scheduler import FairScheduler
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.partitions.local_partitions import LocalPartitions
 from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
+from meshfold_mesh.consumers.producer_shares import ProducerShares
 from meshfold_mesh.log import DurableLog, ReaderOffset
 from meshfold_mesh.log.routes import DurableRoutes
 from meshfold_mesh.member.consumer_names import TaskName
@@ -34,7 +35,15 @@ from meshfold_mesh.protocol.node_queries import OffsetQuery, ReadOffset
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.rpc.voter_client import VoterClient
 
-__all__ = ("AskReader", "NewOffset", "RunContext", "TaskDefinition", "TaskRunner", "report_missed")
+__all__ = (
+    "AskReader",
+    "NewOffset",
+    "RunContext",
+    "TaskDefinition",
+    "TaskRunner",
+    "producer_shares",
+    "report_missed",
+)
 
 AskReader = Callable[[str, OffsetQuery], Awaitable[ReadOffset | None]]
 
@@ -247,6 +256,12 @@ class TaskRunner(ABC):
     @abstractmethod
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
         """See `Accounts.ended`."""
+
+
+def producer_shares(context: RunContext, name: TaskName, checkpoints: Checkpoints) -> ProducerShares:
+    """Return the budgets for the dead-letter store of a task."""
+    name_of = context.diagnostics.producers.name_of
+    return ProducerShares(checkpoints.limit_bytes, name.consumer, context.me.budgets, name_of)
 
 
 def report_missed(context: RunContext, name: TaskName) -> None:

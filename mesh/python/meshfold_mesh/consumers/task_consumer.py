@@ -74,8 +74,10 @@ class TaskConsumer(Supervised, Consumer):
         running = self._scope.child("tasks")
         partitions = None
         if (partitioner := tasks[0].partitioner) is not None:
-            reject = host.diagnostics.refusals.reject
-            partitions = LocalPartitions(running, host.durable.log, partitioner, reject, host.me.clock.now_ms)
+            refusals = host.diagnostics.refusals
+            partitions = LocalPartitions(
+                running, host.durable.log, partitioner, refusals, host.me.clock.now_ms
+            )
         self._context = RunContext(
             host.me,
             host.diagnostics,

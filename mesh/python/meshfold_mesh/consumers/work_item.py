@@ -24,6 +24,8 @@ class WorkItem:
     is_shared: bool = False
     #: False if the item does not need to be recorded for the next run.
     needs_checkpoint: bool = True
+    #: Whether the events are unusable because they have failed validation, which is their producer's fault.
+    is_invalid: bool = False
 
     @property
     def size(self) -> int:

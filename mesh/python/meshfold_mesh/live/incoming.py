@@ -109,7 +109,13 @@ class IncomingBridge(Bridge):
         self._accounts = LiveAccounts(graph, self._clock, route, self.inlet)
         reject = diagnostics.refusals.reject
         self._feeder = InletFeeder(
-            graph, self._clock, route, self.inlet, self._accounts, reject, with_payloads=form == "d"
+            graph,
+            self._clock,
+            route,
+            self.inlet,
+            self._accounts,
+            diagnostics.refusals,
+            with_payloads=form == "d",
         )
         self._credit = CreditSender(
             graph,

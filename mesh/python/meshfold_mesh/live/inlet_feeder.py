@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from meshfold_core.errors import (
@@ -22,6 +22,7 @@ from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.live.catch_up import Producer
 from meshfold_mesh.live.intake import Intake
 from meshfold_mesh.live.retained_client import RetainedValues
+from meshfold_mesh.member.refusals import Refusals
 from meshfold_native import wall_ns
 from meshfold_security import Opened
 
@@ -29,10 +30,7 @@ __all__ = ("InletFeeder",)
 
 
 class InletFeeder:
-    """Fills the inlet of one incoming bridge.
-
-    :param reject: counts a rejection by reason and route
-    """
+    """Fills the inlet of one incoming bridge."""
 
     def __init__(
         self,
@@ -41,7 +39,7 @@ class InletFeeder:
         route: Route[Any],
         inlet: Inlet,
         accounts: LiveAccounts,
-        reject: Callable[[str, str], object],
+        refusals: Refusals,
         *,
         with_payloads: bool,
     ) -> None:
@@ -50,9 +48,9 @@ class InletFeeder:
         self._route = route
         self._inlet = inlet
         self._accounts = accounts
-        self._reject = reject
+        self._reject = refusals.reject
         self._with_payloads = with_payloads
-        self.intake = Intake(route, reject)
+        self.intake = Intake(route, refusals)
 
     def push(self, opened: Opened, taints: Sequence[Taint]) -> InletReceipt | None:
         """Push a batch of events into the graph. Return None if the batch is rejected.
@@ -119,13 +117,23 @@ class InletFeeder:
             next_seq = self._inlet.last_seq(*producer) + 1
             events = [event for event in events if event.seq < next_seq]
             missing = self._not_latest(producer, {event.seq for event in events if event.seq >= attach})
-        batches = [
-            (
-                event.meta,
-                self.intake.convert(retained.schema_id, event.payload) if self._with_payloads else None,
+        batches: list[tuple[bytes, bytes | None]] = []
+        for event in events:
+            batch = Batch(
+                seq=0,
+                route=self._route,
+                sender=producer.tag,
+                producer=producer.tag,
+                incarnation=producer.incarnation,
+                first_seq=event.seq,
+                count=1,
+                schema_id=retained.schema_id,
+                meta=event.meta,
+                payload=event.payload,
             )
-            for event in events
-        ]
+            payload, invalid = self.intake.payloads(batch) if self._with_payloads else (None, ())
+            if not invalid:
+                batches.append((event.meta, payload))
         self._inlet.push_retained(
             batches,
             producer=producer.tag,

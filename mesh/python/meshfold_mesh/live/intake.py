@@ -1,18 +1,21 @@
 """The single path by which a batch from another node becomes local events.
 
 Every reader has one `Intake` per route, whether it is a live bridge, a reader of the store or of another
-site, or a task. The intake converts payloads to the route's schema and adds taints. It then either pushes the
-batch into a graph or returns its events.
+site, or a task. The intake converts payloads to the route's schema, validates them, and adds taints. It then
+either pushes the batch into a graph or returns its events.
+
+Invariant: any exception while a value is converted or decoded makes that value invalid, and is attributed to
+its producer. An invalid value never enters a graph.
 
 A call that raises has delivered nothing. The reader decides what happens to the batch.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
-from meshfold_core.errors import DecodeError
+from meshfold_core.errors import MeshfoldError, SchemaMismatch
 from meshfold_core.links.inlet import Inlet, InletReceipt
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
@@ -20,66 +23,109 @@ from meshfold_core.model.route import Route
 from meshfold_core.schema import rewrite_payloads
 from meshfold_mesh.base.converters import Converters
 from meshfold_mesh.live.batch import Batch
-from meshfold_native import batch_events
+from meshfold_mesh.member.refusals import Refusals
+from meshfold_native import batch_events, invalid_events, invalid_payloads
 
-__all__ = ("Intake",)
+__all__ = ("Intake", "ValidatedEvents")
+
+
+class ValidatedEvents(NamedTuple):
+    """The new events of a batch."""
+
+    events: list[Event[Any]]
+    #: Why some of them are invalid, by sequence number.
+    invalid: dict[int, str]
 
 
 class Intake:
-    """Ingests the batches of one route, or of all routes that match its placeholders.
+    """Ingests the batches of one route, or of all routes that match its placeholders."""
 
-    :param reject: counts a rejection by reason and route
-    """
-
-    def __init__(self, route: Route[Any], reject: Callable[[str, str], object]) -> None:
+    def __init__(self, route: Route[Any], refusals: Refusals) -> None:
         self.route = route
-        self._reject = reject
+        self._refusals = refusals
         self.converters = Converters(route)
         #: The taints that are added to every event of this route.
         self.taints: tuple[Taint, ...] = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
 
-    def convert(self, schema_id: bytes, payload: bytes | None, description: bytes = b"") -> bytes | None:
-        """Return a payload section converted to the route's schema.
-
-        A value that cannot be converted is omitted and counted as rejected.
-
-        :raises SchemaMismatch: if the schema is incompatible with the route
-        """
-        if schema_id == self.route.schema.id:
-            return payload
-        convert = self.converters.find(schema_id, description)
-
-        def convert_or_reject(data: bytes) -> bytes | None:
-            try:
-                return convert(data)
-            except DecodeError:
-                self._reject("schema", self.route.text)
-                return None
-
-        return None if payload is None else rewrite_payloads(payload, convert_or_reject)
-
     def push(self, inlet: Inlet, batch: Batch, taints: Sequence[Taint] = ()) -> InletReceipt:
-        """Push a batch into a graph. It raises the errors of `convert` and `Inlet.push`."""
+        """Push a batch into a graph, whose inlet counts invalid values as dropped.
+
+        It raises the errors of `payloads` and `Inlet.push`.
+        """
+        payload, invalid = self.payloads(batch)
         return inlet.push(
             batch.meta,
-            self.convert(batch.schema_id, batch.payload, batch.description),
+            payload,
             producer=batch.producer,
             incarnation=batch.incarnation,
             taints=self._taints_of(batch, taints),
+            invalid=invalid,
         )
 
-    def events(self, batch: Batch, taints: Sequence[Taint] = ()) -> list[Event[Any]]:
-        """Return the events of a batch, without duplicates from an earlier batch.
+    def payloads(self, batch: Batch) -> tuple[bytes | None, Sequence[int]]:
+        """Return the payload section in the route's schema, and the indices of the invalid values.
 
-        :raises SchemaMismatch: the same as for `convert`
+        :raises SchemaMismatch: if the schema is incompatible with the route
         :raises DecodeError: if the sections are not a batch
         """
-        payload = self.convert(batch.schema_id, batch.payload, batch.description)
+        payload, invalid = self._convert(batch)
+        if payload is not None:
+            invalid += invalid_payloads(self.route, payload)
+        if not invalid:
+            return payload, ()
+        self._refusals.reject_values(batch.producer, batch.route.text)
+        return payload, sorted(index for index, _ in invalid)
+
+    def events(self, batch: Batch, taints: Sequence[Taint] = ()) -> ValidatedEvents:
+        """Return the events that no earlier batch had. It raises the errors of `payloads`."""
+        payload, invalid = self._convert(batch)
+        events = self._events(batch, payload, taints)
+        invalid += invalid_events(self.route, events)
+        reasons = {events[index].seq: reason for index, reason in invalid if index >= batch.seen}
+        if reasons:
+            self._refusals.reject_values(batch.producer, batch.route.text)
+        return ValidatedEvents(events[batch.seen :], reasons)
+
+    def incompatible_events(self, batch: Batch, error: SchemaMismatch) -> ValidatedEvents:
+        """Return the events of a batch for which `events` has raised this error. All are invalid."""
+        events = self.stored_events(batch)
+        self._refusals.reject_values(batch.producer, batch.route.text)
+        return ValidatedEvents(events, {event.seq: error.what for event in events})
+
+    def stored_events(self, batch: Batch, taints: Sequence[Taint] = ()) -> list[Event[Any]]:
+        """Return the new events in their original schema, for dead letters."""
+        return self._events(batch, batch.payload, taints)[batch.seen :]
+
+    def description_of(self, batch: Batch) -> bytes:
+        """Return the description of that schema."""
+        schema = self.route.schema
+        return schema.description if batch.schema_id == schema.id else batch.description
+
+    def _convert(self, batch: Batch) -> tuple[bytes | None, list[tuple[int, str]]]:
+        """Return the converted payload section, and the index and reason of each value that it omits."""
+        if batch.schema_id == self.route.schema.id:
+            return batch.payload, []
+        convert = self.converters.find(batch.schema_id, batch.description)
+        reasons: dict[bytes | None, str] = {}
+
+        def convert_or_omit(data: bytes) -> bytes | None:
+            try:
+                return convert(data)
+            except MeshfoldError as error:
+                reasons[data] = error.what
+                return None
+
+        payload = None if batch.payload is None else rewrite_payloads(batch.payload, convert_or_omit)
+        stored = enumerate(self._events(batch, batch.payload, ()) if reasons else ())
+        return payload, [
+            (index, reasons[event.payload]) for index, event in stored if event.payload in reasons
+        ]
+
+    def _events(self, batch: Batch, payload: bytes | None, taints: Sequence[Taint]) -> list[Event[Any]]:
         all_taints = list(self._taints_of(batch, taints))
         key = self.route.addr.key_of(batch.route.addr)
         route = self.route if key is None else batch.route
-        events = batch_events(route, batch.meta, payload, batch.producer, batch.incarnation, all_taints, key)
-        return events[batch.seen :]
+        return batch_events(route, batch.meta, payload, batch.producer, batch.incarnation, all_taints, key)
 
     def _taints_of(self, batch: Batch, taints: Sequence[Taint]) -> tuple[Taint, ...]:
         if batch.late:

@@ -261,9 +261,7 @@ class DurableRoutes:
             if share.state != "closed" and route.addr.covers(share.route.addr):
                 # This lets a node find what it has just published.
                 await share.reached("broker", timeout_s)
-        return await HistoryReader(self.log, self._diagnostics.refusals.reject, route, span).run(
-            take, timeout_s
-        )
+        return await HistoryReader(self.log, self._diagnostics.refusals, route, span).run(take, timeout_s)
 
     def attributions(self) -> list[RouteAttribution]:
         """Return the attributions of the shared routes. Thread-safe."""

@@ -6,6 +6,7 @@ from meshfold_core.concurrency.exception_log import ExceptionLog
 from meshfold_core.model.problems import Problems
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.member.producer_faults import ProducerFaults
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.telemetry import Recorder, TelemetrySettings
@@ -20,7 +21,8 @@ class Diagnostics:
         #: spans and latencies
         self.recorder = Recorder(me.graph, telemetry, node=me.name, mesh=me.context.mesh)
         self.audit = AuditLog(me.keys, me.clock)
-        self.refusals = Refusals(me.name, directory, self.audit, self.recorder)
+        self.producers = ProducerFaults(me.name, directory, me.clock)
+        self.refusals = Refusals(me.name, directory, self.audit, self.recorder, self.producers)
         #: the problems of the node's components. The application has its own, in the graph
         self.problems = Problems(me.name)
         self.exceptions = ExceptionLog()

@@ -15,6 +15,7 @@ from meshfold_core.ports.access import Decision
 from meshfold_core.ports.transport import TransportEvent
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.member.producer_faults import ProducerFaults
 from meshfold_mesh.protocol.node_queries import Denial
 from meshfold_mesh.telemetry import Recorder
 from meshfold_security import Identity
@@ -53,11 +54,14 @@ FREQUENT_QUERIES: Final = frozenset(
 class Refusals:
     """Counts and records rejected frames and denied actions."""
 
-    def __init__(self, node: str, directory: Directory, audit: AuditLog, recorder: Recorder) -> None:
+    def __init__(
+        self, node: str, directory: Directory, audit: AuditLog, recorder: Recorder, producers: ProducerFaults
+    ) -> None:
         self._node = node
         self._directory = directory
         self._audit = audit
         self._recorder = recorder
+        self._producers = producers
         #: rejected frames by reason
         self.rejected: Counter[str] = Counter()
         #: actions denied for lack of a grant: to this node, or by it
@@ -70,6 +74,11 @@ class Refusals:
         self.rejected[reason] += 1
         self._audit.record("", "frame", where, False, reason)
         self._recorder.rejected(reason, where)
+
+    def reject_values(self, producer: bytes, route: str) -> None:
+        """Record that a frame of a producer has values that fail validation."""
+        self.reject("schema", route)
+        self._producers.record_invalid(producer, route)
 
     def denied_to_us(self, route: str, action: str, error: str) -> None:
         """Record that this node was denied an action."""

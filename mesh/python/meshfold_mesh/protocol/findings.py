@@ -247,6 +247,10 @@ def _of_losses(report: Report) -> Iterator[Problem]:
             yield Problem(
                 ProblemKind.TASKS, name, task, text, "read the logs of the nodes that ran it", "warning"
             )
+        if invalid := counters["invalid"]:
+            text = f"{name}: {task}: invalid values skipped beyond their producers' budgets: {invalid}"
+            fix = "they stay in the route: to read them with a corrected type, use `meshfold consumer seek`"
+            yield Problem(ProblemKind.TASKS, name, f"{task} invalid", text, fix, "warning")
         if late := counters["late"]:
             text = f"{name}: {task}: events dropped as late since the consumer was first declared: {late}"
             fix = "to accept such events, increase `idle`, `out_of_orderness` or `grace`"

@@ -136,6 +136,20 @@ WATCHES: Final = _of_role(Limit("watches", "open watches", 32, total=256))
 
 # A producer, at each consumer.
 
+_INVALID_FIX: Final = "its further invalid values are skipped and stay in the route. Fix the producer"
+INVALID_VALUES: Final = _of_role(
+    Limit("invalid_values", "dead letters with invalid values", 10_000, total=20_000, fix=_INVALID_FIX)
+)
+INVALID_BYTES: Final = _of_role(
+    Limit(
+        "invalid_bytes",
+        "bytes of dead letters with invalid values",
+        4 * _MIB,
+        total=8 * _MIB,
+        fix=_INVALID_FIX,
+    )
+)
+
 
 # Another site.
 

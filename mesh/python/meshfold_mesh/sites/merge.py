@@ -101,7 +101,6 @@ class _SiteValues(LatestReader):
             event = self._decoding_graph.latest(self.route)
             if not taken.delivered or event is None or event.payload is None:
                 return None
-            self.route.schema.decode(event.payload)
         except DecodeError:
             return None
         finally:

@@ -189,6 +189,11 @@ class _Template(NativeActor):
         waiting = {"wait": wait, "capacity": [CAPACITY_EVENTS] * len(ports)}
         return Native([Stage("tick", waiting, ports), Stage("template", settings, sides=sides)])
 
+    def _may_reject(self, output: str, schema: Schema[Any]) -> bool:
+        """Return whether an output has a JSON type that the engine cannot guarantee."""
+        passes_input = self._outputs[output] == "T" and "T" in self._inputs.values()
+        return schema.kind == "json" and schema.id != schema_of(Any).id and not passes_input
+
     def _settings(self, schemas: Mapping[str, Schema[Any]], *, wired: bool) -> dict[str, Any]:
         """Return the configuration of the stage, for ports with these schemas."""
         program = self._program
@@ -213,6 +218,7 @@ class _Template(NativeActor):
                     "name": port,
                     "codec": _CODECS.get(schemas[port].kind, "Foreign"),
                     "schema": schemas[port].id.hex(),
+                    "validate": self._may_reject(port, schemas[port]),
                 }
                 for port in self._outputs
             ],

@@ -22,6 +22,8 @@ from meshfold_core.errors import DecodeError, EncodeError, WiringError
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.schema import Schema
 from meshfold_core.schema.codec import CODEC_ERRORS, one_line
+from meshfold_core.schema.descriptor import read_descriptor
+from meshfold_core.schema.json_codec import validated_json
 
 __all__ = (
     "FORMAT",
@@ -123,12 +125,16 @@ def _type_name(descriptor: dict[str, Any]) -> str | None:
 
 
 def schema_from(descriptor: dict[str, Any]) -> Schema[Any]:
-    """Return the schema of a generic port.
+    """Return the schema of a generic port. It validates values, although their Python type is unknown.
 
     :raises SchemaMismatch: if the descriptor is not valid
     """
-    name = _type_name(descriptor)
-    return Schema.from_descriptor(descriptor) if name is None else schema_of(_TYPES[name])
+    if (name := _type_name(descriptor)) is not None:
+        return schema_of(_TYPES[name])
+    arguments = read_descriptor(descriptor)
+    if arguments["kind"] == "json":
+        arguments["codec"] = validated_json(descriptor.get("shape", {}))
+    return Schema(**arguments)
 
 
 def value_from(plain: Any, schema: Schema[Any], port: str) -> Any:

@@ -3,6 +3,8 @@
 use super::{Panes, Windowed};
 use crate::event::EventId;
 use crate::operator::chunk::{Chunk, Ran, Steps, Times, first_from};
+use crate::operator::producers::party_of;
+use crate::operator::watermark::Arrival;
 use crate::operator::{Item, Out};
 use crate::value::Value;
 
@@ -37,9 +39,14 @@ impl<P: Panes> Windowed<P> {
             return Ran::Alone(1, chunk);
         }
         let rows = self.in_time(&chunk, &source, now);
+        let arrival = Arrival::of_item(&self.clock, 0, &first, first.time, out);
+        let last = arrival.at(chunk.times.get(rows.saturating_sub(1)));
+        if watermark.may_limit(&self.clock, &arrival) || watermark.may_limit(&self.clock, &last) {
+            return Ran::Alone(chunk.len(), chunk);
+        }
         let held = rows * usize::from(self.content.keeps_all());
         // For few rows this is not faster.
-        if self.items + held > self.items_max || (rows < chunk.len() && rows < ROWS_MIN) {
+        if self.items.total() + held > self.items_max || (rows < chunk.len() && rows < ROWS_MIN) {
             return Ran::Alone(chunk.len(), chunk);
         }
         let Some(numbers) = self.content.numbers(&chunk) else {
@@ -50,12 +57,12 @@ impl<P: Panes> Windowed<P> {
             source,
             len: chunk.len(),
             times: chunk.times.clone(),
-            ingest: chunk.common.ingest,
+            arrival,
             steps: chunk.steps(),
         };
         let panes = &mut self.keys.touch(&None).state.panes;
         insert(panes, &self.shape, &self.content, &chunk, &numbers);
-        self.items += held;
+        self.items.add(party_of(&first.id), held);
         self.schedule(None);
         Ran::Items(self.advance_over(&run, out), rest)
     }
@@ -74,14 +81,14 @@ impl<P: Panes> Windowed<P> {
         let (mut results, mut row) = (Vec::new(), 0);
         while row < run.len && !self.clock.watermark {
             let due = self.due.first().map(|(due, _)| *due);
-            let (due, now) = (due.into_iter().chain(self.passes_at).min(), run.ingest);
+            let (due, now) = (due.into_iter().chain(self.passes_at).min(), run.arrival.now);
             let watermark = &mut self.state.watermark;
             let at =
                 due.and_then(|due| watermark.reached_at(&self.clock, 0, &run.source, now, due));
             let reached = at.map_or(run.len, |at| first_from(&run.times, run.len, at));
             let until = reached.clamp(row, run.len - 1);
             let time = run.times.get(until);
-            if watermark.advance(&self.clock, 0, &run.source, now, time) {
+            if watermark.advance(&self.clock, &run.arrival.at(time), out) {
                 self.sweep(now, out);
                 let made = out.items.drain(..);
                 results.extend(made.map(|(side, item)| (run.steps.at(until), side, item)));
@@ -97,6 +104,6 @@ struct Run {
     source: EventId,
     len: usize,
     times: Times,
-    ingest: i64,
+    arrival: Arrival,
     steps: Steps,
 }

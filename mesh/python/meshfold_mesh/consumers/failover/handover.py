@@ -27,7 +27,7 @@ from meshfold_mesh.consumers.checkpoints.records import SavedParts
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
 from meshfold_mesh.consumers.options import ConsumerOptions
-from meshfold_mesh.consumers.packed import converted_items
+from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.partitions.assignment import (
     ASSIGNMENT,
     Assignment,
@@ -324,6 +324,6 @@ class Handover:
     def _partition_of(self, store: DeadLetters, letter: DeadLetterRecord) -> int | None:
         if self._partitioner is None or (event := store.event_of(letter)) is None:
             return None
-        (item,) = converted_items([event], store.description_of(letter))
+        item = converted_item(event, store.description_of(letter))
         number = None if item.unusable else self._partitioner.partition_of(item.events[0])
         return number if isinstance(number, int) else None

@@ -12,8 +12,6 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from msgspec import structs
-
 from meshfold_core.errors import DecodeError, MeshfoldError, SchemaMismatch
 from meshfold_core.model.event import Event
 from meshfold_core.model.ids import event_id
@@ -24,7 +22,7 @@ from meshfold_mesh.consumers.handlers.handler_state import HandlerState
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.live.intake import Intake
+from meshfold_mesh.live.intake import Intake, ValidatedEvents
 from meshfold_mesh.log import LogReader, ReaderOffset
 from meshfold_mesh.log.client.entry_reader import Lag
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
@@ -55,8 +53,8 @@ class ReadBatch(NamedTuple):
 
     ticket: StoredTicket
     events: list[Event[Any]]
-    #: why none of them can be used, if so
-    unusable: str
+    #: Why events have failed validation, by sequence number.
+    invalid: Mapping[int, str]
     #: For a partition, by sequence number: why events are shared dead letters, and the keys from `by`.
     shared: Mapping[int, str] = {}
     keys: Mapping[int, str | None] = {}
@@ -84,7 +82,7 @@ class HandlerInputs:
         self._state = state
         self._dropped = dropped
         self._reads_outboxes = reads_outboxes
-        self._intake = Intake(route, context.diagnostics.refusals.reject)
+        self._intake = Intake(route, context.diagnostics.refusals)
         self.accounts = Accounts(route, context.me.clock.mono_ns())
         self.log_reader: LogReader | None = None
         start = state.head.offset_in(route, state.offset.offset)
@@ -181,11 +179,10 @@ class HandlerInputs:
         self.progress.add(opened)
         self._count_gaps(batch)
         try:
-            events, unusable = await self._decode(opened)
+            events, invalid = await self._decode(opened)
         except DecodeError as error:
             self._context.diagnostics.refusals.reject("batch", self._route.text)
-            self._drop(batch, "dead_letter", len(opened.pending))
-            self._state.dead.add_undecodable(batch, error.what)
+            self._drop_undecodable(batch, error.what)
             self._close(opened)
             return None
         if self._start.again:
@@ -195,7 +192,7 @@ class HandlerInputs:
         if not pending:
             self._close(opened)
             return None
-        return ReadBatch(self._offer(opened, pending, events), events, unusable)
+        return ReadBatch(self._offer(opened, pending, events), events, invalid)
 
     def _count_gaps(self, batch: Batch) -> None:
         if batch.missed:
@@ -213,31 +210,34 @@ class HandlerInputs:
         self._state.counters["read"] += len(pending)
         return StoredTicket(opened, pending, account)
 
-    async def _decode(self, opened: OpenBatch) -> tuple[list[Event[Any]], str]:
-        """Return the events of a batch, and why their schema cannot be read, if so."""
+    def _drop_undecodable(self, batch: Batch, reason: str, *, is_shared: bool = False) -> None:
+        count = batch.count - batch.seen
+        is_kept = self._state.dead.add_undecodable(batch, reason, is_shared=is_shared)
+        if not is_kept:
+            self._state.counters["invalid"] += count
+        self._drop(batch, "dead_letter" if is_kept else "schema", count * self._counts_shared)
+
+    @property
+    def _counts_shared(self) -> bool:
+        """Whether it counts the events that all partitions drop."""
+        return True
+
+    async def _decode(self, opened: OpenBatch) -> ValidatedEvents:
         batch = opened.batch
-        unusable = ""
         try:
-            events = self._intake.events(batch, [Taint.DELIVERY_DUPLICATED] if self.redelivers else [])
+            read = self._intake.events(batch, [Taint.DELIVERY_DUPLICATED] if self.redelivers else [])
         except SchemaMismatch as error:
             # One of the routes that placeholders match must not stop the others.
             if not self._route.placeholders:
                 await self._wait_while_newer(batch, error)
-            events = self._unconverted(batch)
-            unusable = error.what
-        if [event.seq for event in events] != list(opened.pending):
+            read = self._intake.incompatible_events(batch, error)
+        if [event.seq for event in read.events] != list(opened.pending):
             raise DecodeError(
                 "the events of the batch do not match its frame header",
                 reason="batch",
                 schema=self._route.schema.name,
             )
-        return events, unusable
-
-    def _unconverted(self, batch: Batch) -> list[Event[Any]]:
-        """Return the events unconverted. They become dead letters, so they carry the taint of a redrive."""
-        return self._intake.events(
-            structs.replace(batch, schema_id=self._route.schema.id), [Taint.DELIVERY_DUPLICATED]
-        )
+        return read
 
     async def _wait_while_newer(self, batch: Batch, error: SchemaMismatch) -> None:
         """Wait while the producers use a newer schema version than this program.
@@ -262,7 +262,7 @@ class HandlerInputs:
     def _drop_forged(self, header: Header) -> None:
         first = event_id(header.sender_tag, header.incarnation, self._route.addr.tag, header.first_seq)
         reason = "it is encrypted with a key that has never existed"
-        self._state.dead.add_without_event(first, self._route, reason, events=header.n_events)
+        self._state.dead.add_unreadable(first, self._route, reason, header.n_events)
 
     def finish(self, ticket: StoredTicket, seq: int) -> None:
         """Advance the offset past an event that was handled."""
@@ -277,15 +277,34 @@ class HandlerInputs:
         self, ticket: StoredTicket, seq: int, reason: str, attempts: int, is_shared: bool
     ) -> None:
         """Turn an open event into a dead letter, in its stored form."""
-        batch = ticket.opened.batch
-        is_own_schema = batch.schema_id == self._route.schema.id
-        description = self._route.schema.description if is_own_schema else batch.description
-        (event,) = self._unconverted(ticket.opened.part(seq, seq))
+        description = self._intake.description_of(ticket.opened.batch)
+        (event,) = self._stored_events(ticket.opened.part(seq, seq))
         self._state.dead.add(event, description, reason, attempts=attempts, is_shared=is_shared)
+        self._finish_dropped(ticket, seq, "dead_letter", is_shared)
+
+    def reject_invalid(self, read: ReadBatch, reasons: Mapping[int, str]) -> None:
+        """Turn invalid open events into dead letters, or skip those beyond their producer's share."""
+        dead = self._state.dead
+        batch = read.ticket.opened.batch
+        description = self._intake.description_of(batch)
+        for event in (event for event in self._stored_events(batch) if event.seq in reasons):
+            is_shared = event.seq in read.shared
+            if is_kept := dead.admits_invalid(event, description):
+                dead.add(event, description, reasons[event.seq], is_shared=is_shared, is_invalid=True)
+            else:
+                self._state.counters["invalid"] += 1
+            self._finish_dropped(read.ticket, event.seq, "dead_letter" if is_kept else "schema", is_shared)
+
+    def _stored_events(self, batch: Batch) -> list[Event[Any]]:
+        """Return the events unconverted. They become dead letters, so they carry the taint of a redrive."""
+        return self._intake.stored_events(batch, [Taint.DELIVERY_DUPLICATED])
+
+    def _finish_dropped(self, ticket: StoredTicket, seq: int, reason: str, is_shared: bool) -> None:
         self.finish(ticket, seq)
         ticket.account.delivered -= 1
-        ticket.account.dropped["dead_letter"] += 1
-        self._dropped["dead_letter"] += 1
+        ticket.account.offered -= 1
+        if self._counts_shared or not is_shared:
+            self._dropped[reason] += ticket.account.drop(reason, 1)
 
     def _close(self, opened: OpenBatch) -> None:
         self.progress.remove(opened)

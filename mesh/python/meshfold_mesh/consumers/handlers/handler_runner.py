@@ -29,6 +29,7 @@ from meshfold_mesh.consumers.handlers.handler_state import HandlerHeader, Handle
 from meshfold_mesh.consumers.handlers.partition_inputs import HandlerPartitionInputs
 from meshfold_mesh.consumers.handlers.saved_offset import SavedOffset
 from meshfold_mesh.consumers.options import ConsumerOptions
+from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.partitions.assignment import task_names
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
@@ -42,7 +43,6 @@ from meshfold_mesh.log.writing.attribution import HandlerOutputs
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand, ConsumerKind, TaskProgress
 from meshfold_mesh.protocol.route_rows import FlowRow
-from meshfold_native import with_payload
 
 __all__ = ("HandlerDefinition", "HandlerRunner", "Ticket", "handler_tasks")
 
@@ -296,24 +296,25 @@ class HandlerRunner(TaskRunner):
     def _take(self, read: ReadBatch) -> None:
         ticket = read.ticket
         verdicts = self._verdicts()
-        is_converted = ticket.opened.batch.schema_id != self.definition.route.schema.id
+        needs_payload = not self.definition.spec.takes_events
+        invalid: dict[int, str] = {}
         usable: list[Event[Any]] = []
         for event in read.events:
-            if event.seq in read.shared:
-                self._dead_letter(_FailedEvent(ticket, event.seq, read.shared[event.seq], 0, is_shared=True))
-                continue
-            reason = (
-                read.unusable
-                or (verdicts.get(event.id) if verdicts else "")
-                or self._why_unusable(event, is_converted)
-            )
-            if reason:
-                self._dead_letter(_FailedEvent(ticket, event.seq, reason, 0))
+            seq = event.seq
+            if seq in read.invalid or (needs_payload and event.payload is None):
+                invalid[seq] = read.invalid.get(seq, "the event has no payload here")
+            elif seq in read.shared:
+                self._dead_letter(_FailedEvent(ticket, seq, read.shared[seq], 0, is_shared=True))
+            elif verdicts and event.id in verdicts:
+                self._dead_letter(_FailedEvent(ticket, seq, verdicts[event.id], 0))
             else:
                 usable.append(event)
         if usable:
             self._calls.add(usable, ticket, read.keys)
             self._newest = usable[-1]
+        if invalid:
+            self._inputs.reject_invalid(read, invalid)
+            self._finished(len(invalid))
 
     def _verdicts(self) -> dict[str, str]:
         """Return the events that must become dead letters without being delivered: the reason for each id."""
@@ -321,17 +322,6 @@ class HandlerRunner(TaskRunner):
             self._guard.crashing_events, f"the process crashed {STRIKES_MAX} times while handling it"
         )
         return crashed | dict.fromkeys(self._state.head.skipped, "an operator has skipped it")
-
-    def _why_unusable(self, event: Event[Any], is_converted: bool) -> str:
-        if event.payload is None and is_converted:
-            return "its value cannot be converted to this schema"
-        if event.payload is None and self.definition.spec.takes_events:
-            return ""
-        try:
-            _ = event.value
-        except MeshfoldError as error:
-            return error.what
-        return ""
 
     async def _stop(self) -> None:
         """Stop reading, and stop the calls. Running calls get a few seconds to finish."""
@@ -420,7 +410,12 @@ class HandlerRunner(TaskRunner):
     ) -> None:
         if self.dead.has(letter) and (event := self.dead.event_of(letter)) is not None:
             self.dead.add(
-                event, self.dead.description_of(letter), reason, attempts=attempts, is_shared=is_shared
+                event,
+                self.dead.description_of(letter),
+                reason,
+                attempts=attempts,
+                is_shared=is_shared,
+                is_invalid=bool(letter.producer) and not attempts,
             )
         self._finished(1)
 
@@ -430,12 +425,8 @@ class HandlerRunner(TaskRunner):
         event = self.dead.event_of(letter)
         if event is None or event.payload is None or not route.addr.covers(event.route.addr):
             return None
-        try:
-            convert = route.schema.converter(self.dead.description_of(letter))
-            event = with_payload(event, event.route, convert(event.payload))
-        except MeshfoldError:
-            return None
-        return None if self._why_unusable(event, True) else event
+        item = converted_item(event, self.dead.description_of(letter))
+        return None if item.unusable else item.events[0]
 
     def _deliver_again(self, letters: Sequence[DeadLetterRecord]) -> None:
         verdicts = self._verdicts()

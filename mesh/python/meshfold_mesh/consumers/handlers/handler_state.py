@@ -28,7 +28,7 @@ from meshfold_mesh.consumers.handlers.saved_offset import SavedOffset
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
-from meshfold_mesh.consumers.runner import RunContext, report_missed
+from meshfold_mesh.consumers.runner import RunContext, producer_shares, report_missed
 from meshfold_mesh.log import Origin, ReaderOffset
 from meshfold_mesh.log.subscriptions.acknowledger import Acknowledger
 from meshfold_mesh.member.consumer_names import TaskName
@@ -120,7 +120,8 @@ class HandlerState:
         try:
             self.head = HandlerHeader.of(name, saved)
             self.offset = SavedOffset(saved)
-            self.dead = DeadLetters([route], saved, checkpoints.limit_bytes, context.me.clock.now_ms)
+            shares = producer_shares(context, name, checkpoints)
+            self.dead = DeadLetters([route], saved, checkpoints.limit_bytes, context.me.clock.now_ms, shares)
             self.commands = AppliedCommands.of(saved)
         except msgspec.MsgspecError as error:
             raise StoreDamaged(

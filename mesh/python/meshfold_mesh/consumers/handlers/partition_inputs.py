@@ -11,7 +11,7 @@ from typing import Any
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
-from meshfold_mesh.consumers.handlers.handler_inputs import HandlerInputs, ReadBatch, StoredTicket
+from meshfold_mesh.consumers.handlers.handler_inputs import HandlerInputs, ReadBatch
 from meshfold_mesh.consumers.handlers.handler_state import HandlerState
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader, PartitionSlice
@@ -70,8 +70,7 @@ class HandlerPartitionInputs(HandlerInputs):
         batch = share.batch
         self._count_gaps(batch)
         if error := share.decoded.error:
-            self._drop(batch, "dead_letter", (batch.count - batch.seen) * self._totals.is_first)
-            self._state.dead.add_undecodable(batch, error, is_shared=True)
+            self._drop_undecodable(batch, error, is_shared=True)
         items = share.decoded.items
         events = [event for item in items for event in item.events]
         if events and events[0].seq <= getattr(self._start.sources.get(batch.source), "last", 0):
@@ -90,20 +89,17 @@ class HandlerPartitionInputs(HandlerInputs):
             self._state.counters["read"] -= len(pending & shared.keys())
         if self.redelivers and len(shared) < len(events):
             events = self._tainted(share, own)
-        return ReadBatch(ticket, events, "", shared, share.keys())
+        invalid = {event.seq: item.unusable for item in items if item.is_invalid for event in item.events}
+        return ReadBatch(ticket, events, invalid, shared, share.keys())
 
     def _tainted(self, share: PartitionSlice, numbers: list[int]) -> list[Event[Any]]:
         """Return events with the taint of a redelivery, which the events of a slice do not have."""
-        events = self._intake.events(share.batch, [Taint.DELIVERY_DUPLICATED])
+        events = self._intake.events(share.batch, [Taint.DELIVERY_DUPLICATED]).events
         return [events[seq - events[0].seq] for seq in numbers]
 
-    def add_dead_letter(
-        self, ticket: StoredTicket, seq: int, reason: str, attempts: int, is_shared: bool
-    ) -> None:
-        """See `HandlerInputs.add_dead_letter`."""
-        super().add_dead_letter(ticket, seq, reason, attempts, is_shared)
-        if is_shared and not self._totals.is_first:
-            self._dropped["dead_letter"] += ticket.account.drop("dead_letter", -1)
+    @property
+    def _counts_shared(self) -> bool:
+        return self._totals.is_first
 
     def unseen(self) -> Counter[str]:
         """See `HandlerInputs.unseen`."""

@@ -16,7 +16,7 @@ import msgspec
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
-from meshfold_mesh.consumers.packed import converted_items
+from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, KeyedEvents, Partitioner
 from meshfold_native import pack_events, unpack_events
 
@@ -131,7 +131,7 @@ class KeySamples:
         samples = msgspec.msgpack.decode(data, type=_Samples)
         source = route.at(Address.parse(samples.address)) if samples.address else route
         for event, number in zip(unpack_events(source, samples.packed), samples.numbers, strict=True):
-            (item,) = converted_items([event], samples.description)
+            item = converted_item(event, samples.description)
             # Without a key, an event has left no state anywhere.
             if number is None or item.unusable:
                 continue

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Final
 
 from meshfold_core.concurrency.scope import Scope
@@ -16,11 +17,11 @@ from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, KeyedEvents, Par
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.shared_reader import ReaderPool
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, items_by_partition
-from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log import DurableLog, ReaderOffset
 from meshfold_mesh.log.reading.seeker import Seeker
 from meshfold_mesh.log.subscriptions.acknowledger import Acknowledger
+from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.store import AcknowledgingPartitions, StreamOffset
 
 __all__ = ("LocalPartitions",)
@@ -30,17 +31,14 @@ ASK_S: Final = 1.0
 
 
 class LocalPartitions:
-    """The partitions of one consumer on this node. Use it in the node's event loop.
-
-    :param reject: counts a rejection by reason and route
-    """
+    """The partitions of one consumer on this node. Use it in the node's event loop."""
 
     def __init__(
         self,
         scope: Scope,
         log: DurableLog,
         partitioner: Partitioner,
-        reject: Callable[[str, str], object],
+        refusals: Refusals,
         now_ms: Callable[[], int],
     ) -> None:
         inputs = partitioner.inputs
@@ -48,7 +46,7 @@ class LocalPartitions:
         self.now_ms = now_ms
         self.samples = KeySamples(partitioner)
         self.pool = ReaderPool(scope, log, inputs, self._split)
-        self._decoder = BatchDecoder(log, inputs, reject)
+        self._decoder = BatchDecoder(log, inputs, refusals)
         self._open: dict[int, PartitionReader] = {}
         #: the last saved offset of each partition that runs here
         self._offsets: dict[int, ReaderOffset] = {}
@@ -75,10 +73,7 @@ class LocalPartitions:
         decoded = await self._decoder.decode(batch)
         is_side_input = partitioner.rules[route.address] == SIDE_INPUT
         if is_side_input or not decoded.items:
-            items = [
-                WorkItem(item.events, item.unusable, item.description, is_shared=bool(item.unusable))
-                for item in decoded.items
-            ]
+            items = [replace(item, is_shared=bool(item.unusable)) for item in decoded.items]
             return SplitBatch(batch, stream_offset, decoded._replace(items=items), {}, is_for_all=True)
         keyed = [item if item.unusable else await partitioner.keyed(item.events) for item in decoded.items]
         usable = [part for part in keyed if isinstance(part, KeyedEvents)]

@@ -65,6 +65,8 @@ class ProducerTime(NamedTuple):
     route: Route[Any]
     producer: bytes
     incarnation: bytes
+    #: the tag of the route that it has published on, if the input has placeholders, and else of the input
+    route_tag: bytes
     time: int
 
 
@@ -269,10 +271,12 @@ class PartitionReader:
             if split.time is not None:
                 batch = split.batch
                 route = self.partitioner.routes.given(batch.route)
-                time = ProducerTime(route, batch.producer, batch.incarnation, split.time)
-                known = newest.get((route, batch.producer))
+                time = ProducerTime(
+                    route, batch.producer, batch.incarnation, batch.route.addr.tag, split.time
+                )
+                known = newest.get((batch.route, batch.producer))
                 if known is None or known.incarnation != time.incarnation or known.time < time.time:
-                    newest[route, batch.producer] = time
+                    newest[batch.route, batch.producer] = time
         return sorted(newest.values(), key=lambda time: time.time), len(others)
 
     @property

@@ -19,7 +19,7 @@ __all__ = ("SHARED_LETTERS", "ConsumerTotals")
 
 #: The counter with the events in the shared dead letters of a partition.
 SHARED_LETTERS: Final = "shared_dead_letters"
-_SEEN_BY_ALL: Final = ("missed", "recovered", "skipped")
+_SEEN_BY_ALL: Final = ("missed", "recovered", "skipped", "invalid")
 _MISSED_REASONS: Final = ("link_loss", "expired", "epoch_unknown")
 
 

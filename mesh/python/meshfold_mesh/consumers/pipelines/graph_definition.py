@@ -25,7 +25,7 @@ from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHeader
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold_mesh.consumers.pipelines.unpartitioned_inputs import UnpartitionedInputs
-from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition
+from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition, producer_shares
 from meshfold_mesh.log import Origin, ReaderOffset
 from meshfold_mesh.log.reading.seeker import Seeker
 
@@ -148,7 +148,15 @@ class GraphDefinition(TaskDefinition):
         head = self._head(context, checkpoints)
         clock = context.me.clock.physical
         graph = await _restore(
-            partial(TaskGraph, spec, head, checkpoints, clock, context.diagnostics.problems)
+            partial(
+                TaskGraph,
+                spec,
+                head,
+                checkpoints,
+                clock,
+                context.diagnostics.problems,
+                shares=producer_shares(context, spec.name, checkpoints),
+            )
         )
         async with (
             _closing(graph),

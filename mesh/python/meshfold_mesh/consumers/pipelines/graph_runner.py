@@ -19,7 +19,7 @@ from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold_mesh.consumers.commands import AppliedCommands, input_counts, moved, skipped_events
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
-from meshfold_mesh.consumers.packed import converted_items
+from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
 from meshfold_mesh.consumers.pipelines.checkpoint_pace import QUIET_S_MIN, CheckpointPace
 from meshfold_mesh.consumers.pipelines.step_attempts import RESULT_PREFIX
@@ -203,10 +203,7 @@ class GraphRunner(TaskRunner):
         if event is None or event.payload is None:
             return False
         known = RouteFinder((*spec.inputs, *spec.routes)).get(letter.address)
-        return (
-            event.route == known
-            and not converted_items([event], self.dead.description_of(letter))[0].unusable
-        )
+        return event.route == known and not converted_item(event, self.dead.description_of(letter)).unusable
 
     def discard(self, letters: Sequence[DeadLetterRecord]) -> list[DeadLetterRecord]:
         """See `TaskRunner.discard`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -82,9 +83,7 @@ class StepRunner:
             await self._in_loop(partial(self._act, item.action))
         elif item.unusable:
             events = item.events[: self._graph.dead.room_for(item.events)]
-            await self._in_loop(
-                partial(self._dead_letter, events, item.description, item.unusable, item.is_shared)
-            )
+            await self._in_loop(partial(self._dead_letter, replace(item, events=events)))
         elif self._graph.task.calls_functions:
             return await self._step(item.events[:events_max], commit)
         else:
@@ -131,15 +130,18 @@ class StepRunner:
         if self._graph.task.act(action):
             self._inputs.done(1)
 
-    def _dead_letter(
-        self, events: list[Event[Any]], description: bytes, reason: str, is_shared: bool = False
-    ) -> None:
-        for event in events:
-            if is_shared:
-                self._graph.dead.add(event, description, reason, is_shared=True)
+    def _dead_letter(self, item: WorkItem) -> None:
+        graph = self._graph
+        for event in item.events:
+            if item.is_invalid and not graph.dead.admits_invalid(event, item.description):
+                self._inputs.count_skipped(1)
+            elif item.is_shared:
+                graph.dead.add(
+                    event, item.description, item.unusable, is_shared=True, is_invalid=item.is_invalid
+                )
             else:
-                self._graph.task.add_dead_letter(event, description, reason)
-        self._inputs.done(len(events))
+                graph.task.add_dead_letter(event, item.description, item.unusable, is_invalid=item.is_invalid)
+        self._inputs.done(item.size)
 
     async def _step(self, waiting: list[Event[Any]], commit: Callable[[], Awaitable[None]]) -> bool:
         graph = self._graph
@@ -152,7 +154,7 @@ class StepRunner:
                 self._last_error or f"the process crashed {TRIES_MAX} times while handling only this event"
             )
             await self._in_loop(
-                partial(self._dead_letter, events, events[0].route.schema.description, reason)
+                partial(self._dead_letter, WorkItem(events, reason, events[0].route.schema.description))
             )
             self._planner = StepPlanner(None)
             return True

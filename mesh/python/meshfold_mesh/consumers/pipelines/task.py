@@ -108,9 +108,11 @@ class Task(ABC):
         :raises WiringError: if this kind of task cannot be cleared
         """
 
-    def add_dead_letter(self, event: Event[Any], description: bytes, reason: str) -> None:
+    def add_dead_letter(
+        self, event: Event[Any], description: bytes, reason: str, *, is_invalid: bool = False
+    ) -> None:
         """Create a dead letter of an event whose value has the described schema."""
-        self._context.dead.add(event, description, reason)
+        self._context.dead.add(event, description, reason, is_invalid=is_invalid)
 
     def late_events(self) -> int:
         """Return how many events its operators have dropped as late since it was created."""

@@ -28,6 +28,7 @@ from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.pipelines.step_planner import CrashProbe
 from meshfold_mesh.consumers.pipelines.task import Clearing, TaskContext, TaskSpec
 from meshfold_mesh.consumers.pipelines.task_clock import TaskClock
+from meshfold_mesh.consumers.producer_shares import ProducerShares
 from meshfold_mesh.log import Origin, ReaderOffset
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_native import declare, guard_batch, known_routes, published, restore
@@ -124,6 +125,8 @@ class TaskGraph:
         checkpoints: Checkpoints,
         clock: Clock,
         problems: Problems | None = None,
+        *,
+        shares: ProducerShares | None = None,
     ) -> None:
         saved = checkpoints.state.joined() if has_run(checkpoints.state.parts) else {}
         self.spec = spec
@@ -142,7 +145,11 @@ class TaskGraph:
             graph.problems = problems.part(spec.name.text)
         self.counters = Counter(head.counters)
         self.dead = DeadLetters(
-            (*spec.inputs, *spec.routes), saved, checkpoints.limit_bytes, lambda: clock.now()[0] // 1_000_000
+            (*spec.inputs, *spec.routes),
+            saved,
+            checkpoints.limit_bytes,
+            lambda: clock.now()[0] // 1_000_000,
+            shares,
         )
         self.commands = AppliedCommands.of(saved)
         #: bytes for the outputs of one step. A commit is due when they are used,

@@ -23,7 +23,7 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.batch_decoder import DecodedBatch
 from meshfold_mesh.consumers.checkpoints.records import FRAME_BYTES
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
-from meshfold_mesh.consumers.packed import converted_items
+from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.pipelines.live_inputs import LiveInputs
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
@@ -145,7 +145,7 @@ class TaskInputs(ABC):
         ) is not None:
             description = dead.description_of(letter)
             self._redriven = _Redriven(letter, event, description, self._graph.task.late_events())
-            return self._redriven_item(letter, converted_items([event], description)[0])
+            return self._redriven_item(letter, converted_item(event, description))
         if dead.is_full:
             await asyncio.sleep(FULL_S)
             return None
@@ -202,18 +202,27 @@ class TaskInputs(ABC):
         usable = sum(item.size for item in decoded.items if not item.unusable)
         events = sum(item.size for item in decoded.items)
         if decoded.error:
-            graph.dead.add_undecodable(batch, decoded.error, is_shared=graph.spec.partitioner is not None)
             events = batch.count - batch.seen
         if not decoded.is_refused:
             self._account(batch, usable, (events - usable) * counts_all)
         elif counts_all:
             graph.counters["refused"] += batch.count
+        is_shared = graph.spec.partitioner is not None
+        if decoded.error and not graph.dead.add_undecodable(batch, decoded.error, is_shared=is_shared):
+            self.count_skipped(events)
         for item in decoded.items:
             graph.dead.remove_those_of(item.events)
         size_bytes = len(batch.meta) + len(batch.payload or b"") + FRAME_BYTES
         current.size_bytes = 1 + size_bytes * events // max(1, batch.count - batch.seen)
         current.items = deque(decoded.items)
         self._advance(current, 0)
+
+    def count_skipped(self, count: int) -> None:
+        """Count invalid events of the current batch that get no dead letter."""
+        self._graph.counters["invalid"] += count
+        if (current := self._current) is not None:
+            account = self._accounts[self._routes.given(current.batch.route)].of(current.batch)
+            account.drop("schema", -account.drop("dead_letter", -count))
 
     def done(self, count: int) -> None:
         """Record that `count` units of the last work item are done."""

@@ -35,7 +35,7 @@ class UnpartitionedInputs(TaskInputs):
         self._log_reader = log_reader
         self._seeker = seeker
         self._log = context.log
-        self._decoder = BatchDecoder(context.log, graph.spec.inputs, context.diagnostics.refusals.reject)
+        self._decoder = BatchDecoder(context.log, graph.spec.inputs, context.diagnostics.refusals)
         self._saved_mark = self._mark()
         #: with live inputs: set while the background task is to poll,
         #: and when it has or a live work item has come

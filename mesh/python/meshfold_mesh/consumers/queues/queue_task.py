@@ -255,9 +255,13 @@ class QueueTask(Task):
             self._counters["expired"] += expired - self._expired
             self._expired = expired
 
-    def add_dead_letter(self, event: Event[Any], description: bytes, reason: str) -> None:
+    def add_dead_letter(
+        self, event: Event[Any], description: bytes, reason: str, *, is_invalid: bool = False
+    ) -> None:
         """Create a dead letter of a job that cannot be read."""
-        self._dead_letter(event, "", reason, description or self.settings.jobs.schema.description)
+        self._dead_letter(
+            event, "", reason, description or self.settings.jobs.schema.description, is_invalid=is_invalid
+        )
 
     def clear(self, clearing: Clearing) -> None:
         """Reject the command, because consumers may hold jobs of the queue."""
@@ -266,7 +270,14 @@ class QueueTask(Task):
         )
 
     def _dead_letter(
-        self, job: Event[Any], group: str, reason: str, other_schema: bytes | None = None, attempts: int = 0
+        self,
+        job: Event[Any],
+        group: str,
+        reason: str,
+        other_schema: bytes | None = None,
+        *,
+        attempts: int = 0,
+        is_invalid: bool = False,
     ) -> None:
         """Create a dead letter.
 
@@ -274,7 +285,12 @@ class QueueTask(Task):
         """
         settings = self.settings
         self._dead.add(
-            job, other_schema or settings.jobs.schema.description, reason, attempts=attempts, group=group
+            job,
+            other_schema or settings.jobs.schema.description,
+            reason,
+            attempts=attempts,
+            group=group,
+            is_invalid=is_invalid,
         )
         if settings.dead_letter_route is not None:
             copy = job if other_schema is None else redact(job)

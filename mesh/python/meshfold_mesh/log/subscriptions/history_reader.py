@@ -10,8 +10,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from msgspec.structs import replace
-
 from meshfold_core.errors import (
     DecodeError,
     GrantDenied,
@@ -24,11 +22,12 @@ from meshfold_core.history.gap import Gap
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.live.intake import Intake
+from meshfold_mesh.live.intake import Intake, ValidatedEvents
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.log.reading.log_reader import LogReader
 from meshfold_mesh.log.subscriptions.history_gaps import HistoryGaps, TimeSpan
+from meshfold_mesh.member.refusals import Refusals
 from meshfold_security import Header
 
 __all__ = ("HistoryReader", "TakeEvents")
@@ -39,19 +38,14 @@ TakeEvents = Callable[[list[Event[Any]], float], Awaitable[None]]
 
 
 class HistoryReader:
-    """One reading. Its events do not enter the graph.
+    """One reading. Its events do not enter the graph."""
 
-    :param reject: counts a rejection by reason and route
-    """
-
-    def __init__(
-        self, log: DurableLog, reject: Callable[[str, str], object], route: Route[Any], span: TimeSpan
-    ) -> None:
+    def __init__(self, log: DurableLog, refusals: Refusals, route: Route[Any], span: TimeSpan) -> None:
         self._log = log
-        self._reject = reject
+        self._reject = refusals.reject
         self._route = route
         self._span = span
-        self._intake = Intake(route, reject)
+        self._intake = Intake(route, refusals)
         self._gaps = HistoryGaps()
         self._has_events = False
         #: why events could not be used
@@ -121,35 +115,31 @@ class HistoryReader:
         if batch is None or batch.schema_id == SNAPSHOT_SCHEMA:
             return []
         try:
-            events = self._converted(batch)
+            events, invalid = self._validated(batch)
         except DecodeError:
             # The numbers of its producer show the gap.
             self._reject("batch", batch.route.text)
             return []
         if events:
             self._gaps.record_read(events)
-        usable = list(filter(self._is_usable, self._span.select(events)))
+        usable = [event for event in self._span.select(events) if self._is_usable(event, invalid)]
         self._has_events |= bool(usable)
         return usable
 
-    def _converted(self, batch: Batch) -> list[Event[Any]]:
-        """Return the events of a batch. Those that cannot be converted have no payload."""
+    def _validated(self, batch: Batch) -> ValidatedEvents:
         try:
             return self._intake.events(batch)
         except SchemaMismatch as error:
             self._refusal = error
-            return self._intake.events(replace(batch, schema_id=self._route.schema.id, payload=None))
+            return self._intake.incompatible_events(batch, error)
 
-    def _is_usable(self, event: Event[Any]) -> bool:
-        if event.payload_reference is not None:
+    def _is_usable(self, event: Event[Any], invalid: dict[int, str]) -> bool:
+        if event.payload_reference is not None or (event.seq not in invalid and event.payload is not None):
             return True
-        try:
-            _ = event.value
-        except MeshfoldError as error:
-            self._refusal = self._refusal or error
-            self._gaps.record_unfit(event)
-            return False
-        return True
+        reason = invalid.get(event.seq, "an event has no payload")
+        self._refusal = self._refusal or DecodeError(reason, reason="decode", schema=self._route.schema.name)
+        self._gaps.record_unfit(event)
+        return False
 
     def _record_unreadable(self, route: Route[Any], header: Header) -> None:
         self._gaps.record_unreadable(route, header)

@@ -59,7 +59,7 @@ class DurableReader(Bridge):
         self._log_reader: LogReader | None = None
         self._credit = asyncio.Event()
         self._queues = ReaderQueues(graph, route)
-        self._intake = Intake(route, refusals.reject)
+        self._intake = Intake(route, refusals)
         self._accounts = Accounts(route, clock.mono_ns(), partial(forget_producer, graph, route))
         self._delivered = self._frames = 0
         #: When the batch in the inlet was encrypted, or 0 if that is unknown.
@@ -153,8 +153,10 @@ class DurableReader(Bridge):
                 self._drop(batch, "link_loss", batch.count - skip)
                 return
             account.last_seq = taken.last_seq
-            account.offered += batch.count - skip
             count = account.pending = taken.delivered + taken.held
+            account.offered += count
+            if (invalid := batch.count - skip - count) > 0:
+                self._drop(batch, "schema", invalid)
             self._delivered += count
             self._frames += 1
             self._sealed_ms = batch.hlc >> 16

@@ -272,6 +272,7 @@ class Reporter:
             *self._member_problems(),
             *self._bridge_problems(authorizer),
             *self._me.budgets.problems(),
+            *self._diagnostics.producers.problems(graphs),
             *further,
         ]
         forgotten = Counter[tuple[str, Severity]]()

@@ -1,0 +1,75 @@
+"""Names the producers whose values, times or keys a node's readers have recently rejected."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from meshfold_core.graph import Graph
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.protocol.problem import Problem, ProblemKind
+from meshfold_native import known_routes, now_ns, producer_faults
+
+__all__ = ("ProducerFaults",)
+
+#: How long `status` names a producer after its last fault. Devices may publish only every few minutes.
+REPORTED_NS: Final = 600 * 10**9
+#: The maximum number of producers with invalid values that are reported. The oldest is evicted first.
+REPORTED_MAX: Final = 256
+
+#: The text and the fix for each kind of fault.
+_FAULTS: Final = {
+    "invalid": ("sends invalid values", "fix the producer, or the reader's type"),
+    "behind": (
+        "counts as idle, because its event time stands still or lags behind",
+        "correct its clock, or increase `idle`",
+    ),
+    "ahead": ("dates its events in the future", "correct its clock"),
+    "keys": ("exceeds its share of `keys_max`", "check its keys, or increase the limit"),
+    "items": ("exceeds its share of the buffered items", "check its rate and clock, or increase the limit"),
+}
+
+
+class ProducerFaults:
+    """Collects the faults that readers report, and those that the operators of graphs have found."""
+
+    def __init__(self, node: str, directory: Directory, clock: HybridClock) -> None:
+        self._node = node
+        self._clock = clock
+        #: Returns the name of a producer by its tag.
+        self.name_of = directory.name_of
+        #: by producer: the route and the time of its last invalid value
+        self._invalid: OrderedDict[bytes, tuple[str, int]] = OrderedDict()
+
+    def record_invalid(self, producer: bytes, route: str) -> None:
+        """Record that a value has failed validation."""
+        self._invalid[producer] = (route, self._clock.mono_ns())
+        self._invalid.move_to_end(producer)
+        if len(self._invalid) > REPORTED_MAX:
+            self._invalid.popitem(last=False)
+
+    def problems(self, graphs: Iterable[Graph]) -> list[Problem]:
+        """Return one warning for each producer and kind of fault."""
+        since_ns = self._clock.mono_ns() - REPORTED_NS
+        problems = [
+            self._problem(producer, "invalid", f" on {route}")
+            for producer, (route, at_ns) in self._invalid.items()
+            if at_ns > since_ns
+        ]
+        problems += (problem for graph in graphs for problem in self._of_operators(graph))
+        return list({problem.subject: problem for problem in problems}.values())
+
+    def _of_operators(self, graph: Graph) -> Iterator[Problem]:
+        if faults := producer_faults(graph, now_ns(graph) - REPORTED_NS):
+            routes = {route.addr.tag: f" on {route.text}" for route in known_routes(graph)}
+            consumer = "" if graph.name == self._node else f" (consumer {graph.name})"
+            for producer, route_tag, kind in faults:
+                yield self._problem(producer, kind, routes.get(route_tag, "") + consumer)
+
+    def _problem(self, producer: bytes, kind: str, where: str) -> Problem:
+        name = self.name_of(producer)
+        what, fix = _FAULTS[kind]
+        text = f"{self._node}: the producer {name} {what}{where}"
+        return Problem(ProblemKind.BUDGET, self._node, f"{name} {kind}", text, fix, "warning")

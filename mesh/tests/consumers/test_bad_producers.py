@@ -1,0 +1,196 @@
+"""One device's values and clock stop no reader of its fleet, and `status` names the device."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import pytest
+
+import meshfold as mf
+from mesh.tests.support.consumer_kinds import each_of
+from meshfold.connectors import Setup
+from meshfold.core.actors import template
+from meshfold.testing import SimulatedMesh
+from meshfold_mesh.consumers import dead_letters, producer_shares
+from meshfold_mesh.protocol.limits import INVALID_VALUES
+
+RULES = """
+[roles.tracker]
+reads = ["*/gps/*"]
+runs = ["job"]
+[roles.truck]
+publishes = ["depot/gps/position"]
+[nodes]
+tracker = ["tracker"]
+truck = ["truck-*"]
+"""
+PLACES: dict[str, dict[str, Any]] = {"": {}, "failover": {"failover": True}, "partitions": {"partitions": 2}}
+YEAR_NS = 365 * 86_400 * 10**9
+
+
+@dataclass
+class Position:
+    km: float
+
+    def __post_init__(self) -> None:
+        assert self.km >= 0
+
+
+@dataclass
+class OldPosition:
+    km: int
+
+
+UNCHECKED = mf.Schema.from_descriptor(mf.Schema.of(Position).descriptor())
+FLEET = mf.route("{vehicle}/gps/position", Position, retention="1d")
+RESULTS = mf.route("tracker/fleet/results", float, retention="1d")
+
+
+class ListSink(list[float]):
+    async def open(self, setup: Setup) -> None:
+        pass
+
+    async def write(self, events: Sequence[mf.Event[Position]], offset: bytes) -> None:
+        self.extend(event.value.km for event in events)
+
+    async def close(self) -> None:
+        pass
+
+
+async def dropped(mesh: SimulatedMesh) -> Counter[str]:
+    rows = (await mesh.command("audit flow --json", check=False)).json["routes"]
+    return sum((Counter(row["dropped"]) for row in rows), Counter[str]())
+
+
+async def named(mesh: SimulatedMesh, what: str) -> set[str]:
+    lines = [line for line in (await mesh.status()).warnings if what in line]
+    return {name for name in ("truck-1", "truck-2") if any(f" {name} " in line for line in lines)}
+
+
+@pytest.mark.parametrize("retention", [None, "1d"])
+@pytest.mark.parametrize("schema", [UNCHECKED, OldPosition], ids=["same schema", "converted"])
+async def test_streams_and_history_skip_and_count_invalid_values(
+    simulated_mesh: SimulatedMesh, retention: str | None, schema: Any
+) -> None:
+    mesh = simulated_mesh
+    await mesh.apply(RULES)
+    fleet = mf.route("{vehicle}/gps/position", Position, retention=retention)
+    own = mf.route("truck-2/gps/position", schema, retention=retention)
+    tracker, truck = await mesh.start("tracker", "truck-2")
+    stream = tracker.stream(fleet)
+    await truck.share(own).ready()
+    await mesh.advance(5)
+    make = OldPosition if schema is OldPosition else dict
+    truck.graph.publish_many(own, [make(km=km) for km in (-1, 1, -1, -1, 2, -1)])
+    await mesh.advance(3)
+    assert [event.value.km for event in stream.blocking(0)] == [1, 2]
+    assert await dropped(mesh) == {"schema": 4}
+    assert await named(mesh, "invalid values") == {"truck-2"}
+    if retention:
+        history = await tracker.history(fleet)
+        assert [event.value.km for event in history] == [1, 2] and history.gaps
+
+
+@each_of(
+    ["handler", "handler+partitions", "sink", "sink+failover", "pipe", "pipe+partitions", "queue"],
+    in_ci=["handler", "pipe+partitions", "queue"],
+)
+async def test_invalid_values_beyond_a_producers_share_are_counted_and_the_others_go_on(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    monkeypatch.setattr(dead_letters, "DEAD_MAX", 3)
+    monkeypatch.setattr(producer_shares, "INVALID_VALUES", replace(INVALID_VALUES, amount=5))
+    mesh = simulated_mesh
+    kind, _, place = kind.partition("+")
+    jobs = mf.route("depot/gps/position", Position, retention="1d")
+    handled = ListSink()
+
+    async def tracker(node: mf.Node, stop: asyncio.Event) -> None:
+        if kind == "handler":
+            node.on(FLEET, name="job", **PLACES[place])(lambda position: handled.append(position.km))
+        elif kind == "sink":
+            node.sink("job", handled, of=FLEET, **PLACES[place])
+        elif kind == "pipe":
+            node.pipe(FLEET).map(mf.field("km")).into(RESULTS, name="job", **PLACES[place])
+            node.on(RESULTS, name="results")(lambda km: handled.append(km))
+        else:
+            async for job in node.queue("job", jobs).consumer():
+                with job:
+                    handled.append(job.value.km)
+
+    async def store(node: mf.Node, *values: object) -> None:
+        own = mf.route(jobs.text if kind == "queue" else FLEET.of(node.name).text, UNCHECKED, retention="1d")
+        bridge = await node.share(own).ready()
+        node.graph.publish_many(own, [{"km": km} for km in values])
+        await bridge.reached("broker")
+
+    await mesh.apply(RULES)
+    _, honest, bad = await mesh.start(tracker, "truck-1", "truck-2")
+    await store(bad, *[-1.0, "?"] * 10, 1.0)
+    await store(honest, 2.0)
+    await mesh.advance(10)
+    assert sorted(handled) == [1, 2]
+    assert await dropped(mesh) == {"dead_letter": 5, "schema": 15}
+
+    mesh.kill("tracker")
+    await mesh.restart("tracker")
+    await store(bad, -1.0)
+    await store(honest, -1.0, 3.0)
+    await mesh.until(lambda: 3 in handled)
+    await mesh.advance(15)
+    rows = (await mesh.command("consumer ls --json")).json["consumers"]
+    assert sum(row["dead"] for row in rows) == 6
+    assert sum(row["counters"].get("invalid", 0) for row in rows) == 16
+    assert await named(mesh, "exceeded its budget") == {"truck-2"}
+    mesh.kill("tracker")
+
+
+@each_of(
+    [f"{clock}+{place}" for clock in ("stuck", "ahead") for place in (*PLACES, "template")],
+    in_ci=["stuck+", "ahead+partitions", "ahead+template"],
+)
+async def test_a_wrong_clock_changes_no_window_of_another_device(
+    simulated_mesh: SimulatedMesh, kind: str
+) -> None:
+    mesh = simulated_mesh
+    clock, _, place = kind.partition("+")
+    counts: list[float] = []
+
+    def network(graph: mf.Graph) -> None:
+        net = mf.Network(graph, "net")
+        window = template("window", width="4s", aggregate="sum(value.km)", idle="5s")
+        net.add("window", window, types={"in": Position})
+        net.start()
+        graph.connect(FLEET, net.route("window.in"))
+        graph.connect(net.route("window.out"), RESULTS)
+
+    async def tracker(node: mf.Node, stop: asyncio.Event) -> None:
+        if place == "template":
+            node.pipeline("job")(network)
+        else:
+            windows = node.pipe(FLEET).window(width="4s", aggregate=mf.count(), idle="5s")
+            windows.into(RESULTS, name="job", **PLACES[place])
+
+        @node.on(RESULTS)
+        def collect(event: mf.Event[float]) -> None:
+            if event.key == "truck-1":
+                counts.append(event.value)
+
+    await mesh.apply(RULES)
+    _, honest, bad = await mesh.start(tracker, "truck-1", "truck-2")
+    stuck_ns = time.time_ns()
+    for step in range(24):
+        wrong_ns = stuck_ns if clock == "stuck" else time.time_ns() + YEAR_NS
+        await bad.publish(FLEET.of("truck-2"), Position(1), time=wrong_ns, until="broker")
+        if not 6 <= step < 12:
+            await honest.publish(FLEET.of("truck-1"), Position(1))
+        if step == 9:
+            await mesh.restart("tracker")
+        await mesh.advance(2)
+    assert sum(counts) in (16, 17), "only the last window of the 18 events is open"
+    assert await named(mesh, "the producer") == {"truck-2"}
