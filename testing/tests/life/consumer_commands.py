@@ -26,6 +26,13 @@ class ConsumerCommands:
         self._mesh = mesh
         self._world = world
         self._history = world.history
+        #: The consumers that read a bad neighbour, and therefore always have dead letters.
+        self.ignored: set[str] = set()
+
+    def is_expected(self, problem: str) -> bool:
+        """Return whether a line of `status` only counts the dead letters of an ignored consumer."""
+        match = _IN_STATUS.search(problem)
+        return match is not None and match[1] in self.ignored and "is full" not in problem
 
     async def run(self, action: ConsumerAction, consumer: str, *, check: bool = True) -> None:
         """:param check: False if other troubles may make it fail"""
@@ -65,12 +72,14 @@ class ConsumerCommands:
     async def _audit(self, is_idle: bool) -> Audit:
         mesh = self._mesh
         rows = (await mesh.command("consumer ls --json")).json["consumers"]
+        rows = [row for row in rows if row["name"] not in self.ignored]
         tasks = tuple(
             TaskSeen(row["name"], row["running"], row["lag"], row["dead"], row["missed"]) for row in rows
         )
         in_status = Counter[str]()
         for consumer, count in _IN_STATUS.findall("\n".join((await mesh.status()).problems)):
-            in_status[consumer] += int(count)
+            if consumer not in self.ignored:
+                in_status[consumer] += int(count)
         with_letters = dict.fromkeys(task.consumer for task in tasks if task.dead)
         shown = {consumer: await self.look_at_dead_letters(consumer) for consumer in with_letters}
         flow = (await mesh.command("audit flow --json", check=False)).json

@@ -293,7 +293,8 @@ class Plant:
         except CommandFailed as error:
             seen = StatusSeen(asked_at, self.mesh.elapsed_s, (str(error),), answered=False)
         else:
-            problems = (*status.problems, *status.silent)
+            unexpected = (line for line in status.problems if not self.consumers.is_expected(line))
+            problems = (*unexpected, *status.silent)
             seen = StatusSeen(asked_at, self.mesh.elapsed_s, problems, warnings=tuple(status.warnings))
         self.history.statuses.append(seen)
         self.mesh.record(f"status: {' | '.join(seen.problems) or 'clean'}")

@@ -89,7 +89,7 @@ class Intake:
     def incompatible_events(self, batch: Batch, error: SchemaMismatch) -> ValidatedEvents:
         """Return the events of a batch for which `events` has raised this error. All are invalid."""
         events = self.stored_events(batch)
-        self._refusals.reject_values(batch.producer, batch.route.text)
+        self._refusals.reject_values(batch.producer, batch.route.text, error.what)
         return ValidatedEvents(events, {event.seq: error.what for event in events})
 
     def stored_events(self, batch: Batch, taints: Sequence[Taint] = ()) -> list[Event[Any]]:

@@ -24,6 +24,8 @@ __all__ = ("Refusals",)
 
 #: The number of this node's recent denials that the `refusals` query lists.
 RECENT_MAX: Final = 256
+#: The characters of a schema mismatch that `status` shows.
+MISMATCH_CHARS_MAX: Final = 400
 #: Queries that arrive many times a second. They are written to the audit log only if they were denied.
 FREQUENT_QUERIES: Final = frozenset(
     (
@@ -75,10 +77,15 @@ class Refusals:
         self._audit.record("", "frame", where, False, reason)
         self._recorder.rejected(reason, where)
 
-    def reject_values(self, producer: bytes, route: str) -> None:
-        """Record that a frame of a producer has values that fail validation."""
+    def reject_values(self, producer: bytes, route: str, mismatch: str = "") -> None:
+        """Record that a frame of a producer has values that fail validation.
+
+        :param mismatch: why its schema is incompatible, if it is
+        """
         self.reject("schema", route)
-        self._producers.record_invalid(producer, route)
+        self._producers.record_invalid(
+            producer, f"{route}: {mismatch[:MISMATCH_CHARS_MAX]}" if mismatch else route
+        )
 
     def denied_to_us(self, route: str, action: str, error: str) -> None:
         """Record that this node was denied an action."""

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from testing.tests.life.neighbours.device import BadDevice
 from testing.tests.life.neighbours.member import HostileMember
 from testing.tests.life.neighbours.neighbour import Neighbour
 from testing.tests.life.neighbours.removed_site import RemovedSite
 from testing.tests.life.neighbours.removed_voter import RemovedVoter
 
-NEIGHBOURS: Final[tuple[type[Neighbour], ...]] = (HostileMember, RemovedVoter, RemovedSite)
+NEIGHBOURS: Final[tuple[type[Neighbour], ...]] = (HostileMember, BadDevice, RemovedVoter, RemovedSite)

@@ -96,7 +96,7 @@ class GraphReader(DurableReader):
                 raise
             # One of the routes that match must not stop the others.
             self._drop(batch, "schema", batch.count - done)
-            self._scope.report("schema", f"events of {batch.route.text} are dropped: {error}")
+            self._refusals.reject_values(batch.producer, batch.route.text, error.what)
         except DecodeError:
             self._refusals.reject("batch", self.route.text)
             self._drop(batch, "link_loss", batch.count - done)
