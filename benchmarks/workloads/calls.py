@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import Final
 
@@ -39,9 +40,10 @@ async def _check(value: Reading) -> Verdict:
     return Verdict(value.machine, value.batch, margin > 0, margin, "A", "hold")
 
 
-class _Caller:
+class _Caller(ABC):
+    @abstractmethod
     async def check(self, value: Reading) -> Verdict:
-        raise NotImplementedError
+        """Make one call."""
 
     async def run(self, rounds: int) -> None:
         async def repeat(value: Reading) -> None:

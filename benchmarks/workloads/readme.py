@@ -11,6 +11,7 @@ import itertools
 import json
 import os
 import time
+from abc import ABC, abstractmethod
 from collections import defaultdict, deque
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -41,12 +42,13 @@ class _Load(NamedTuple):
 LOADS: Final = (_Load("100/s", 100, 1500), _Load("1/s", 1, 60), _Load("one loop", 0, 3000))
 
 
-class _Producer:
+class _Producer(ABC):
     def __init__(self) -> None:
         self._readings = map(reading, itertools.count())
 
+    @abstractmethod
     async def publish(self, value: Reading) -> None:
-        raise NotImplementedError
+        """Publish one reading."""
 
     async def run(self, hertz: int, events: int) -> None:
         if not hertz:
@@ -201,6 +203,10 @@ def _run(name: str, peers: tuple[type, type] | None, loads: list[_Load], *, quic
     with Bench() as bench:
         kiln, office = _start(bench, peers, quick=quick)
         for load in loads:
+            if load.hertz == 1 and peers is None:
+                # The attestations of the previous load arrive for up to a minute.
+                kiln.call("run", load.hertz, load.events)
+                office.call("expect", load.events)
             with bench.measuring(f"readme-{name}-{load.hertz}") as usage:
                 kiln.call("run", load.hertz, load.events)
                 office.call("expect", load.events)

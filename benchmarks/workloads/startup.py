@@ -11,7 +11,7 @@ from benchmarks.workloads.bench import Comparison
 __all__ = ("measure",)
 
 #: nats-py imports aiohttp if that is installed, which would double its time.
-_IMPORT_NATS = "import sys; sys.modules['aiohttp'] = None; import nats"
+_WITHOUT_AIOHTTP = "import sys; sys.modules['aiohttp'] = None; "
 
 
 def _cpu_ms(*arguments: str) -> float:
@@ -24,7 +24,11 @@ def _cpu_ms(*arguments: str) -> float:
 
 def measure(*, quick: bool) -> list[Comparison]:
     """Measure the fastest of three starts."""
-    commands = ("-c", _IMPORT_NATS), ("-c", "from meshfold import Node"), ("-m", "meshfold", "--help")
+    commands = (
+        ("-c", _WITHOUT_AIOHTTP + "import nats"),
+        ("-c", _WITHOUT_AIOHTTP + "from meshfold import Node"),
+        ("-m", "meshfold", "--help"),
+    )
     peer, node, usage = (min(_cpu_ms(*command) for _ in range(1 if quick else 3)) for command in commands)
     return [
         Comparison("from meshfold import Node", "ms", node, "import nats", peer),

@@ -109,7 +109,7 @@ async def test_an_idle_mesh_sends_little_and_writes_almost_nothing(mesh: Simulat
 
 
 @pytest.mark.parametrize(
-    ("hertz", "count", "limit"), [(1, 60, Cost(5800, 30_000)), (100, 1000, Cost(1100, 10_000))]
+    ("hertz", "count", "limit"), [(1, 60, Cost(5600, 30_000)), (100, 1000, Cost(1100, 10_000))]
 )
 async def test_an_event_costs_few_bytes(
     mesh: SimulatedMesh, plant: Plant, hertz: int, count: int, limit: Cost
@@ -132,4 +132,4 @@ async def test_a_call_repeats_neither_grants_nor_schemas(mesh: SimulatedMesh) ->
 
     kiln, _ = await mesh.start("kiln", office_app)
     await call(3)
-    assert (await cost_of(mesh, call(100), per=100)).network_bytes < 1250
+    assert (await cost_of(mesh, call(100), per=100)).network_bytes < 1200

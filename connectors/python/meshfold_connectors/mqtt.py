@@ -176,7 +176,7 @@ class MqttSource:
 
     def _readings_of(self, message: Message) -> list[Reading]:
         topic = message.topic
-        payload = bytes(message.payload)
+        payload = message.payload
         if topic == self._dropped_topic:
             self._record_dropped(payload)
             return []

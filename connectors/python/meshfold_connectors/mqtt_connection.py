@@ -141,7 +141,9 @@ class MqttConnection:
     def _on_message(self, client: object, data: object, message: paho.MQTTMessage) -> None:
         properties = getattr(message.properties, "UserProperty", None)
         self.messages.append(
-            Message(message.topic, message.payload, message.mid, message.qos, message.retain, properties)
+            Message(
+                message.topic, bytes(message.payload), message.mid, message.qos, message.retain, properties
+            )
         )
         self._packets += 1
 

@@ -85,7 +85,7 @@ class Call(Generic[RequestT, ResponseT]):
     work: int = 200
     #: whether its handler may check the sender's grants
     needs_grants: bool = True
-    #: whether its request and response are MessagePack instead of JSON, because they carry encoded values
+    #: whether its request and response are MessagePack instead of JSON, because they are mostly bytes
     is_binary: bool = False
 
     def __post_init__(self) -> None:

@@ -55,7 +55,7 @@ class InvocationOutcome(Record, array_like=True, frozen=True, omit_defaults=True
     function not run. `undescribed` asks for the description of the request's schema.
     """
 
-    state: Literal["answered", "raised", "cancelled", "not_served", "busy", "late", "undescribed"]
+    state: Literal["ok", "raised", "cancelled", "not_served", "busy", "late", "undescribed"]
     #: the server's wall clock
     now_ms: _Milliseconds
     answer: TypedValue | None = None

@@ -212,8 +212,13 @@ class ResponseMessage(msgspec.Struct, array_like=True, frozen=True, omit_default
 
 
 def encode(record: msgspec.Struct) -> bytes:
-    """Encode a message."""
-    return msgspec.msgpack.encode(record)
+    """Encode a message. An array ends with its last field that is not empty."""
+    if not isinstance(record, (Query, ResponseMessage)):
+        return msgspec.msgpack.encode(record)
+    fields = list(msgspec.structs.astuple(record))
+    while len(fields) > 1 and not fields[-1]:
+        fields.pop()
+    return msgspec.msgpack.encode(fields)
 
 
 def decode(data: bytes, kind: type[T]) -> T:

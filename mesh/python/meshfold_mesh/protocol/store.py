@@ -545,7 +545,7 @@ class FetchChunk(Record, frozen=True):
     producer: _Tag
     after: Count
     #: the last two tokens of the subject
-    inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{8}\.[0-9a-f]{16}\Z")]
+    inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{8}\.[0-9A-Za-z_-]{11}\Z")]
 
 
 class ChunkWriter(Record, frozen=True):
@@ -618,6 +618,7 @@ DURABLE_PROVE: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    is_binary=True,
 )
 DURABLE_STATE: Final = Call(
     "durable_state",

@@ -290,7 +290,7 @@ def _answer_of(
 ) -> Any:
     assert request.server is not None
     name = request.server.identity.name
-    if outcome.state == "answered" and outcome.answer is not None:
+    if outcome.state == "ok" and outcome.answer is not None:
         return answers.read(outcome.answer)
     if outcome.state == "raised" and outcome.error is not None:
         error = outcome.error.to_error(name)

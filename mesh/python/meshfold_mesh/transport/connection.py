@@ -120,7 +120,7 @@ class NatsConnection:
         self.narrow = False
         #: pending requests by reply subject; a result of None means a timeout
         self.requests_out: dict[str, asyncio.Future[Message | None]] = {}
-        self._inbox = f"{inbox_prefix}.{_random_token(4)}"
+        self._inbox = f"{inbox_prefix}.{_random_token(3)}"
         self._listens = False
         self._loop = asyncio.get_running_loop()
 

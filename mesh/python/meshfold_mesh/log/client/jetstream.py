@@ -8,6 +8,7 @@ stored message. `mesh/tests/transport/test_nats_py.py` demonstrates each of thes
 from __future__ import annotations
 
 import asyncio
+import base64
 import hashlib
 import itertools
 import os
@@ -95,7 +96,8 @@ def _error(code: int | None, description: str) -> MeshfoldError:
 def _random_tokens() -> Iterator[str]:
     """Yield random tokens. They are generated in bulk, because `os.urandom` releases the interpreter lock."""
     while True:
-        yield from os.urandom(8 * 64).hex(" ", 8).split()
+        text = base64.urlsafe_b64encode(os.urandom(66 * 8)).decode()
+        yield from (text[at : at + 11] for at in range(0, len(text), 11))
 
 
 class JetStream:

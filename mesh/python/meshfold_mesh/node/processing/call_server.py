@@ -168,7 +168,7 @@ class CallServer(Bridge):
             # The function awaited something that was cancelled.
             return self._failed(RuntimeError(repr(error)))
         self._tally["handled"] += 1
-        return InvocationOutcome("answered", self._me.clock.now_ms(), answer)
+        return InvocationOutcome("ok", self._me.clock.now_ms(), answer)
 
     async def _run(self, party: str, request: object) -> object:
         """Call the function, and release its slot when it has finished.

@@ -249,7 +249,7 @@ class StoreStream:
 
     async def create(self) -> str:
         """Create the stream, and return its name. It reserves no space."""
-        name = f"MF_{os.urandom(8).hex().upper()}"
+        name = f"MF_{os.urandom(4).hex().upper()}"
         config = {
             "name": name,
             "description": f"durable routes of the mesh {self._me.context.mesh}",
