@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
@@ -38,8 +38,6 @@ class Budgets(BudgetPolicy):
         self._shared: dict[Limit, Budget] = {}
         #: by party and name of the limit
         self._recent: OrderedDict[tuple[str, str], _Excess] = OrderedDict()
-        #: how often a party was rejected or throttled, by the name of the limit
-        self.exceeded: Counter[str] = Counter()
 
     def follow(self, raised: Callable[[], tuple[RaisedBudget, ...]]) -> None:
         """Read the raised budgets from the current policy."""
@@ -80,8 +78,7 @@ class Budgets(BudgetPolicy):
         return f"{fix}, or raise budgets.{limit.name} for its {table} in rules.toml"
 
     def on_exceeded(self, limit: Limit, party: str, text: str) -> None:
-        """Count the excess, and name the party in `problems`."""
-        self.exceeded[limit.name] += 1
+        """Name the party in `problems`."""
         self._recent.pop((party, limit.name), None)
         self._recent[party, limit.name] = _Excess(text, self.advice(limit), self._clock.mono_ms())
         if len(self._recent) > REPORTED_MAX:
