@@ -361,3 +361,16 @@ def test_control_frames_are_refused_row_by_row(mesh: Mesh) -> None:
         assert found in (*ANY_REASON, "address", "unwrap")
         assert sum(mesh.hub.opener.counters().values()) == before + 1
     assert mesh.hub.opener.open_box(box(), "q").body == b"question"
+
+
+def test_a_producer_that_keeps_renaming_its_routes_does_not_grow_the_recorded_counters(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold_security.open.TALLIED_ROUTES_MAX", 3)
+    producer = Party(mesh, "second")
+    mesh.grant(producer, Capability(Action.OWN, ">"))
+    addresses = [route(f"second/f{number}/s", int).addr for number in range(10)]
+    for address in addresses:
+        mesh.hub.opener.record_tallies(producer.identity.tag, bytes(8), {SECRET: (0, 1), address: (0, 1)})
+    recorded = mesh.hub.opener._covered[producer.identity.tag, bytes(8)]
+    assert set(recorded) == {address.digest for address in (SECRET, *addresses[-2:])}

@@ -8,7 +8,7 @@ and the ids of applied commands are all bounded.
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right, insort
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager
@@ -41,6 +41,8 @@ class KeyValueStore:
 
     def __init__(self) -> None:
         self.values: dict[str, Versioned] = {}
+        #: so that reading a prefix does not scan the keys of others
+        self._sorted_keys: list[str] = []
         self.bytes = 0
         self.usage = StorageQuota()
         self._observers: list[tuple[str, Callable[[str, bytes, int], None]]] = []
@@ -101,6 +103,10 @@ class KeyValueStore:
 
     def _set(self, index: int, key: str, value: bytes | None) -> None:
         known = self.values.pop(key, None)
+        if known is None and value is not None:
+            insort(self._sorted_keys, key)
+        elif known is not None and value is None:
+            del self._sorted_keys[bisect_left(self._sorted_keys, key)]
         if known is not None:
             self._count(key, known.value, -1)
         if value is not None:
@@ -133,16 +139,19 @@ class KeyValueStore:
 
     def snapshot(self, prefix: str) -> dict[str, Versioned]:
         """Return all keys that begin with `prefix`, sorted by key."""
-        return {key: self.values[key] for key in sorted(key for key in self.values if key.startswith(prefix))}
+        keys = self._sorted_keys
+        start = bisect_left(keys, prefix)
+        end = bisect_right(keys, prefix, start, key=lambda key: key[: len(prefix)])
+        return {key: self.values[key] for key in keys[start:end]}
 
     def changes(self, prefix: str, after: int, limit: int) -> tuple[list[Change], int]:
         """Return up to `limit` changes after the index `after`, and the last index that they cover."""
         if after < self._forgotten:
-            known = sorted((value.version, key, value.value) for key, value in self.values.items())
+            known = sorted((value.version, key, value.value) for key, value in self.snapshot(prefix).items())
             changes = [
                 Change(version, key, value)
                 for version, key, value in known
-                if after < version <= self._forgotten and key.startswith(prefix)
+                if after < version <= self._forgotten
             ]
             more = len(changes) > limit
             return changes[:limit], changes[limit - 1].index if more else self._forgotten
@@ -196,6 +205,7 @@ class KeyValueStore:
         for key, known in self.values.items():
             self._count(key, known.value, -1)
         self.values = {key: Versioned(value, version) for key, version, value in state.values}
+        self._sorted_keys = sorted(self.values)
         for key, known in self.values.items():
             self._count(key, known.value, 1)
         self._commands.load(state.commands)

@@ -3,20 +3,42 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
+import msgspec
 import pytest
 
 import meshfold as mf
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.raw_calls import raw_call
-from meshfold.core.errors import ConfigError, TooLarge
+from meshfold.core.errors import ConfigError, QueueFull, TooLarge
 from meshfold.testing import SimulatedMesh
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.consumers import (
+    CONSUMER_LIST,
+    CONSUMER_REGISTER,
+    InputCount,
+    ListTasks,
+    RegisterTask,
+    TaskProgress,
+)
+from meshfold_mesh.protocol.contacts import CONTACTS, FindContacts
 from meshfold_mesh.protocol.discovery import CLOCK
-from meshfold_mesh.protocol.limits import LINK_LIMITS, OPEN_CALLS, ROLE_LIMITS
+from meshfold_mesh.protocol.keys import KEY_DECLARE, DeclareShreddable
+from meshfold_mesh.protocol.limits import (
+    LINK_LIMITS,
+    OPEN_CALLS,
+    REQUEST_WORK,
+    ROLE_LIMITS,
+    SHREDDABLE_ROUTES,
+)
+from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
 from meshfold_mesh.rules import parse_rules
+from meshfold_mesh.voter.policy.key_rotation import RotationPlan
+from meshfold_mesh.voter.store.catalog import StoreCatalog
 
 QUOTE = mf.call("pricing/sales/quote", int, int)
 RULES = """
@@ -79,6 +101,57 @@ async def test_expensive_requests_delay_only_their_member_which_status_names(mes
     assert "hub: shop-1 has exceeded" in warning and "budgets.request_work" in warning
     await mesh.skip("2m")
     assert not (await mesh.status()).warnings
+
+
+async def test_placeholders_cost_a_voter_only_their_matches_which_are_charged(mesh: SimulatedMesh) -> None:
+    guest, hub = await mesh.start("guest"), mesh.node("hub")
+    assert hub is not None
+    for number in range(10):
+        await guest.share(mf.route(f"guest/f{number}/s", int, retention="1h")).ready()
+        await guest.share(mf.route(f"guest/f{number}/live", int)).ready()
+    await mesh.advance(1)
+    aliases = [mf.route(f"guest/{{p{number}}}/s", int).address for number in range(64)]
+    progress = msgspec.msgpack.encode(TaskProgress([InputCount(alias) for alias in aliases]))
+    for name in ("first", "second"):
+        await guest.admin.query(CONSUMER_REGISTER, RegisterTask(name, "main", "handler", 0, progress))
+    with patch.object(StoreCatalog, "route", autospec=True, side_effect=StoreCatalog.route) as read:
+        page = await guest.admin.query(CONSUMER_LIST, ListTasks())
+    assert [[count.route for count in task.stored] for task in page.tasks] == [aliases, aliases]
+    assert read.call_count == 10
+
+    budget = parts_of(hub).me.budgets.shared(REQUEST_WORK)
+    live = mf.route("guest/{family}/live", int).address
+    with patch.object(budget, "add", wraps=budget.add) as add:
+        await guest.admin.query(DURABLE_STATE, RouteStateQuery(aliases[0]))
+        add.assert_any_call("guest", 100)
+        add.reset_mock()
+        await guest.admin.query(CONTACTS, FindContacts([], [f"d {live}"] * 64))
+        assert sum(call.args[1] for call in add.call_args_list) > 64 * 20
+
+
+async def test_concurrent_requests_do_not_exceed_the_shreddable_routes(mesh: SimulatedMesh) -> None:
+    guest = await mesh.start("guest")
+    requests = [DeclareShreddable(mf.route(f"guest/f{number}/s", int).address) for number in range(5)]
+    with patch(
+        "meshfold_mesh.voter.policy.policy_store.SHREDDABLE_ROUTES", replace(SHREDDABLE_ROUTES, amount=2)
+    ):
+        results = await asyncio.gather(
+            *(guest.admin.query(KEY_DECLARE, request) for request in requests), return_exceptions=True
+        )
+    assert sum(isinstance(result, QueueFull) for result in results) == 3
+
+
+async def test_replicas_do_not_multiply_the_key_rotations_of_a_member(mesh: SimulatedMesh) -> None:
+    replicas, hub = await replicas_of(mesh, "shop-1"), mesh.node("hub")
+    assert hub is not None
+    control = parts_of(hub).voter.control
+    assert control is not None
+    # Every route is due, as if the heartbeats had forged counters.
+    control.policy_store.plan = RotationPlan(frames_max=0)
+    for number, replica in enumerate(replicas):
+        await replica.share(mf.route(f"shop-1/f{number}/s", int)).ready()
+    await mesh.advance(30)
+    assert sum("shop-1" in rotation.path for rotation in control.policy_store.record.epochs.rotations) == 1
 
 
 async def test_the_rules_raise_a_budget_for_one_role_at_every_node(mesh: SimulatedMesh) -> None:

@@ -404,3 +404,26 @@ def test_a_stuck_loop_is_not_alive(monkeypatch: pytest.MonkeyPatch) -> None:
             assert runner.run(asyncio.to_thread(ask, health.address, "/livez"))[0] == 200
         finally:
             health.close()
+
+
+async def test_concurrent_scrapes_build_one_report_at_a_time_and_large_headers_are_rejected() -> None:
+    running: list[None] = []
+    concurrency: set[int] = set()
+
+    async def reports(sections: tuple[str, ...]) -> dict[str, Report]:
+        running.append(None)
+        concurrency.add(len(running))
+        await asyncio.sleep(0.05)
+        running.pop()
+        return {"hub": WELL}
+
+    async def status_of(headers: bytes = b"") -> bytes:
+        reader, writer = await asyncio.open_connection(*server.address.split(":"))
+        with contextlib.closing(writer):
+            writer.write(b"GET /metrics HTTP/1.0\r\n" + headers + b"\r\n")
+            return (await reader.readline()).split()[1]
+
+    with contextlib.closing(serve_health("127.0.0.1:0", reports, lambda: True)) as server:
+        assert set(await asyncio.gather(*(status_of() for _ in range(20)))) == {b"200"}
+        assert await status_of((b"x: " + b"y" * 995 + b"\r\n") * 66) == b"431"
+    assert concurrency == {1}

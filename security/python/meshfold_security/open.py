@@ -11,6 +11,7 @@ import hashlib
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final, Literal, NamedTuple
 
 from meshfold_core.errors import FrameRejected, KeyMissing
@@ -44,6 +45,8 @@ __all__ = ("RESTARTED", "Opened", "OpenedControl", "Opener")
 SEQ_MAX: Final = 2**64 - 1
 #: Incarnations whose tallies are kept, so that frames sent before a revocation are still accepted.
 TALLIES_MAX: Final = 16_384
+#: The routes of one incarnation whose counters are kept, which is twice what a node can share at a time.
+TALLIED_ROUTES_MAX: Final = 32_768
 INCARNATIONS_EACH_MAX: Final = 16
 DIGEST_BYTES: Final = 32
 #: Subkeys of senders that are cached.
@@ -163,7 +166,10 @@ class Opener(ForkGuarded):
         held = self._covered.pop((sender, incarnation), {})
         for address, floor in floors.items():
             if self._access.decide(sender, Action.OWN, address).allowed:
+                held.pop(address.digest, None)
                 held[address.digest] = floor
+        for digest in list(islice(held, max(0, len(held) - TALLIED_ROUTES_MAX))):
+            del held[digest]
         if held:
             self._covered[sender, incarnation] = held
         if len(self._covered) > TALLIES_MAX:

@@ -15,6 +15,7 @@ from typing import Protocol
 from msgspec import structs
 
 from meshfold_core.errors import FrameRejected
+from meshfold_mesh.base.address_index import AddressIndex
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.pattern_uses import PatternUses
 from meshfold_mesh.member.route_claims import RouteUse
@@ -100,6 +101,8 @@ class Directory:
         #: the nodes whose last heartbeat names a route, each with the time in ms since which it does: owners
         #: by address, and users by `FORM ADDRESS`
         self._naming: dict[str, dict[bytes, int]] = {}
+        #: the addresses among them; created on first use, because only voters need it
+        self._shared: AddressIndex | None = None
         self.pattern_uses = PatternUses()
         #: increases when a node appears, returns, stops, or changes its routes
         self.revision = 0
@@ -267,8 +270,12 @@ class Directory:
             tags = self._naming.get(name, {})
             if tags.pop(tag, None) is not None and not tags:
                 del self._naming[name]
+                if self._shared is not None:
+                    self._shared.discard(name)
         for name in new:
             self._naming.setdefault(name, {})[tag] = self._clock.now_ms()
+            if self._shared is not None and " " not in name:
+                self._shared.add(name)
 
     def owners(self, address: str, within_s: float = MEMBER_TIMEOUT_S) -> list[bytes]:
         """Return the tags of a route's owners that were seen within `within_s` and have not closed."""
@@ -283,9 +290,14 @@ class Directory:
         """Return the wall-clock time since which a node's heartbeats name a use, or None if they do not."""
         return self._naming.get(use, {}).get(tag) or self.pattern_uses.users(*RouteUse.parse(use)).get(tag)
 
-    def shared_addresses(self) -> list[str]:
-        """The routes that a node has shared in its last heartbeat."""
-        return [name for name in self._naming if " " not in name]
+    def shared_addresses(self, pattern: str) -> set[str]:
+        """Return the routes that match a pattern, and that a node has shared in its last heartbeat."""
+        if self._shared is None:
+            self._shared = AddressIndex()
+            for name in self._naming:
+                if " " not in name:
+                    self._shared.add(name)
+        return self._shared.matching(pattern)
 
     def forget(self, tag: bytes) -> None:
         """Discard a node's heartbeat, but keep its identity."""

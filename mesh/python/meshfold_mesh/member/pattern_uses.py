@@ -27,6 +27,10 @@ def _matches(use: RouteUse, address: str) -> bool:
     return parse_address(use.address).covers(parse_address(address))
 
 
+def _owner(address: str) -> str:
+    return parse_address(address).pattern.split(".")[2]
+
+
 def uses_among(uses: Collection[RouteUse], addresses: Collection[str]) -> Iterator[RouteUse]:
     """Yield the uses that concern `addresses`, expanding each route with placeholders to its matches."""
     yield from (use for use in uses if use.address in addresses)
@@ -40,6 +44,8 @@ class PatternUses:
     def __init__(self) -> None:
         #: by the tag of a node: its uses, each with the time at which it was first named
         self._uses: dict[bytes, dict[RouteUse, int]] = {}
+        #: by the tag of a node: the owners in its patterns, so that a lookup can skip the node
+        self._owners: dict[bytes, set[str]] = {}
 
     def change(self, tag: bytes, gone: Iterable[str], new: Iterable[str], now_ms: int) -> None:
         """Record the uses that a node has removed and added.
@@ -47,6 +53,7 @@ class PatternUses:
         Both lists may also contain addresses that the node shares.
         """
         uses = self._uses.pop(tag, {})
+        self._owners.pop(tag, None)
         for name in gone if uses else ():
             uses.pop(RouteUse.parse(name), None)
         for use in sorted(filter(is_pattern, map(RouteUse.parse, new))):
@@ -54,6 +61,7 @@ class PatternUses:
                 uses[use] = now_ms
         if uses:
             self._uses[tag] = uses
+            self._owners[tag] = {_owner(use.address) for use in uses}
 
     def of(self, tag: bytes) -> list[RouteUse]:
         """Return the uses of a node."""
@@ -64,6 +72,7 @@ class PatternUses:
         return {
             tag: since_ms
             for tag, uses in self._uses.items()
+            if "*" in self._owners[tag] or _owner(address) in self._owners[tag]
             for use, since_ms in uses.items()
             if use.form == form and _matches(use, address)
         }

@@ -64,6 +64,10 @@ class RequestWork:
                 fix="split it into smaller requests",
                 item="request",
             )
-        budget.add(sender.name, work)
-        if delay_s := budget.delay_s(sender.name):
+        await self.throttle(sender, work)
+
+    async def throttle(self, sender: Identity, work: int) -> None:
+        """Like `acquire`, for work that depends on the size of the mesh, and so is never rejected."""
+        self.add(sender, work)
+        if delay_s := self._budget.delay_s(sender.name):
             await asyncio.sleep(delay_s)

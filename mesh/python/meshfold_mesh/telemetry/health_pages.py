@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from dataclasses import dataclass, replace
@@ -28,6 +29,7 @@ T = TypeVar("T")
 LOOP_S: Final = 3.0
 #: The timeout in seconds for a responsive loop to build its reports. A node may have many routes.
 REPORTS_S: Final = 10.0
+OPENMETRICS: Final = "application/openmetrics-text"
 
 #: Receives the row sections to include, and returns each node's report by name, or None for a node that is
 #: not in the mesh. It runs in the event loop.
@@ -130,12 +132,35 @@ def _in_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], Awaitable[T]], 
         raise _LoopStuck(f"no answer within {timeout_s:.0f} s") from None
 
 
+class _Coalesced:
+    """Renders a page once for all requests that are waiting, so that a flood cannot fill the event loop.
+
+    No response is older than its request.
+    """
+
+    def __init__(self, page: Page) -> None:
+        self._page = page
+        self._lock = threading.Lock()
+        #: by the variant of the page: when its last rendering began, and the result
+        self._rendered: dict[PageRequest, tuple[int, tuple[HTTPStatus, str, bytes]]] = {}
+
+    def __call__(self, request: PageRequest) -> tuple[HTTPStatus, str, bytes]:
+        arrived_ns = time.monotonic_ns()
+        # A client must not be able to invent variants.
+        accept = f"{OPENMETRICS}; version=1.0.0" if OPENMETRICS in request.accept else ""
+        variant = request._replace(accept=accept)
+        with self._lock:
+            if variant not in self._rendered or self._rendered[variant][0] <= arrived_ns:
+                self._rendered[variant] = time.monotonic_ns(), self._page(variant)
+            return self._rendered[variant][1]
+
+
 def _serve(listen: str, pages: _Pages) -> HealthServer:
     routes: dict[str, Page] = {
         "/livez": pages.live,
-        "/readyz": pages.ready,
+        "/readyz": _Coalesced(pages.ready),
         "/healthz/startup": pages.startup,
-        "/metrics": pages.metrics,
+        "/metrics": _Coalesced(pages.metrics),
     }
     return HealthServer(listen, routes)
 

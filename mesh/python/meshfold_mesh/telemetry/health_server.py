@@ -9,12 +9,14 @@ from a web page.
 
 from __future__ import annotations
 
+import io
 import ipaddress
 import socket
 import sys
 import threading
 from collections.abc import Callable
 from http import HTTPStatus
+from http.client import LineTooLong
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, ClassVar, Final, NamedTuple
 from urllib.parse import parse_qs, urlsplit
@@ -34,6 +36,8 @@ TIMEOUT_S: Final = 30.0
 #: How often the accepting thread checks whether the server is closing.
 POLL_S: Final = 0.1
 PATH_BYTES_MAX: Final = 2048
+#: For all headers together. The standard library allows 6 MiB for each connection.
+HEADER_BYTES_MAX: Final = 64 * 1024
 TEXT: Final = "text/plain; charset=utf-8"
 
 
@@ -75,6 +79,24 @@ class _Server(ThreadingHTTPServer):
         log.debug("a request ended early: %s", sys.exception())
 
 
+class _HeaderReader(io.BufferedIOBase):
+    """Reads lines up to `HEADER_BYTES_MAX` in total."""
+
+    def __init__(self, stream: io.BufferedIOBase) -> None:
+        self._stream = stream
+        self._left_bytes = HEADER_BYTES_MAX
+
+    def readline(self, size: int | None = -1, /) -> bytes:
+        line = self._stream.readline(self._left_bytes + 1)
+        self._left_bytes -= len(line)
+        if self._left_bytes < 0:
+            raise LineTooLong("headers")
+        return line
+
+    def close(self) -> None:
+        self._stream.close()
+
+
 class _Handler(BaseHTTPRequestHandler):
     server_version = "meshfold"
     sys_version = ""
@@ -90,6 +112,7 @@ class _Handler(BaseHTTPRequestHandler):
         return self.server
 
     def parse_request(self) -> bool:
+        self.rfile = _HeaderReader(self.rfile)
         if not super().parse_request():
             return False
         if self.command not in self.METHODS:

@@ -44,6 +44,7 @@ from meshfold_mesh.protocol.keys import (
 from meshfold_mesh.protocol.members import NODE_DECIDE, ChooseCopy, RejectedCopies
 from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.protocol.records import Tally
+from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Handlers
@@ -150,9 +151,11 @@ class KeyHandlers:
             self._counted[tag] = heartbeat.routes
             if counted.get(tag) is heartbeat.routes:
                 continue
+            # The rate of rotations is limited for a member and its replicas together.
+            member = member_of(heartbeat.name).encode()
             for route in heartbeat.routes:
                 frames = (route.generation << 24) + route.frame_ctr // 2
-                self._store.plan.sealed(parse_address(route.address).tokens, tag, incarnation, frames)
+                self._store.plan.sealed(parse_address(route.address).tokens, member, incarnation, frames)
 
     async def _rotate_due(self) -> None:
         self._count_frames()

@@ -19,7 +19,7 @@ from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.member.authorization import grants_about, require_action
 from meshfold_mesh.member.directory import HEARTBEAT_S
 from meshfold_mesh.member.member_list import ListedMember
-from meshfold_mesh.member.pattern_uses import is_pattern, uses_among
+from meshfold_mesh.member.pattern_uses import PATTERNS_MAX, is_pattern, uses_among
 from meshfold_mesh.member.route_claims import USES, RouteUse, parse_address
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -39,6 +39,7 @@ from meshfold_mesh.protocol.discovery import (
 from meshfold_mesh.protocol.limits import WATCHES
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold_mesh.rpc.clock_check import ClockCheck
+from meshfold_mesh.rpc.request_work import RequestWork
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.voter.members.expected_members import ExpectedMembers
 from meshfold_mesh.voter.members.member_publisher import MemberPublisher
@@ -52,6 +53,8 @@ __all__ = ("ContactHandlers",)
 WARM_UP_S: Final = 2.5 * HEARTBEAT_S
 #: No further contact is added to a response once it has this many bytes.
 CONTACTS_BYTES: Final = 128 * 1024
+#: The work units for each shared route that matches a use with placeholders.
+MATCH_WORK: Final = 2
 
 
 class ContactHandlers:
@@ -75,6 +78,7 @@ class ContactHandlers:
         self._bridges = bridges
         self._members = members
         self._expected = expected
+        self._request_work = RequestWork(me, trust)
         self._clock_check = clock_check
         self._publisher = MemberPublisher(me.context, me.keys, self._entries, me.budgets.shared(WATCHES))
         self._warm_ms = me.clock.mono_ms() + int(WARM_UP_S * 1000)
@@ -87,7 +91,18 @@ class ContactHandlers:
         """Every live node, this one first."""
         return [self._me.identity, *self._trust.directory.present()]
 
-    def _concerned(self, owns: list[str], uses: list[RouteUse]) -> dict[bytes, list[RouteUse]]:
+    async def _matches(self, sender: Identity, uses: list[RouteUse]) -> set[str]:
+        """Return the shared routes that match the uses with placeholders, and charge the sender for them."""
+        matches: set[str] = set()
+        for use in islice(filter(is_pattern, uses), PATTERNS_MAX):
+            candidates = self._trust.directory.shared_addresses(parse_address(use.address).pattern)
+            await self._request_work.throttle(sender, MATCH_WORK * len(candidates))
+            matches.update(match.address for match in uses_among([use], candidates - matches))
+        return matches
+
+    def _concerned(
+        self, owns: list[str], uses: list[RouteUse], matches: set[str]
+    ) -> dict[bytes, list[RouteUse]]:
         """The live users of some routes and the owners of others, with these routes.
 
         The form of an owner is empty.
@@ -96,10 +111,7 @@ class ContactHandlers:
         ours = list(uses_among(self._bridges.uses(), dict.fromkeys(owns)))
         ours += [RouteUse("", use.address) for use in uses_among(uses, self._bridges.outgoing)]
         concerned = {self._me.identity.tag: ours[: 2 * PAGE_ROUTES_MAX]} if ours else {}
-        used = {use.address for use in uses}
-        if patterns := list(filter(is_pattern, uses)):
-            used.update(use.address for use in uses_among(patterns, directory.shared_addresses()))
-        for address in sorted(used):
+        for address in sorted(matches.union(use.address for use in uses)):
             for tag in directory.owners(address):
                 if len(concerned.setdefault(tag, [])) < PAGE_ROUTES_MAX:
                     concerned[tag].append(RouteUse("", address))
@@ -124,7 +136,7 @@ class ContactHandlers:
         owns = trust.claims.owned(sender, query.owns)
         uses = trust.claims.used(sender, query.uses)
         complete = len(owns) == len(query.owns) and len(uses) == len(query.uses)
-        concerned = self._concerned(owns, uses)
+        concerned = self._concerned(owns, uses, await self._matches(sender, uses))
         rows: list[Contact] = []
         size = 0
         last = b""
@@ -193,9 +205,12 @@ class ContactHandlers:
         if directory.owners(request.address) or self._bridges.shared(request.address):
             return FoundRoute(True, [])
         parts = request.address.split(".")
-        shared = (*self._bridges.outgoing, *directory.shared_addresses())
+        shared = list(self._bridges.outgoing)
         if (wanted := parse_address(request.address)).placeholders:
+            shared += directory.shared_addresses(wanted.pattern)
             return FoundRoute(any(pattern_covers(wanted.pattern, other) for other in shared), [])
+        for at in range(len(parts)):
+            shared += sorted(directory.shared_addresses(".".join((*parts[:at], "*", *parts[at + 1 :]))))
         near = (other for other in shared if sum(map(str.__ne__, parts, other.split("."))) == 1)
         return FoundRoute(False, list(filter(may_read, islice(near, SIMILAR_MAX))))
 

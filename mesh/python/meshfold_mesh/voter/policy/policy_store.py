@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from meshfold_consensus.raft_log import RaftLog
+from meshfold_core.concurrency.fair_semaphore import FairSemaphore
 from meshfold_core.errors import (
     ConfigError,
     FrameRejected,
@@ -112,6 +113,7 @@ class PolicyStore:
         self._signing = signing
         self._changing = asyncio.Lock()
         self._leading = asyncio.Lock()
+        self._declaring = FairSemaphore(1)
         #: held from the decision that keys are too old until they are rotated, so that two causes trigger
         #: only one rotation
         self.choosing_rotations = asyncio.Lock()
@@ -487,7 +489,6 @@ class PolicyStore:
         """
         if self.record.epochs.outside(address.tokens):
             return self.record
-        self._check_declared(address)
         now_ms = self._me.clock.now_ms()
 
         def declared(record: PolicyRecord) -> PolicyRecord:
@@ -496,7 +497,11 @@ class PolicyStore:
             rotation = self._next_outside(record.epochs, address.tokens, record.policy_epoch, now_ms)
             return replace(record, epochs=record.epochs.with_rotation(rotation, now_ms))
 
-        record = await self.change(declared)
+        # Otherwise concurrent requests would all pass the check, and queue up in front of a revocation.
+        async with self._declaring.slot(member_of(unescape_token(address.owner))):
+            if not self.record.epochs.outside(address.tokens):
+                self._check_declared(address)
+            record = await self.change(declared)
         await self._announce([address.tokens], members=False)
         return record
 

@@ -13,11 +13,13 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Final, Literal, TypeVar
 
 import msgspec
 
 from meshfold_consensus.raft_log import RaftLog
+from meshfold_mesh.base.address_index import AddressIndex
 from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
 from meshfold_mesh.protocol.consumers import ConsumerKind, TaskProgress
 from meshfold_mesh.protocol.store import Retention, StreamOffset, Writer
@@ -132,6 +134,18 @@ class StoreCatalog:
     def __init__(self, log: RaftLog, rules: RulesLog) -> None:
         self._log = log
         self.rules = rules
+
+    @cached_property
+    def index(self) -> AddressIndex:
+        """The addresses of all routes. From its first use, it is updated for as long as the log is open."""
+        index = AddressIndex()
+
+        def update(key: str, value: bytes, times: int) -> None:
+            change = index.add if times > 0 else index.discard
+            change(key.removeprefix(f"{PREFIX}route/"))
+
+        self._log.state.observe(f"{PREFIX}route/", update)
+        return index
 
     def _get(self, key: str, kind: type[T]) -> T | None:
         saved = self._log.state.values.get(PREFIX + key)

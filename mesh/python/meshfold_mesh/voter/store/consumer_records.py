@@ -21,7 +21,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.log.entry import Origin
 from meshfold_mesh.member.audit_log import AuditLog
-from meshfold_mesh.member.authorization import require_action
+from meshfold_mesh.member.authorization import administers, require_action
 from meshfold_mesh.member.consumer_names import (
     TaskName,
     allow_running,
@@ -58,9 +58,11 @@ from meshfold_mesh.protocol.consumers import (
 )
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold_mesh.protocol.store import RouteState
+from meshfold_mesh.rpc.request_work import RequestWork
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.catalog import PREFIX, TaskRecord, task_key
+from meshfold_mesh.voter.store.listing import StoredRoutes
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas
 from meshfold_security import GrantStore, Identity
 
@@ -70,6 +72,10 @@ TASKS: Final = f"{PREFIX}consumer/"
 COMMANDS: Final = f"{PREFIX}command/"
 #: A page ends with the record that exceeds this size.
 PAGE_BYTES: Final = 96 * 1024
+#: The work units for each input of a task that is registered or listed.
+INPUT_WORK: Final = 20
+#: The work units for checking whether a member may list a task.
+SCAN_WORK: Final = 5
 
 
 def _decode(value: bytes) -> TaskRecord:
@@ -89,7 +95,6 @@ class ConsumerRecords:
     """Serves the queries about consumers on the leading voter.
 
     :param require: returns the address of a route if a member may take an action on it, and raises otherwise
-    :param state: returns what this voter knows of the route with an address
     """
 
     def __init__(
@@ -102,7 +107,8 @@ class ConsumerRecords:
         rules: RulesLog,
         quotas: RecordQuotas,
         require: Callable[[Identity, Action, str], Address],
-        state: Callable[[str], RouteState | None],
+        stored: StoredRoutes,
+        request_work: RequestWork,
     ) -> None:
         self._book = book
         self._audit = audit
@@ -110,7 +116,8 @@ class ConsumerRecords:
         self._rules = rules
         self._quotas = quotas
         self._require = require
-        self._state = state
+        self._stored = stored
+        self._request_work = request_work
         self._changing_commands = asyncio.Lock()
         handlers.serve(CONSUMER_REGISTER, self._register)
         handlers.serve(CONSUMER_TASKS, self._set_tasks)
@@ -139,6 +146,7 @@ class ConsumerRecords:
             progress = msgspec.msgpack.decode(query.progress, type=TaskProgress)
         except msgspec.MsgspecError as error:
             raise WiringError(f"the progress of {name.text} is not valid: {error}", item="progress") from None
+        self._request_work.add(sender, INPUT_WORK * len(progress.inputs))
         if query.token:
             require_consumer_grant(self._book, sender, name.consumer, Action.OWN)
         inputs = [
@@ -256,19 +264,44 @@ class ConsumerRecords:
     async def _list(self, sender: Identity, query: ListTasks) -> TaskPage:
         tasks: list[ListedTask] = []
         size_bytes = 0
-        for key, value in (await self._values(query.name and f"{query.name} ")).items():
+        states: dict[str, RouteState | None] = {}
+        # An administrator lists the tasks of all members, and must not be throttled for what they register.
+        payer = None if administers(self._book, sender) else sender
+        values = await self._values(query.name and f"{query.name} ")
+        if payer is not None:
+            await self._request_work.throttle(payer, SCAN_WORK * len(values))
+        for key, value in values.items():
             if (
                 key > query.after
                 and not (record := _decode(value)).is_removed
                 and self._may_list(sender, record)
             ):
-                tasks.append(self._listed(key, record))
+                tasks.append(self._listed(key, record, await self._stored_counts(payer, record, states)))
                 size_bytes += len(value)
                 if len(tasks) == PAGE_ROUTES_MAX or size_bytes >= PAGE_BYTES:
                     return TaskPage(tasks, key)
         return TaskPage(tasks, "")
 
-    def _listed(self, key: str, record: TaskRecord) -> ListedTask:
+    async def _stored_counts(
+        self, payer: Identity | None, record: TaskRecord, states: dict[str, RouteState | None]
+    ) -> list[InputCount]:
+        """Return `ListedTask.stored`.
+
+        :param states: a cache by pattern. A route matches only a few patterns, which bounds the cost
+        """
+        counts: list[InputCount] = []
+        if payer is not None:
+            await self._request_work.throttle(payer, INPUT_WORK * len(record.routes))
+        for address in map(Address.parse, record.routes):
+            if address.pattern not in states:
+                if payer is not None:
+                    await self._stored.charge(payer, address)
+                states[address.pattern] = self._stored.state(address.text)
+            if (state := states[address.pattern]) is not None:
+                counts.append(_count(address.text, state))
+        return counts
+
+    def _listed(self, key: str, record: TaskRecord, stored: list[InputCount]) -> ListedTask:
         return ListedTask(
             name=record.name,
             task=record.task,
@@ -278,7 +311,7 @@ class ConsumerRecords:
             producer=record.producer,
             progress=record.progress,
             command=self._command(key),
-            stored=[_count(route, state) for route, state in self._states(record)],
+            stored=stored,
             may_fail_over=self._may_fail_over(record),
         )
 
@@ -290,7 +323,7 @@ class ConsumerRecords:
         )
 
     def _states(self, record: TaskRecord) -> Iterator[tuple[str, RouteState]]:
-        return ((route, state) for route in record.routes if (state := self._state(route)) is not None)
+        return ((route, state) for route in record.routes if (state := self._stored.state(route)) is not None)
 
     async def _find_producer(self, sender: Identity, query: FindProducer) -> ProducingTask:
         if not self._book.grants_of(sender.tag):

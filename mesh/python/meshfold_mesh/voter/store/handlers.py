@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 from typing import Final
@@ -132,7 +131,7 @@ class StoreHandlers:
         self._quotas = RecordQuotas(log, rules, me.budgets)
         self._request_work = RequestWork(me, trust)
         self._declaring = FairSemaphore(DECLARING_MAX, slots_per_party=2)
-        self._stored = StoredRoutes(self._catalog, self._usage)
+        self._stored = StoredRoutes(self._catalog, self._usage, self._request_work)
         self._stream = StoreStream(me, connection)
         self._revocations = RevocationTimes(me.clock, trust.book, self._catalog)
         self._monitor = StreamMonitor(
@@ -170,7 +169,8 @@ class StoreHandlers:
             rules=rules,
             quotas=self._quotas,
             require=self._require,
-            state=self._stored.state,
+            stored=self._stored,
+            request_work=self._request_work,
         )
 
     def changelogs(self) -> list[str]:
@@ -318,11 +318,9 @@ class StoreHandlers:
         await self._consumers.admit(name, sender, query.inbox)
         states: dict[str, RouteState] = {}
         for address in sorted(addresses, key=str):
+            await self._stored.charge(sender, address)
             if (state := self._stored.state(address.text)) is not None:
                 states[address.text] = state
-            if address.placeholders:
-                # It can match thousands of routes.
-                await asyncio.sleep(0)
         since_ns = query.since_ns
         if since_ns is None:
             # Use the newest entry that was counted, because the subject's last message could be a foreign
@@ -391,6 +389,7 @@ class StoreHandlers:
     async def state(self, sender: Identity, query: RouteStateQuery) -> RouteStateResponse:
         """Handle `durable_state`: delivery guarantee, retention and usage of a route."""
         address = self._require(sender, Action.META_READ, query.route)
+        await self._stored.charge(sender, address)
         await self._catalog.lead()
         state = self._stored.state(address.text)
         gap_after = None if address.placeholders else query.gap_after
@@ -534,7 +533,7 @@ class StoreHandlers:
         require_action(self._trust.book, sender, Action.META_READ, "see the store")
         name = await self._stream.find()
         head = self._catalog.head()
-        routes = len(self._catalog.routes())
+        routes = len(self._catalog.index)
         losses = head.losses if head else 0
         if name is None:
             return StoreSummary(routes, losses)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Collection
 from typing import Final
 
@@ -10,14 +11,17 @@ from msgspec import structs
 from meshfold_core.model.address import Address
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold_mesh.protocol.store import ListedRoute, ListRoutes, RoutePage, RouteState
+from meshfold_mesh.rpc.request_work import RequestWork
 from meshfold_mesh.voter.store.catalog import RouteRecord, StoreCatalog
 from meshfold_mesh.voter.store.usage import RouteUsage
-from meshfold_security.capability import pattern_covers
+from meshfold_security import Identity
 
 __all__ = ("StoredRoutes",)
 
 #: The routes of a page with their states. Each has a schema of up to 4 KiB.
 STATES_MAX: Final = 64
+#: The work units for each route that matches a route with placeholders.
+MATCH_WORK: Final = 10
 
 
 def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
@@ -40,9 +44,20 @@ class StoredRoutes:
     :param usage: returns what the route with an address has in the stream
     """
 
-    def __init__(self, catalog: StoreCatalog, usage: Callable[[str], RouteUsage]) -> None:
+    def __init__(
+        self, catalog: StoreCatalog, usage: Callable[[str], RouteUsage], request_work: RequestWork
+    ) -> None:
+        self._request_work = request_work
         self._catalog = catalog
         self._usage = usage
+
+    async def charge(self, sender: Identity, address: Address) -> None:
+        """Charge a member for a following call of `state`, and wait until its budget covers that."""
+        if address.placeholders:
+            matches = len(self._catalog.index.matching(address.pattern))
+            await self._request_work.throttle(sender, MATCH_WORK * matches)
+            # It can match thousands of routes, and a request can name many of them.
+            await asyncio.sleep(0)
 
     def state(self, address: str) -> RouteState | None:
         """Return the state of a route; None if it is not durable.
@@ -52,7 +67,7 @@ class StoredRoutes:
         parsed = Address.parse(address)
         if not parsed.placeholders:
             return self._state_of_single(address)
-        matches = (text for text in self._addresses(parsed.pattern) if pattern_covers(parsed.pattern, text))
+        matches = sorted(self._catalog.index.matching(parsed.pattern))
         routes = [(record, self._usage(text)) for text in matches if (record := self._catalog.route(text))]
         if not routes:
             return None
@@ -65,10 +80,6 @@ class StoredRoutes:
             expired_events=sum(usage.expired_events for usage in usages),
         )
 
-    def _addresses(self, pattern: str) -> list[str]:
-        """Return the sorted addresses that share a pattern's literal prefix."""
-        return sorted(self._catalog.addresses(pattern.removesuffix(">").partition("*")[0]))
-
     def _state_of_single(self, address: str) -> RouteState | None:
         record = self._catalog.route(address)
         return None if record is None else _state(record, self._usage(address))
@@ -79,11 +90,9 @@ class StoredRoutes:
         :param readable: the patterns of the routes that may be listed
         """
         listed: list[ListedRoute] = []
-        for address in self._addresses(query.pattern):
-            if address <= query.after or not pattern_covers(query.pattern, address):
-                continue
-            if not any(pattern_covers(pattern, address) for pattern in readable):
-                continue
+        index = self._catalog.index
+        matches = index.matching(query.pattern) & set[str]().union(*map(index.matching, readable))
+        for address in sorted(address for address in matches if address > query.after):
             if len(listed) == (STATES_MAX if query.states else PAGE_ROUTES_MAX):
                 return RoutePage(listed, more=True)
             if (record := self._catalog.route(address)) is not None:
