@@ -103,9 +103,10 @@ class EarlierKey(Record, frozen=True):
 
     `before_permission`: the epoch ended before the sender received its permission. `gone`: the key was
     shredded, or the voters never had it. `not_ended`: the key, if it exists, is delivered in a key packet.
+    `unknown`: the epoch is later than all that were announced, so no frame can have been encrypted in it.
     """
 
-    result: Literal["given", "before_permission", "gone", "not_ended"]
+    result: Literal["given", "before_permission", "gone", "not_ended", "unknown"]
     #: by class
     keys: dict[str, Annotated[bytes, Meta(min_length=32, max_length=32)]] = {}
 

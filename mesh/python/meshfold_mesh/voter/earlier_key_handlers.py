@@ -61,6 +61,8 @@ class EarlierKeyHandlers:
             for action in wanted.values():
                 self._book.require(sender.tag, action, address)
         store = self._control.policy_store
+        if all(request.epochs > vector for _, vector in store.record.epochs.timeline(address.tokens)):
+            return EarlierKey("unknown")
         # A current key is sent only in a key packet. The voters rely on this when they determine which keys
         # the holder of an expired grant has received.
         if request.epochs >= store.record.epochs.vector(address.tokens, self._me.clock.now_ms()):

@@ -60,6 +60,8 @@ class EarlierKeys:
         if query in self._refusals:
             return self._refusals[query]
         answer = await self._voters.ask(EARLIER_KEY, query)
+        if answer.result == "unknown":
+            return "not_ended"
         if answer.result == "given":
             if answer.keys.keys() != ({"m", "d"} if payloads else {"m"}):
                 raise FrameRejected("format", "a voter sent keys that were not requested")
@@ -67,6 +69,17 @@ class EarlierKeys:
         elif answer.result != "not_ended" and grants == self._grants:
             self._refusals[query] = answer.result
         return answer.result
+
+    async def is_invented(self, route: Route[Any], key_epochs: bytes) -> bool:
+        """Return whether a frame names epochs that the voters have not announced.
+
+        The result is not cached, because they may be announced later. It raises the errors of `fetch`.
+        """
+        vector = unpack_vector(key_epochs)
+        if any(vector <= known for _, known in self._keyring.epochs.timeline(route.addr.tokens)):
+            return False
+        answer = await self._voters.ask(EARLIER_KEY, FetchEarlierKey(route.address, vector, payloads=False))
+        return answer.result == "unknown"
 
     def refusal(self, route: Route[Any], header: Header) -> GrantDenied:
         """Return the error for a frame that predates this node's permission."""

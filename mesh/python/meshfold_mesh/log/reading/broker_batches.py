@@ -219,8 +219,14 @@ class BrokerBatches:
 
         The values of a `latest` route, and the changelog of a task, would be wrong without them.
         """
+        if route.addr.layer == "internal":
+            return False
+        given = self._routes.given(route)
+        if given.placeholders and not given.latest:
+            # What one device has declared, or when, must not stop the reader of the others.
+            return True
         state = self.entries.following.routes.get(route.address)
-        return route.addr.layer != "internal" and state is not None and state.delivery != "latest"
+        return state is not None and state.delivery != "latest"
 
     def _look_ahead(self) -> None:
         """Request the keys of all new routes that are queued, so that they arrive in one response."""

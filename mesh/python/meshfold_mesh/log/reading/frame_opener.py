@@ -40,12 +40,8 @@ __all__ = ("StoredFrameOpener",)
 
 #: Seconds between two attempts to open a frame whose key is missing.
 KEY_POLL_S: Final = 0.1
-#: Attempts before an epoch that is ahead counts as one that does not exist.
-NEXT_KEY_ATTEMPTS: Final = 900
 #: Seconds after which a missing key is a problem.
 PROBLEM_S: Final = 5.0
-#: An attempt counts only if the voters were heard within this time.
-VOTERS_HEARD_MS: Final = 15_000
 
 _NoKey = Literal["before_permission", "gone"]
 
@@ -77,9 +73,6 @@ class StoredFrameOpener:
         self._problems = problems
         self.schemas = schemas
         self.earlier_keys = earlier_keys
-        #: An unknown epoch in an entry from before this time has never existed,
-        #: because the voters were heard long enough since.
-        self._settled_ns = 0
 
     def action_for(self, route: Route[Any]) -> Action:
         """Return the permission with which this node can read the most of a route."""
@@ -162,9 +155,7 @@ class StoredFrameOpener:
         except KeyMissing:
             if deduplicator.has(route, header):
                 return None
-            result = await self._open_later(
-                route, route.addr, frame.data, sender, payloads, frame.entry.time_ns
-            )
+            result = await self._open_later(route, route.addr, frame.data, sender, payloads)
             if isinstance(result, str):
                 self._pass(route, header, deduplicator, result, may_skip)
                 return None
@@ -217,7 +208,7 @@ class StoredFrameOpener:
         """
         with contextlib.suppress(KeyMissing):
             return self._sealing.opener.open_stored(address, frame, writer, route.secrecy, payloads=True)
-        result = await self._open_later(route, address, frame, writer, True, None)
+        result = await self._open_later(route, address, frame, writer, True)
         if result == "before_permission":
             raise self.earlier_keys.refusal(route, Header.parse(frame))
         return None if isinstance(result, str) else result
@@ -229,21 +220,16 @@ class StoredFrameOpener:
         frame: bytes,
         sender: Identity,
         payloads: bool,
-        stored_ns: int | None,
     ) -> Opened | _NoKey:
         """Fetch the key of an earlier epoch, or wait for that of a later one.
 
-        A writer that invents many epochs makes a reader wait only once.
+        The leader of the voters knows whether a later epoch exists, so an invented one causes no waiting.
         """
-        clock = self._me.clock
         header = Header.parse(frame)
-        began_ns = clock.now_ms() * 10**6
-        is_settled = stored_ns is not None and stored_ns < self._settled_ns
         subject = f"key for {id(frame)}"
         what = f"a reader of {route.text} waits for the key of events that {sender.name} has stored"
         report = partial(self._problems.report, subject, what, fix="check that this node reaches the voters")
         timer = asyncio.get_running_loop().call_later(PROBLEM_S, report)
-        attempts = 0
         try:
             while True:
                 # A forged response says nothing about the frame.
@@ -251,17 +237,12 @@ class StoredFrameOpener:
                     result = await self.earlier_keys.fetch(route, header.key_epochs, payloads=payloads)
                     if result == "gone" or result == "before_permission":
                         return result
+                    if await self.earlier_keys.is_invented(route, header.key_epochs):
+                        return "gone"
                 with contextlib.suppress(KeyMissing):
                     return self._sealing.opener.open_stored(
                         address, frame, sender, route.secrecy, payloads=payloads
                     )
-                attempts += self._trust.policy.in_grace(clock.mono_ms(), VOTERS_HEARD_MS)
-                current = self._sealing.keyring.epochs.vector(route.addr.tokens, clock.now_ms())
-                if unpack_vector(header.key_epochs) > current and (
-                    is_settled or attempts >= NEXT_KEY_ATTEMPTS
-                ):
-                    self._settled_ns = max(self._settled_ns, 0 if is_settled else began_ns)
-                    return "gone"
                 self._policy_sync.request_keys()
                 await asyncio.sleep(KEY_POLL_S)
         finally:
