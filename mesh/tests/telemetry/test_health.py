@@ -418,12 +418,12 @@ async def test_concurrent_scrapes_build_one_report_at_a_time_and_large_headers_a
         return {"hub": WELL}
 
     async def status_of(headers: bytes = b"") -> bytes:
-        reader, writer = await asyncio.open_connection(*server.address.split(":"))
+        reader, writer = await asyncio.open_connection(*health.address.split(":"))
         with contextlib.closing(writer):
             writer.write(b"GET /metrics HTTP/1.0\r\n" + headers + b"\r\n")
             return (await reader.readline()).split()[1]
 
-    with contextlib.closing(serve_health("127.0.0.1:0", reports, lambda: True)) as server:
+    with contextlib.closing(serve_health("127.0.0.1:0", reports, lambda: True)) as health:
         assert set(await asyncio.gather(*(status_of() for _ in range(20)))) == {b"200"}
         assert await status_of((b"x: " + b"y" * 995 + b"\r\n") * 66) == b"431"
     assert concurrency == {1}
