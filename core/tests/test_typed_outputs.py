@@ -51,7 +51,12 @@ def test_a_result_of_a_template_that_does_not_fit_its_output_is_a_failure(kind: 
 )
 def test_the_type_of_a_port_in_a_file_validates_values(change: dict[str, Any]) -> None:
     schema = schema_from(mf.Schema.of(Plug).descriptor())
-    valid = {"phases": [{"watt": 1}], "mode": None, "limits": {"a": 0}, "parent": {"phases": []}}
+    valid: dict[str, Any] = {
+        "phases": [{"watt": 1}],
+        "mode": None,
+        "limits": {"a": 0},
+        "parent": {"phases": []},
+    }
     assert (schema.id, schema.decode(schema.encode(valid))) == (mf.Schema.of(Plug).id, valid)
     with pytest.raises(EncodeError):
         schema.encode(valid | change)

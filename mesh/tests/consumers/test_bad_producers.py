@@ -173,7 +173,7 @@ async def test_a_wrong_clock_changes_no_window_of_another_device(
         if place == "template":
             node.pipeline("job")(network)
         else:
-            windows = node.pipe(FLEET).window(width="4s", aggregate=mf.count(), idle="5s")
+            windows = node.pipe(FLEET).window(width="4s", aggregate=mf.count(), idle="5s").map(float)
             windows.into(RESULTS, name="job", **PLACES[place])
 
         @node.on(RESULTS)

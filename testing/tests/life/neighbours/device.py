@@ -64,12 +64,8 @@ SCHEMAS: Final = tuple(
     mf.Schema.from_descriptor(schema.descriptor())
     for schema in (mf.Schema.of(Position), mf.Schema.of(WiderPosition), mf.Schema.of(list[str], version=2))
 )
-VALUES: Final[tuple[Any, ...]] = (
-    *({"km": km} for km in (-1, 13**13, 2**63 - 1, 0.5, "?" * 500, None, [[[]]])),
-    {},
-    [],
-    7,
-)
+KILOMETRES: Final[tuple[object, ...]] = (-1, 13**13, 2**63 - 1, 0.5, "?" * 500, None, [[[]]])
+VALUES: Final[tuple[Any, ...]] = (*({"km": km} for km in KILOMETRES), {}, [], 7)
 #: The time that a clock shows, from the time at which it broke and the nanoseconds since.
 CLOCKS: Final[dict[str, Callable[[int, int], int]]] = {
     "stands still": lambda start, elapsed: start,
@@ -117,7 +113,7 @@ class BadDevice(Neighbour):
         ]
         clock, broke_ns = "", 0
         while not self._has_finished and not stop.is_set():
-            if not clock or dice.random() < CHANGES:
+            if not clock or (dice.random() < CHANGES and not self._is_finishing):
                 clock, broke_ns = dice.choice(list(CLOCKS)), time.time_ns()
                 self.mesh.record(f"the clock of {DEVICE} {clock}")
             time_ns = CLOCKS[clock](broke_ns, time.time_ns() - broke_ns)
