@@ -185,3 +185,25 @@ async def test_an_error_for_every_row_names_its_fix_and_rejects_no_event(peer: T
             with pytest.raises(ConfigError) as raised:
                 await sink.write(events_of(RESULTS, 2.5), b"2")
         await peer.query(undo or str(raised.value).partition("run: ")[2])
+
+
+async def test_a_constraint_rejects_events_only_if_it_accepts_another_row(peer: Table) -> None:
+    await peer.start()
+    await peer.query("CREATE TABLE allowed (value float8 PRIMARY KEY)")
+    await peer.query("CREATE TABLE empty (value float8 PRIMARY KEY)")
+    await peer.query("INSERT INTO allowed VALUES (2)")
+    bad, good, later = events_of(RESULTS, 1.0, 2.0, 2.0)
+    for constraint in ("CHECK (value = 2)", "REFERENCES allowed", "REFERENCES allowed INITIALLY DEFERRED"):
+        await peer.query(OWN_TABLE.format(f"{constraint}, UNIQUE (time, event_id)"))
+        async with opened(sink := Postgres(peer.url, table="numbers"), RESULTS):
+            for events, error in (([bad], ConfigError), ([bad, good], Rejected), ([bad], Rejected)):
+                with pytest.raises(error):
+                    await sink.write(events, b"1")
+            assert await peer.received() == []
+            await sink.write([good], b"2")
+            with pytest.raises(Rejected):
+                await sink.write([bad], b"3")
+            await peer.query("ALTER TABLE numbers ADD FOREIGN KEY (value) REFERENCES empty NOT VALID")
+            with pytest.raises(ConfigError):
+                await sink.write([later], b"3")
+        await peer.query("DROP TABLE numbers")

@@ -5,6 +5,7 @@ Rows and the sink's offset are written in one transaction, which gives exactly-o
 
 from __future__ import annotations
 
+import random
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
@@ -39,6 +40,10 @@ _OFFSET_COLUMNS: Final = {
 _ROW_ERRORS: Final = ("22", "23", "54", "P0001")
 #: A lost connection, a deadlock, a cancelled statement or a shutdown.
 _TRANSIENT_ERRORS: Final = ("08", "40", "57")
+#: A duplicate value and a character that the database cannot store. They never apply to every row.
+_VALUE_ERRORS: Final = ("23505", "22P05")
+#: The number of rows of a failed batch that are tried individually. Each retry takes another sample.
+TRIAL_ROWS: Final = 32
 
 
 class Postgres:
@@ -93,6 +98,8 @@ class Postgres:
         self._password = password
         self._refill = refill
         self._connection: Any = None
+        #: whether the table has accepted a trial row since the last write
+        self._has_passed_trial = False
         #: the time and the id of the row that was written last
         self._last_row: tuple[datetime, str] | None = None
 
@@ -108,7 +115,7 @@ class Postgres:
         self._columns = columns
         await Table(self._offsets).migrate(self._connection, _OFFSET_COLUMNS, "into_table, sink, route")
         await self._definition.migrate(self._connection, columns, self._row_key)
-        if error := await self._trial_insert(None):
+        if error := await self._trial_insert("[]"):
             raise self._table_error(error)
         self._insert = self._statement(columns)
         stored = await self._connection.fetchrow(
@@ -139,16 +146,17 @@ class Postgres:
             server_settings={"application_name": setup.client},
         )
 
-    async def _trial_insert(self, row: tuple[datetime, str] | None) -> Exception | None:
-        """Insert a stored row again, or no row, and roll back. Return the error, if any."""
+    async def _trial_insert(self, document: str) -> Exception | None:
+        """Insert a JSON array of rows, and roll back. Return the database's objection, if any."""
         names = ", ".join(map(quoted, self._columns))
         failure = None
-        await self._connection.execute("BEGIN")
+        await self._connection.execute("BEGIN; SET CONSTRAINTS ALL IMMEDIATE")
         try:
             await self._connection.execute(
-                f"INSERT INTO {self._table} ({names}) SELECT {names} FROM {self._table}"
-                f" WHERE ({self._row_key}) = ($1, $2) ON CONFLICT ({self._row_key}) DO NOTHING",
-                *row or (None, None),
+                f"INSERT INTO {self._table} ({names})"
+                f" SELECT {names} FROM json_populate_recordset(NULL::{self._table}, $1::json)"
+                f" ON CONFLICT ({self._row_key}) DO NOTHING",
+                document,
             )
         except asyncpg.PostgresError as error:
             failure = error
@@ -164,16 +172,45 @@ class Postgres:
         fix = fixes.get(error.sqlstate, "correct this in the database")
         return ConfigError(f"{self._table} accepts no rows: {error.message}", fix=fix, item="table")
 
-    async def _classify(self, error: Any) -> Exception:
+    async def _classify(self, error: Any, rows: Sequence[dict[str, Any]]) -> Exception:
         """Return `Rejected` if a row has caused an error, and `ConfigError` if the table has."""
         if error.sqlstate == "23502" and error.column_name not in (None, *self._columns):
             return self._definition.unwritten_column(error.column_name)
         lacks_partition = error.sqlstate == "23514" and error.constraint_name is None
-        # Constraints and triggers run before the conflict is detected, so an accepted row is a control.
-        control = await self._trial_insert(self._last_row)
-        if lacks_partition or getattr(control, "message", None) == error.message:
+        if lacks_partition:
             return self._table_error(error)
-        return Rejected(f"the database rejected the row: {error}")
+        rejected = Rejected(f"the database rejected the row: {error}")
+        if error.sqlstate in _VALUE_ERRORS:
+            return rejected
+        # Foreign keys are checked only for a new row. Other constraints run before a conflict is detected.
+        if control := await self._copy_last_row(has_new_id=error.sqlstate == "23503"):
+            fails_too = getattr(await self._trial_insert(control), "message", None) == error.message
+            return self._table_error(error) if fails_too else rejected
+        # The result is kept, because the batch is now bisected down to its rejected rows.
+        self._has_passed_trial = self._has_passed_trial or await self._accepts_any(rows)
+        if self._has_passed_trial:
+            return rejected
+        return ConfigError(
+            f"{self._table} has not accepted a row yet: {error.message}",
+            fix="correct the table, or skip invalid events with `meshfold consumer seek`",
+            item="table",
+        )
+
+    async def _copy_last_row(self, *, has_new_id: bool) -> str | None:
+        """Return the last written row as a JSON array, if the table has it."""
+        document: str | None = await self._connection.fetchval(
+            f"SELECT json_agg(to_jsonb(stored.*) || $3::jsonb) FROM {self._table} AS stored"
+            f" WHERE ({self._row_key}) = ($1, $2)",
+            *self._last_row or (None, None),
+            msgspec.json.encode({self._id: "trial"} if has_new_id else {}).decode(),
+        )
+        return document
+
+    async def _accepts_any(self, rows: Sequence[dict[str, Any]]) -> bool:
+        for row in random.sample(rows, min(len(rows), TRIAL_ROWS)):
+            if await self._trial_insert(msgspec.json.encode([row]).decode()) is None:
+                return True
+        return False
 
     def _statement(self, columns: dict[str, str]) -> str:
         """Return the insert as a single statement, and therefore a single transaction.
@@ -218,13 +255,14 @@ class Postgres:
                 raise self._table_error(error) from None
             if await self._definition.migrate(self._connection, self._columns, self._row_key, rows):
                 return await self.write(events, offset)
-            raise await self._classify(error) from None
+            raise await self._classify(error, rows) from None
         if not is_written:
             raise ConnectionResetError(
                 f"{self._table} has lost the row that was written last, and is filled again;"
                 " if rows are removed on purpose, turn refill off"
             )
         self._last_row = last_row
+        self._has_passed_trial = False
 
     def _rows_of(self, events: Sequence[Event[Any]]) -> list[dict[str, Any]]:
         layout = self._layout

@@ -139,7 +139,11 @@ class Table:
 def quoted(name: str) -> str:
     """Return an SQL identifier. Raises `ConfigError` if PostgreSQL would truncate or reject it."""
     if not 0 < len(name.encode()) <= NAME_BYTES_MAX or not name.isprintable():
-        raise ConfigError(f"{name!r:.100} cannot be the name of a table or a column", item="table")
+        raise ConfigError(
+            f"{name!r:.100} cannot be the name of a table or a column",
+            fix=f"rename it, with 1 to {NAME_BYTES_MAX} bytes of printable text",
+            item="table",
+        )
     return '"' + name.replace('"', '""') + '"'
 
 

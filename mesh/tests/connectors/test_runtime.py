@@ -563,3 +563,20 @@ async def test_an_error_for_every_event_uses_up_no_retries(simulated_mesh: Simul
     table.is_migrated = True
     await simulated_mesh.until(lambda: table.rows == [1.5])
     assert "REDACTED is slow" in await problems(node) and "has failed" not in await problems(node)
+
+
+async def test_a_waiting_sink_gets_later_events_in_its_batch(simulated_mesh: SimulatedMesh) -> None:
+    class WaitingTable(Table):
+        async def write(self, events: Sequence[Event[float]], offset: bytes) -> None:
+            if not self.rows and len(events) < 3:
+                raise ConfigError("no row is accepted", item="table")
+            await super().write(events, offset)
+
+    simulated_mesh.allow_failures("no row is accepted")
+    node = await simulated_mesh.start("gateway")
+    sink = node.sink("table", table := WaitingTable(), of=NUMBERS, retry=Retry(0))
+    for value, key in enumerate("abab"):
+        await node.publish(NUMBERS, float(value), key=key)
+        await simulated_mesh.advance(5)
+    await simulated_mesh.until(lambda: sink.counters["written"] == 4)
+    assert sorted(table.rows) == [0, 1, 2, 3]

@@ -257,6 +257,12 @@ class SinkRunner(HandlerRunner):
         await super()._read_all()
 
     async def _write(self, events: Sequence[Event[Any]]) -> None:
+        while not await self._try_write(events):
+            # A later event can show the sink that the error does not apply to every event.
+            events = self._calls.refill_batch()
+
+    async def _try_write(self, events: Sequence[Event[Any]]) -> bool:
+        """Write events. Return False after an error that applies to every event."""
         state = self._state
         if state.has_unsaved_letters or self._has_redriven:
             await state.commit()
@@ -276,11 +282,14 @@ class SinkRunner(HandlerRunner):
                         # The write succeeded, and only the response was lost.
                         break
                     await self._continue_from_peer()
-                if was_up and not self._connection.is_blocked:
+                if self._connection.is_blocked:
+                    return False
+                if was_up:
                     raise
         state.head.peer_digest = _digest(offset)
         self._task.tally["written"] += len(events)
         self._task.tally["batches"] += 1
+        return True
 
     async def _continue_from_peer(self) -> NoReturn:
         """End the run, which cancels this call. The next run reads the offset from the peer."""

@@ -104,7 +104,7 @@ class HandlerCalls(Generic[T]):
         self._failing = 0
         self._workers = 0
         #: the events of the running call, if the concurrency is 1
-        self.taken: Sequence[WaitingEvent[T]] = ()
+        self.taken: list[WaitingEvent[T]] = []
         #: the first event of each running call, with the time at which it began
         self._running: dict[WaitingEvent[T], float] = {}
         self._is_watched = False
@@ -135,6 +135,15 @@ class HandlerCalls(Generic[T]):
         self._keyed_queue.add(events, ticket, self._scope.loop.time(), keys)
         self._changed.set()
         self._add_worker()
+
+    def refill_batch(self) -> list[Event[Any]]:
+        """Take the running call's batch again, with the events that have arrived since, and return it.
+
+        The concurrency must be 1.
+        """
+        self._keyed_queue.release(self.taken, again=True)
+        self.taken[:] = self._keyed_queue.take(alone=False)
+        return [waiting.event for waiting in self.taken]
 
     async def stop(self) -> None:
         """Start no more calls, and wait up to `CLOSE_S` for the running ones."""
@@ -176,7 +185,8 @@ class HandlerCalls(Generic[T]):
         self, taken: list[WaitingEvent[T]], guard: AbstractAsyncContextManager[None] | None
     ) -> None:
         self.taken = taken
-        self._running[taken[0]] = self._scope.loop.time()
+        first = taken[0]
+        self._running[first] = self._scope.loop.time()
         self._add_worker()
         if not self._is_watched and self.is_observed:
             self._is_watched = True
@@ -188,8 +198,8 @@ class HandlerCalls(Generic[T]):
                 async with guard:
                     error = await self._call(taken)
         finally:
-            self.taken = ()
-            del self._running[taken[0]]
+            self.taken = []
+            del self._running[first]
             self._changed.set()
         if error is None:
             self._counters["handled"] += len(taken)
