@@ -56,6 +56,7 @@ class Device:
         ("bool", None, b"OFF", False),
         ("bool", None, 1, True),
         ("bool", "bit(to_int(flags, 16), 4)", {"flags": "0x10"}, True),
+        ("str", "line", b'{\n"line": "a\tb\r\n"}', "a\tb\r\n"),
         ("str", None, b"1.10", "1.10"),
         ("bytes", None, b"\xff\0", b"\xff\0"),
         (["float"], None, ["1", 2], [1.0, 2.0]),

@@ -118,13 +118,18 @@ class Lap:
     km: float
 
 
-async def test_a_field_named_time_is_kept(peer: InfluxDb) -> None:
+async def test_a_field_named_time_and_any_tag_are_kept(peer: InfluxDb) -> None:
     await peer.start()
     laps = route("hub/line/laps", Lap)
     (event,) = events_of(laps, Lap(82, 5.5))
     async with opened(sink := peer.connector()(), laps):
         await sink.write([event], b"")
     assert await peer.query("SELECT km, time_ FROM numbers") == [[event.time, 5.5, 82]]
+    tags = {"a\nb": "a%0Ab", "C:\\data\\": "C:\\data%5C", "a\\,b=c": "a%5C,b=c", "1\xa0m": "1\xa0m"}
+    async with opened(sink, laps):
+        await sink.write([events_of(laps, Lap(1, 0.0), key=key)[0] for key in tags], b"")
+    rows = await peer.query('SELECT km, "key" FROM numbers WHERE km = 0')
+    assert {row[-1] for row in rows} == set(tags.values())
 
 
 async def test_nested_values_tags_overwrites_and_a_conflict_of_one_event(peer: InfluxDb) -> None:

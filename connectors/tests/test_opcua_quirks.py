@@ -71,6 +71,11 @@ class Plc:
         for number in (1, 2):
             await motor.add_variable(f"ns=1;s=p{number}", "1:phase", number)
 
+    async def reset_clock(self) -> None:
+        source, server = (datetime(year, 1, 1, tzinfo=UTC) for year in (2000, 2001))
+        sample = ua.DataValue(ua.Variant(7.5), SourceTimestamp=source, ServerTimestamp=server)
+        await self._server.write_attribute_value((await self.add("old", 0.0)).nodeid, sample)
+
     async def read(self, schema: Any, count: int, **options: Any) -> dict[str | None, Any]:
         async with opened(source := OpcUa(self._url, every="20ms", **options), declared(schema)):
             return outcomes(await read_until(source, lambda items: len(outcomes(items)) >= count))
@@ -103,3 +108,9 @@ async def test_browsing_finds_every_variable_and_each_is_right_or_has_bad_qualit
         await plc.new_program()
         values = await plc.read({"mode": "int", "path": [{"x": "float"}]}, 2, nodes=nodes)
         assert values["door"] == {"mode": 1, "path": [{"x": 4.0}]}
+        await plc.reset_clock()
+        for timestamp, year in (("source", 2000), ("server", 2001), ("arrival", None)):
+            options: Any = {"nodes": {"old": "ns=1;s=old"}, "timestamp": timestamp}
+            async with opened(source := OpcUa(url, every="20ms", **options)):
+                (reading,) = await read_until(source, len)
+            assert (reading.value, getattr(reading.time, "year", None)) == (7.5, year)

@@ -36,8 +36,12 @@ class CanBus:
 
     The key of a reading is `MESSAGE.SIGNAL`. The source only listens and never transmits. A CAN bus cannot
     replay data, so error frames and outages are reported as bad quality, as is a value outside its signal's
-    range. A frame that cannot be decoded gets the quality `refused`. Frames that the DBC file does not define
-    are counted as `unknown_frames`. The file may have overlapping signals and malformed annotations.
+    range. Frames that the DBC file does not define are counted as `unknown_frames`. The file may have
+    overlapping signals and malformed annotations.
+
+    A frame may be shorter than the file says. Signals that it cuts off have bad quality, and a frame without
+    any complete signal is rejected. An unknown multiplexer value gives only the multiplexer and the signals
+    that do not depend on it.
 
     J1939 frames are matched by their parameter group. If the source address differs from that in the file, it
     is appended to the key, as in `Engine.Speed@0`, so that the values of two senders are never mixed. The

@@ -7,7 +7,8 @@ import contextlib
 import io
 import math
 import re
-from collections.abc import Sequence
+import struct
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 import cantools
@@ -22,12 +23,15 @@ __all__ = ("SignalDatabase",)
 #: Comments, attributes and value tables, up to the next statement. They do not affect the layout of a frame.
 _ANNOTATIONS: Final = re.compile(r"^(?:CM|BA|VAL)_\w* .*\n(?:(?![ \t]*[A-Z_]+_\b).*\n)*", re.MULTILINE)
 _DECLARES_J1939: Final = re.compile(r'^BA_(?:DEF_DEF_)?\s+"ProtocolType"\s+"J1939"', re.MULTILINE)
+_MESSAGE: Final = re.compile(r"\bBO_\s+\d+\s+(\w+).*((?:\s+SG_\s.*)*)")
+_MULTIPLEXED: Final = re.compile(r"SG_\s+(\w+)\s+m\d")
 _NO_VALUE: Final = re.compile(r"not.?available|error(.?indicator)?", re.IGNORECASE)
 _WITHOUT_PRIORITY: Final = 0x3FF_FFFF
 #: From this PDU format on, the next byte belongs to the parameter group. Below, it is the destination.
 _BROADCAST_FORMAT: Final = 240
 #: J1939 reserves the values whose most significant byte is greater.
 _VALID_BYTE_MAX: Final = 0xFA
+_FLOATS: Final = {16: ">e", 32: ">f", 64: ">d"}
 
 
 class SignalDatabase:
@@ -52,6 +56,10 @@ class SignalDatabase:
             if message.name in self._chosen
             for signal in message.signals
         )
+        # cantools treats a multiplexed signal as always present if its multiplexer is missing or ambiguous.
+        self._multiplexed = {
+            (name, signal) for name, lines in _MESSAGE.findall(text) for signal in _MULTIPLEXED.findall(lines)
+        }
         self._by_id = {(message.frame_id, message.is_extended_frame): message for message in messages}
         self._by_group: dict[int, list[Any]] = {}
         is_declared = bool(_DECLARES_J1939.search(text))
@@ -68,15 +76,18 @@ class SignalDatabase:
         if message is None or message.name not in self._chosen:
             return None if message is None else []
         suffix = "" if _sender(frame_id) == _sender(message.frame_id) else f"@{_sender(frame_id)}"
-        try:
-            raw_values = message.decode(data, decode_choices=False, scaling=False)
-        except Exception as error:  # noqa: BLE001 - a faulty definition must spoil only its own message
-            return [Reading(key=message.name + suffix, quality="refused", reason=str(error), raw=data)]
+        raw_values = list(_raw_values(message.signals, data))
+        too_short = f"the frame has only {len(data)} bytes"
+        if raw_values and all(raw is None for _, raw in raw_values):
+            return [Reading(key=message.name + suffix, quality="refused", reason=too_short, raw=data)]
         readings: list[Reading] = []
-        for name, raw in raw_values.items():
-            signal = message.get_signal_by_name(name)
+        for signal, raw in raw_values:
+            key = f"{message.name}.{signal.name}{suffix}"
+            if reason := too_short if raw is None else self._definition_error(message, signal):
+                readings.append(Reading(None, key, time_ns, quality="bad", reason=reason))
+                continue
             value = signal.raw_to_scaled(raw, decode_choices=False)
-            reading = Reading(value, f"{message.name}.{name}{suffix}", time_ns, raw=data)
+            reading = Reading(value, key, time_ns, raw=data)
             if group and _is_reserved(signal, raw):
                 reading.quality = "bad"
                 reading.reason = f'{raw:#x} means "error" or "not available" in J1939'
@@ -85,6 +96,46 @@ class SignalDatabase:
                 reading.reason = f"{value} is outside its range"
             readings.append(reading)
         return readings
+
+    def _definition_error(self, message: Any, signal: Any) -> str:
+        if signal.multiplexer_signal is None and (message.name, signal.name) in self._multiplexed:
+            return "the DBC file does not name its multiplexer"
+        if signal.is_float and signal.length not in _FLOATS:
+            return f"the DBC file declares a float of {signal.length} bits"
+        return ""
+
+
+def _raw_values(
+    signals: Sequence[Any], data: bytes, multiplexer: str | None = None, selected: float | None = None
+) -> Iterator[tuple[Any, float | None]]:
+    """Yield each signal that the frame's multiplexers select, with its raw value.
+
+    cantools decodes only whole messages, which fails for overlapping signals and unknown multiplexer values.
+    """
+    for signal in signals:
+        ids = signal.multiplexer_ids
+        if signal.multiplexer_signal == multiplexer and (multiplexer is None or selected in (ids or ())):
+            raw = _raw_value(signal, data)
+            yield signal, raw
+            if signal.is_multiplexer and raw is not None:
+                others = [other for other in signals if other is not signal]
+                yield from _raw_values(others, data, signal.name, raw)
+
+
+def _raw_value(signal: Any, data: bytes) -> float | None:
+    """Return the unscaled value of a signal, or None if the frame ends before it does."""
+    length: int = signal.length
+    is_little = signal.byte_order == "little_endian"
+    # A big-endian signal starts at its most significant bit, and bit 7 is the first of a byte.
+    bits_before: int = signal.start if is_little else signal.start ^ 7
+    bits_after = 8 * len(data) - bits_before - length
+    if min(bits_before, bits_after, length - 1) < 0:
+        return None
+    raw = int.from_bytes(data, "little") >> bits_before if is_little else int.from_bytes(data) >> bits_after
+    raw &= (1 << length) - 1
+    if signal.is_float and length in _FLOATS:
+        return float(struct.unpack(_FLOATS[length], raw.to_bytes(length // 8))[0])
+    return raw - (1 << length) if signal.is_signed and raw >> length - 1 else raw
 
 
 def _load(text: str) -> Any:

@@ -41,7 +41,8 @@ class Influx:
     A point has the event's time, the event's key as the tag `key`, and either the field `value` or the fields
     of a record. Nested values and arrays are flattened into fields such as `energy.power.0`. A field named
     `time` is written as `time_`, because InfluxDB would drop it. An event without any field is skipped, and
-    counted as `empty`.
+    counted as `empty`. In tags and names, characters that the line protocol cannot escape are
+    percent-encoded: a line break becomes `%0A`, and a trailing backslash `%5C`.
 
     InfluxDB merges points with the same tags and time. If that replaces one of the last 20,000 values, the
     sink counts the event as `overwritten`, and `meshfold status` shows a warning.

@@ -22,6 +22,8 @@ RECENT_FIELDS: Final = 20_000
 #: The depth down to which the declared types of nested fields are used. A type can be recursive.
 DECLARED_DEPTH: Final = 6
 _INDEX: Final = re.compile(r"\.[0-9]+(?=\.|$)")
+#: Control characters, and backslashes that a server would read as the start of an escape sequence.
+_UNESCAPABLE: Final = re.compile(r'[\x00-\x1f\x7f]|\\(?=[\\,= "]|\Z)')
 _IN_NAMES: Final = str.maketrans({",": r"\,", "=": r"\=", " ": r"\ "})
 _IN_TEXTS: Final = str.maketrans({'"': r"\"", "\\": r"\\"})
 
@@ -124,9 +126,11 @@ def _flatten(parts: Iterable[tuple[object, object]], prefix: str, values: dict[s
 
 
 def escaped(text: str) -> str:
-    """Return a name or a tag value for a line. Raises `Rejected` if that is impossible."""
-    if not text or not text.isprintable() or "\\" in text:
-        raise Rejected(f"the line protocol cannot have {text!r:.80} as a name or a tag")
+    """Return a name or a tag value for a line. Raises `Rejected` if it is empty."""
+    if not text:
+        raise Rejected("the line protocol cannot have an empty name or tag")
+    if "\\" in text or not text.isprintable():
+        text = _UNESCAPABLE.sub(lambda match: f"%{ord(match[0]):02X}", text)
     return text.translate(_IN_NAMES)
 
 

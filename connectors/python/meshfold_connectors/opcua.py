@@ -12,7 +12,7 @@ import math
 import time
 from collections.abc import Iterable, Mapping
 from datetime import UTC
-from typing import Any, Final, cast
+from typing import Any, Final, Literal, cast
 
 import msgspec
 from asyncua import ua
@@ -34,6 +34,7 @@ from meshfold_connectors.tls import Tls
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.durations import Duration, positive_ns
 from meshfold_core.errors import ConfigError, Rejected
+from meshfold_core.model.clocks import SystemClock
 from meshfold_core.operators.message_fields import conversion_shape
 from meshfold_core.ports.connectors import Reading, Readings, Secret, Setup
 
@@ -50,6 +51,11 @@ REQUEST_MAX: Final = 500
 QUEUE_SIZE: Final = 100
 #: The bits of a status that say that this queue has overflowed.
 _OVERFLOW: Final = 0x480
+_TIMESTAMPS: Final[dict[str, tuple[str, ...]]] = {
+    "source": ("SourceTimestamp", "ServerTimestamp"),
+    "server": ("ServerTimestamp",),
+    "arrival": (),
+}
 
 
 class OpcUa:
@@ -80,6 +86,8 @@ class OpcUa:
         properties such as units
     :param writable: like `nodes`, for variables that also accept setpoints
     :param every: the sampling and publishing interval, in seconds or as a string such as `"500ms"`
+    :param timestamp: the clock for event times. `source` falls back to `server`, and that to `arrival`, if a
+        value lacks the timestamp. Use `arrival`, this node's clock, if the device's clock is unreliable
     :param password: the password of the user in the URL. It requires `tls`
     :param tls: enables signing and encryption with Basic256Sha256. `ca` is the server's own certificate, and
         `cert` and `key` belong to this client. None disables security
@@ -97,6 +105,7 @@ class OpcUa:
         browse: str | None = None,
         writable: Mapping[str, str] | None = None,
         every: Duration = "500ms",
+        timestamp: Literal["source", "server", "arrival"] = "source",
         password: Secret | None = None,
         tls: Tls | None = None,
     ) -> None:
@@ -115,6 +124,9 @@ class OpcUa:
             raise ConfigError("OPC UA needs the server's certificate as ca, and cert and key", item="tls")
         if (password is None) != (self._endpoint.user is None) or (password is not None and tls is None):
             raise ConfigError("a login needs USER@ in the URL, a password and tls", item="password")
+        if timestamp not in _TIMESTAMPS:
+            raise ConfigError("timestamp must be source, server or arrival", item="timestamp")
+        self._timestamps = _TIMESTAMPS[timestamp]
         self._every_s = positive_ns(every, "every") / 1e9
         self._password = password
         self._client: Any = None
@@ -208,8 +220,8 @@ class OpcUa:
         if status.value & _OVERFLOW == _OVERFLOW and node.nodeid in self._keys:
             self._buffer.record_gap("the server's queue has overflowed")
         # The start of 1601 is the protocol's null.
-        times = [at for at in (sample.SourceTimestamp, sample.ServerTimestamp) if at and at.year > 1601]
-        at = times[0].replace(tzinfo=UTC) if times else None
+        times = [at for name in self._timestamps if (at := getattr(sample, name)) and at.year > 1601]
+        at = times[0].replace(tzinfo=UTC) if times else SystemClock.wall_ns()
         severity = status.value >> 30
         for key in self._keys.get(node.nodeid, ()):
             if severity:

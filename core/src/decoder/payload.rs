@@ -19,7 +19,7 @@ pub(super) fn parse(payload: &[u8]) -> (Value, Option<json::Fault>) {
         return (plain(&Value::Json(Payload::copy(text.as_bytes()))), None);
     };
     if text.starts_with(['{', '[']) {
-        let repaired = with_nulls(text);
+        let repaired = repair(text);
         if json::check(&repaired).is_ok() {
             return (Value::Json(repaired.into()), None);
         }
@@ -28,7 +28,8 @@ pub(super) fn parse(payload: &[u8]) -> (Value, Option<json::Fault>) {
 }
 
 /// Replace NaN and the infinities, which `printf` and Python write although JSON lacks them, by null.
-fn with_nulls(text: &str) -> Vec<u8> {
+/// Escape the control characters in strings.
+fn repair(text: &str) -> Vec<u8> {
     let mut repaired = Vec::with_capacity(text.len());
     let (mut in_string, mut is_escaped) = (false, false);
     let in_word = |byte: &u8| byte.is_ascii_alphabetic() || *byte == b'-';
@@ -37,11 +38,13 @@ fn with_nulls(text: &str) -> Vec<u8> {
         let is_number = ["nan", "inf", "infinity"]
             .iter()
             .any(|name| word.eq_ignore_ascii_case(name.as_bytes()));
-        repaired.extend_from_slice(if is_number && !in_string {
-            b"null"
-        } else {
-            token
-        });
+        match token {
+            [control @ 0..0x20] if in_string && !is_escaped => {
+                repaired.extend_from_slice(format!("\\u{control:04x}").as_bytes());
+            }
+            _ if is_number && !in_string => repaired.extend_from_slice(b"null"),
+            _ => repaired.extend_from_slice(token),
+        }
         in_string ^= token == b"\"" && !is_escaped;
         is_escaped = token == b"\\" && !is_escaped;
     }

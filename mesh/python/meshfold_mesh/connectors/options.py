@@ -106,7 +106,8 @@ class SourceOptions:
         if self.behind_ns is not None and time_ns < now_ns - self.behind_ns:
             raise WiringError(
                 f"its time is {(now_ns - time_ns) / 86_400e9:.1f} days behind this node's",
-                fix="set the device's clock, check the unit of the time, or raise behind_max",
+                fix="set the device's clock, check the unit of the time, use the time of arrival,"
+                " or raise behind_max",
                 item="time",
             )
         return time_ns
