@@ -5,6 +5,7 @@
 use super::watermark::Beat;
 use super::{Batch, Chunk, Item, PROGRESS, Record};
 use crate::event::{EventId, Tag};
+use crate::value::Value;
 
 /// A chunk with more marks than one in so many rows is processed as single items.
 const ROWS_FOR_MARK: usize = 16;
@@ -28,6 +29,13 @@ pub(crate) fn progress(port: usize, id: EventId, time: i64, now: i64) -> Item {
         logical: port as u64,
         ..Record::default()
     })
+}
+
+/// Return the `progress` that an item of the first port stands for.
+fn progress_of(item: &Item) -> Item {
+    let mut mark = progress(0, item.id, item.time, item.ingest);
+    mark.lineage.causality = item.lineage.causality;
+    mark
 }
 
 /// Watches the items that enter a node.
@@ -65,11 +73,7 @@ impl Lookout {
     /// Return the mark that must follow an item, if one must.
     #[inline]
     pub(crate) fn mark_of(&mut self, item: &Item) -> Option<Item> {
-        self.is_news(&item.id, item.time).then(|| {
-            let mut mark = progress(0, item.id, item.time, item.ingest);
-            mark.lineage.causality = item.lineage.causality;
-            mark
-        })
+        self.is_news(&item.id, item.time).then(|| progress_of(item))
     }
 
     /// Put marks between the items of a run.
@@ -119,8 +123,8 @@ impl Lookout {
             if row + 1 < chunk.len() {
                 marked.push(Batch::Chunk(chunk.split_off(row + 1)));
             }
-            let (id, time) = (chunk.ids.at(row), chunk.times.get(row));
-            marked.push(self.batch(chunk.row(row), progress(0, id, time, chunk.common.ingest)));
+            let mark = progress_of(&chunk.item_with(row, Value::None));
+            marked.push(self.batch(chunk.row(row), mark));
         }
         marked.push(Batch::Chunk(chunk));
         marked[begin..].reverse();
