@@ -13,11 +13,15 @@ import pytest
 
 import meshfold as mf
 from mesh.tests.support.consumer_kinds import each_of
+from mesh.tests.support.node_parts import parts_of
 from meshfold.connectors import Setup
 from meshfold.core.actors import template
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers import dead_letters, producer_shares
+from meshfold_mesh.log.entry import Origin, Sections
+from meshfold_mesh.log.offset import SOURCES_MAX, ReaderOffset
 from meshfold_mesh.protocol.limits import INVALID_VALUES
+from meshfold_mesh.protocol.store import Retention
 
 RULES = """
 [roles.tracker]
@@ -194,3 +198,33 @@ async def test_a_wrong_clock_changes_no_window_of_another_device(
         await mesh.advance(2)
     assert sum(counts) in (16, 17), "only the last window of the 18 events is open"
     assert await named(mesh, "the producer") == {"truck-2"}
+
+
+async def test_huge_gaps_in_the_numbers_of_one_device_stop_no_consumer(simulated_mesh: SimulatedMesh) -> None:
+    async def bad(node: mf.Node, stop: asyncio.Event) -> None:
+        log = parts_of(node).store.routes.log
+        await log.declare(FLEET.of("bad"), "at_least_once", Retention())
+        for run in range(5):
+            origin = Origin.logical(bytes([run]), bytes(8))
+            for seq in (1, 2**62):
+                await log.append(FLEET.of("bad"), Sections(seq, 1, b"m", b"p"), origin=origin)
+
+    mesh = simulated_mesh
+    await mesh.apply(RULES)
+    tracker, honest, _ = await mesh.start("tracker", "truck-1", bad)
+    pipeline = tracker.pipe(FLEET).map(mf.field("km")).into(RESULTS, name="job")
+    await mesh.advance(3)
+    await honest.publish(FLEET.of("truck-1"), Position(1.0), until="broker")
+    await mesh.advance(3)
+    assert [event.value for event in await tracker.history(RESULTS)] == [1.0]
+    assert pipeline.counters["missed"] == 5 * 2**32
+
+
+def test_invented_producers_of_one_route_do_not_evict_other_routes_from_an_offset() -> None:
+    offset = ReaderOffset()
+    honest = b"truck-1 " + bytes(16)
+    offset.touch(honest).add(1, 5)
+    for number in range(SOURCES_MAX + 10):
+        offset.touch(b"truck-2 " + number.to_bytes(16))
+    offset.touch(b"truck-3 " + bytes(16))
+    assert offset.has(honest, 1, 5) and len(offset.sources) == SOURCES_MAX

@@ -6,6 +6,7 @@ The events' sequence numbers determine what is new. The position in the stream i
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Sequence
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
@@ -29,6 +30,8 @@ __all__ = (
 
 #: Maximum number of incarnations in an offset. Beyond that, the one that has been silent longest is evicted.
 SOURCES_MAX: Final = 4096
+#: A route with more of them evicts its own, so that its writer cannot make a reader repeat other routes.
+ROUTE_SOURCES_MAX: Final = 512
 #: Maximum number of gaps per incarnation that can still be filled. Beyond that, the oldest is abandoned.
 GAPS_MAX: Final = 256
 #: A source named route tag + this + sender holds no sequence numbers, but the times of that sender's frames
@@ -179,7 +182,9 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         """Return the numbers of a source, to add to them."""
         seen = self.sources[source] = self.sources.pop(source, SequenceRanges())
         if len(self.sources) > SOURCES_MAX:
-            del self.sources[next(iter(self.sources))]
+            ((route_tag, count),) = Counter(other[:8] for other in self.sources).most_common(1)
+            prefix = route_tag if count > ROUTE_SOURCES_MAX else b""
+            del self.sources[next(other for other in self.sources if other.startswith(prefix))]
         return seen
 
     def is_of_earlier_run(self, source: bytes, hlc: int) -> bool:

@@ -16,6 +16,7 @@ from meshfold_mesh.log.offset import TIMES, ReaderOffset, SequenceRanges
 from meshfold_security import Header, Opened
 from meshfold_security.chunks import Chunk, Reassembler
 from meshfold_security.frame import Flags
+from meshfold_security.replay import SEQ_GAP_MAX
 
 __all__ = ("Deduplicator", "chunk_of")
 
@@ -176,7 +177,8 @@ class Deduplicator:
         seen.add(1 if self.offset.since_ns and not highest else first, last)
         seen.entry_seq = entry.seq
         seen.is_skipped = False
-        missed = max(0, first - highest - 1) if highest else 0
+        # A writer chooses its numbers, and the sum of all gaps must fit into the 64 bits of a checkpoint.
+        missed = min(max(0, first - highest - 1), SEQ_GAP_MAX) if highest else 0
         return make_batch(
             seen=known,
             missed=missed,

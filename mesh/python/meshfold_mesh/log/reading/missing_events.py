@@ -25,6 +25,7 @@ from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.offset import PassedCount, ReaderOffset
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.store import FollowResponse, RouteState
+from meshfold_security.replay import SEQ_GAP_MAX
 
 __all__ = ("MissingEvents",)
 
@@ -248,7 +249,7 @@ class MissingEvents:
         if not batch.previous_seq:
             # A run may begin with any number, so its first events are missing only if some have
             # expired unread.
-            missed = batch.first_seq - 1 if is_overtaken else min(batch.first_seq - 1, unclaimed)
+            missed = min(batch.first_seq - 1, SEQ_GAP_MAX if is_overtaken else unclaimed)
         if not missed:
             return batch
         claimed = min(missed, unclaimed)
