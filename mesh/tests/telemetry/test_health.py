@@ -23,12 +23,13 @@ from mesh.tests.support.healthy_node import BRIDGE, WELL, well, with_bridges
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError
 from meshfold_core.connection_guard import CONNECTIONS_MAX
+from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.findings import bridge_problem
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.protocol.report import Report
 from meshfold_mesh.telemetry.health_pages import serve_health
-from meshfold_mesh.telemetry.health_server import HealthServer, Page
+from meshfold_mesh.telemetry.health_server import HealthServer, Page, PageRequest
 from meshfold_mesh.telemetry.metrics import SERIES_MAX, render
 from meshfold_mesh.telemetry.readiness import page_of, readiness_checks
 
@@ -406,14 +407,23 @@ def test_a_stuck_loop_is_not_alive(monkeypatch: pytest.MonkeyPatch) -> None:
             health.close()
 
 
-async def test_concurrent_scrapes_build_one_report_at_a_time_and_large_headers_are_rejected() -> None:
+async def test_concurrent_scrapes_build_one_report_at_a_time_and_large_headers_are_rejected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    requests: list[PageRequest] = []
+
+    def record(*fields: Any) -> PageRequest:
+        requests.append(request := PageRequest(*fields))
+        return request
+
+    monkeypatch.setattr("meshfold_mesh.telemetry.health_server.PageRequest", record)
     running: list[None] = []
     concurrency: set[int] = set()
 
     async def reports(sections: tuple[str, ...]) -> dict[str, Report]:
         running.append(None)
         concurrency.add(len(running))
-        await asyncio.sleep(0.05)
+        await poll_until(lambda: len(requests) >= 20)
         running.pop()
         return {"hub": WELL}
 
