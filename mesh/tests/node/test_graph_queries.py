@@ -14,6 +14,7 @@ from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, MeshfoldError, WiringError
 from meshfold.core.query import COMMANDS, EventRow, QueryResponse
+from meshfold_core.budget import Budget, Limit
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.node_queries import GRAPH, GraphQueryRequest
 from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
@@ -85,8 +86,7 @@ async def test_a_node_that_asks_without_end_keeps_nobody_else_from_an_answer(
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         request_listener = parts_of(hub).responder._listener
         begun = 0
-        monkeypatch.setattr(request_listener, "_jobs_each_max", 4)
-        monkeypatch.setattr(request_listener, "_jobs_max", 8)
+        monkeypatch.setattr(request_listener, "_open", Budget(Limit("open_requests", "open requests", 4)))
         go_on = asyncio.Event()
 
         async def stand(sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
