@@ -8,6 +8,7 @@ import importlib
 import itertools
 import json
 import random
+import shutil
 import struct
 import time
 from typing import Any
@@ -38,6 +39,8 @@ class Plant:
 
     def stop(self) -> None:
         self._servers.close()
+        # This process is killed, so its exit handlers never run.
+        shutil.rmtree(self._peers._shared_folder())
 
     async def start_database(self) -> int:
         database = await self._start(self._peers.Database)
@@ -71,7 +74,7 @@ class Plant:
     async def run_modbus(self, hertz: int, seconds: int) -> None:
         """Wait for the polls of some seconds, and return between two polls."""
         readings = (self._readings // hertz + seconds) * hertz
-        await until(lambda: self._readings >= readings)
+        await until(lambda: self._readings >= readings, seconds + 120)
         await asyncio.sleep(0.5)
 
     async def start_mqtt(self) -> int:
