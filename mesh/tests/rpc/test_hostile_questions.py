@@ -26,7 +26,7 @@ from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.protocol.subjects import GROUP
 
 #: Deeper than any decoder of Python follows.
-DEEP = b'{"command":"status","args":{"a":' + b"[" * 300_000 + b"]" * 300_000 + b"}}"
+DEEP = encode(Query(REPORT.name, b'{"a":' + b"[" * 300_000 + b"]" * 300_000 + b"}"))
 
 
 async def put(asker: Node, asked: Node, body: bytes, reply: str) -> None:
@@ -42,7 +42,7 @@ async def test_a_question_nested_without_end_is_refused_and_leaves_no_traceback(
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
         with caplog.at_level(logging.ERROR):
             await put(intruder, hub, DEEP, "")
-            await until(lambda: parts_of(hub).diagnostics.refusals.rejected["decode"] == 1)
+            await until(lambda: parts_of(hub).diagnostics.refusals.rejected["format"] == 1)
         assert not caplog.records
         assert (await intruder.admin.query(REPORT, ReportQuery(), node="hub")).name == "hub"
 
