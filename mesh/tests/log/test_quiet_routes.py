@@ -9,6 +9,7 @@ import pytest
 import meshfold as mf
 from mesh.tests.support.node_parts import parts_of
 from meshfold.testing import SimulatedMesh
+from meshfold_core.errors import TransportTimeout
 
 COUNTS = mf.route("sensor/line/count", int, retention="7d")
 
@@ -70,3 +71,34 @@ async def test_an_idle_node_shows_as_silent_within_10_s_and_only_if_it_is(
         await simulated_mesh.advance(1)
     with simulated_mesh.disconnect("sensor"):
         await simulated_mesh.until(lambda: directory.silent(bytes.fromhex(sensor.id)), within=10)
+
+
+@pytest.mark.parametrize("waits_first", [False, True])
+async def test_a_consumer_that_restarted_during_a_pause_acknowledges(
+    simulated_mesh: SimulatedMesh, waits_first: bool
+) -> None:
+    sensor, _ = await start(simulated_mesh)
+    await sensor.publish(COUNTS, 1)
+    await simulated_mesh.advance(3)
+    await simulated_mesh.stop("reader")
+    if waits_first:
+        with pytest.raises(TransportTimeout, match="no consumer has acknowledged"):
+            await sensor.share(COUNTS).reached("processed", 1)
+    await simulated_mesh.restart("reader")
+    await simulated_mesh.advance(2)
+    await sensor.share(COUNTS).reached("processed", 10)
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+async def test_a_pipeline_takes_a_postponed_checkpoint_when_a_producer_begins_to_wait(
+    simulated_mesh: SimulatedMesh, is_local: bool
+) -> None:
+    sensor = await simulated_mesh.start("sensor")
+    reader = sensor if is_local else await simulated_mesh.start("reader")
+    sums = mf.route(f"{reader.name}/line/sum", int, retention="7d")
+    shared = sensor.share(COUNTS)
+    reader.pipe(COUNTS).key_by(mf.value).window(width="1h", aggregate=mf.sum_()).into(sums)
+    for _ in range(3):
+        sensor.graph.publish_many(COUNTS, list(range(1000)))
+        await simulated_mesh.advance(4)
+        await shared.reached("processed", 30)

@@ -95,7 +95,7 @@ class DurableRoutes:
         # The readers close first, and then what they have caused is stored.
         for table in (self._shares, self._reads, self._merges):
             scope.defer(partial(_close_together, table))
-        log.acknowledgements.on_own = self._on_acknowledged
+        log.acknowledgements.on_own = lambda query: self._on_acknowledged(me.identity, query)
         handlers.serve(DURABLE_RESUME, log.acknowledgements.on_resume)
         handlers.serve(DURABLE_ACKNOWLEDGE, self._acknowledge)
 
@@ -354,15 +354,19 @@ class DurableRoutes:
         share = self.shared(query.route)
         may_pause = query.level != "replicated" and query.incarnation == self._me.graph.incarnation
         pause = may_pause and share is not None and share.paused_readers.pause(sender)
-        return AcknowledgeResponse(self._on_acknowledged(query), pause)
+        return AcknowledgeResponse(self._on_acknowledged(sender, query), pause)
 
-    def _on_acknowledged(self, query: AcknowledgeRequest) -> bool:
+    def _on_acknowledged(self, sender: Identity, query: AcknowledgeRequest) -> bool:
         """Return `AcknowledgeResponse.is_awaited`."""
         share = self._shares.get(query.route)
         if share is None or query.incarnation != self._me.graph.incarnation:
             return False
         if query.level == "read":
-            return share.awaits_stored(query.seq)
+            is_awaited = share.awaits_stored(query.seq)
+            if not is_awaited:
+                # The reader now postpones its checkpoint, perhaps for longer than a later wait lasts.
+                share.paused_readers.remember(sender)
+            return is_awaited
         share.acknowledged(query.level, query.seq, query.snapshot, query.partitions)
         return False
 

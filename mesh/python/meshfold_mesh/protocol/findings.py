@@ -25,7 +25,7 @@ from meshfold_mesh.protocol.subjects import GROUP
 __all__ = ("DISK_BYTES_MIN", "backlog_problems", "bridge_problem", "findings")
 
 DISK_BYTES_MIN: Final = 256 * 1024 * 1024
-#: Heartbeats are sent every half second, so this allows for five lost ones.
+#: An idle node sends a heartbeat every 4 s, so this allows for a delay of 3 s.
 ECHO_S_MAX: Final = 7.0
 #: An event loop delay above this endangers leases.
 DELAY_MS_MAX: Final = 500

@@ -6,7 +6,6 @@ wait. A pause also expires, so a lost message only causes a delay.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from typing import Final
 
@@ -40,8 +39,8 @@ class AcknowledgementClient:
         self._requester = requester
         #: takes the acknowledgements for this node itself
         self.on_own: Callable[[AcknowledgeRequest], bool] = lambda request: False
-        #: an ordered set of events that are set when a producer ends a pause
-        self.listeners: dict[asyncio.Event, None] = {}
+        #: an ordered set of callbacks that receive the address and the tag of a producer that begins to wait
+        self.listeners: dict[Callable[[str, bytes], None], None] = {}
         #: by address and producer: its incarnation, and when the pause expires on the monotonic clock, in ms
         self._pauses: dict[tuple[str, bytes], tuple[bytes, float]] = {}
         self._resumes = 0
@@ -71,12 +70,16 @@ class AcknowledgementClient:
 
     async def resume(self, reader: Identity, address: str) -> None:
         """End the pause of a reader of this node's route. It raises the errors of `Requester.ask`."""
-        await self._requester.ask(reader, DURABLE_RESUME, ResumeAcknowledgements(address))
+        request = ResumeAcknowledgements(address)
+        if reader.tag == self._me.identity.tag:
+            await self.on_resume(reader, request)
+        else:
+            await self._requester.ask(reader, DURABLE_RESUME, request)
 
     async def on_resume(self, producer: Identity, request: ResumeAcknowledgements) -> Empty:
         """Handle `durable_resume`."""
         self._resumes += 1
-        if self._pauses.pop((request.route, producer.tag), None):
-            for listener in self.listeners:
-                listener.set()
+        self._pauses.pop((request.route, producer.tag), None)
+        for listener in self.listeners:
+            listener(request.route, producer.tag)
         return NOTHING

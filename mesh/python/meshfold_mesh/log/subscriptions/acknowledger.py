@@ -59,6 +59,9 @@ class Acknowledger:
         self._others: Sequence[ReaderOffset] = ()
         self._partitions: AcknowledgingPartitions | None = None
         self._was_saved = asyncio.Event()
+        #: the marks of the current round, and those of their producers that have begun to wait since
+        self._current_marks: dict[_Producer, _Mark] = {}
+        self._resumed: set[_Producer] = set()
 
     def saved(
         self, offset: ReaderOffset, *others: ReaderOffset, partitions: AcknowledgingPartitions | None = None
@@ -72,11 +75,17 @@ class Acknowledger:
     async def run(self) -> None:
         """Acknowledge until cancelled."""
         listeners = self._log.acknowledgements.listeners
-        listeners[self._was_saved] = None
+        listeners[self._on_resume] = None
         try:
             await self._run()
         finally:
-            del listeners[self._was_saved]
+            del listeners[self._on_resume]
+
+    def _on_resume(self, address: str, tag: bytes) -> None:
+        """Repeat the last acknowledgement: the producer was not waiting then, or was unknown to this node."""
+        if (producer := _Producer(address, tag)) in self._current_marks:
+            self._resumed.add(producer)
+            self._was_saved.set()
 
     async def _run(self) -> None:
         is_paused = self._log.acknowledgements.is_paused
@@ -87,7 +96,9 @@ class Acknowledger:
             if await wait_for_event(self._was_saved, ACKNOWLEDGE_S if attempts else idle_s) or not attempts:
                 attempts = ACKNOWLEDGE_ATTEMPTS
             self._was_saved.clear()
-            marks = self._marks()
+            marks = self._current_marks = self._marks()
+            while self._resumed:
+                told.pop(self._resumed.pop(), None)
             told = {producer: mark for producer, mark in told.items() if marks.get(producer) == mark}
             untold = [producer for producer in marks if producer not in told]
             due = [producer for producer in untold if not is_paused(*producer, marks[producer].incarnation)]

@@ -373,7 +373,9 @@ class DurablePublisher(Publisher):
         if self.outbox.sent < self.outbox.last:
             return self._sender.blocking_error or "the broker has not acknowledged them"
         return (
-            "no link to another site has them" if level == "replicated" else "no consumer has processed them"
+            "no link to another site has them"
+            if level == "replicated"
+            else "no consumer has acknowledged them"
         )
 
     def _error(self, sending: bool) -> MeshfoldError | None:

@@ -45,7 +45,11 @@ class PausedReaders:
     def pause(self, reader: Identity) -> bool:
         """Return whether a reader should pause, and remember it if so."""
         is_wanted = self._scope.loop.time() < self._wanted_until or self._is_awaited()
-        if is_wanted or (len(self._readers) >= READERS_MAX and reader.tag not in self._readers):
+        return not is_wanted and self.remember(reader)
+
+    def remember(self, reader: Identity) -> bool:
+        """Notify a reader when the next wait begins. Return False if there are too many readers."""
+        if len(self._readers) >= READERS_MAX and reader.tag not in self._readers:
             return False
         self._readers[reader.tag] = reader
         return True
