@@ -143,6 +143,21 @@ async def test_expired_rows_are_deleted_many_at_a_time(tmp_path: Path) -> None:
     await store.close()
 
 
+async def test_no_segment_keeps_the_old_frames_of_a_replaced_row(tmp_path: Path) -> None:
+    (folder := tmp_path / "node").mkdir()
+    store = LocalStore(folder / "db")
+    rows = [Row("r", number, 0, 1, b"draft %02d" % number * 12_000) for number in range(1, 30)]
+    for row in rows:
+        await store.write([row], {})
+    rows[15] = rows[15]._replace(frames=b"encrypted again")
+    await store.replace([rows[15]])
+    assert await after_a_crash(folder) == rows
+    await store.evict("r", OutboxTotals(12), 1)
+    assert await after_a_crash(folder) == rows[12:]
+    await store.close()
+    assert not [path.name for path in folder.iterdir() if b"draft 16" in path.read_bytes()]
+
+
 async def test_large_rows_stay_in_segments_until_they_are_evicted(tmp_path: Path) -> None:
     (folder := tmp_path / "node").mkdir()
     store = LocalStore(folder / "db")
@@ -150,8 +165,6 @@ async def test_large_rows_stay_in_segments_until_they_are_evicted(tmp_path: Path
     for count, row in enumerate(rows, 1):
         await store.write([row, Row("other", row.number, 0, 1, b"small")], {})
         assert count % 6 > 1 or await after_a_crash(folder) == rows[:count]
-    rows[29] = rows[29]._replace(frames=b"encrypted again")
-    await store.replace([rows[29]])
     await store.evict("r", OutboxTotals(20), 1)
     assert await after_a_crash(folder) == rows[20:]
     assert len(await store.rows("other", 0, 1 << 30)) == 40

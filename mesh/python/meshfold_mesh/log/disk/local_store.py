@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
-from itertools import chain
+from itertools import chain, takewhile
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, Final, NamedTuple, TypeVar
@@ -190,7 +190,7 @@ class LocalStore:
         def operation(db: sqlite3.Connection) -> None:
             if not self._log.append(rows, values):
                 with self._transaction(db):
-                    db.executemany(_INSERT, ((*row[:-1], len(row.frames), row.frames) for row in rows))
+                    _insert_rows(db, rows)
                     _write_values(db, values)
 
         return self._call(operation)
@@ -225,7 +225,10 @@ class LocalStore:
             await self.write((), {})
 
     async def replace(self, rows: Sequence[Row]) -> None:
-        """Replace the frames of written rows. Rows that were deleted in the meantime stay deleted."""
+        """Replace the frames of written rows. Rows that were deleted in the meantime stay deleted.
+
+        Their segments are deleted, because a key that shredding does not erase may decrypt the old frames.
+        """
 
         def operation(db: sqlite3.Connection) -> None:
             with self._transaction(db):
@@ -233,8 +236,36 @@ class LocalStore:
                     "UPDATE outbox SET size = ?, frames = ? WHERE route = ? AND number = ?",
                     ((len(row.frames), row.frames, row.route, row.number) for row in rows),
                 )
+                released = [segment for row in rows if (segment := self._absorb_segment(db, row)) is not None]
+            self._delete_segments(released)
 
         await self._call(operation)
+
+    def _absorb_segment(self, db: sqlite3.Connection, row: Row) -> int | None:
+        """Move all rows of a row's segment, if it has one, into the database. Return the segment's number."""
+        found = db.execute(
+            "SELECT number, last FROM segments"
+            " WHERE number = (SELECT segment FROM outbox WHERE route = ? AND number = ?)",
+            (row.route, row.number),
+        ).fetchall()
+        if not found:
+            return None
+        ((segment, last),) = found
+        query = "SELECT segment, * FROM outbox WHERE route = ? AND number <= ? ORDER BY number DESC"
+        with contextlib.closing(db.execute(query, (row.route, last))) as cursor:
+            records = list(takewhile(lambda record: record[0] == segment, cursor))
+        try:
+            _insert_rows(db, [self._row_of(record[1:]) for record in records])
+        except StoreDamaged:
+            return None  # Reading the damaged row raises it. It must not block the others.
+        db.execute("DELETE FROM segments WHERE number = ?", (segment,))
+        return int(segment)
+
+    def _delete_segments(self, numbers: Sequence[int]) -> None:
+        for number in numbers:
+            # The next start deletes it otherwise.
+            with contextlib.suppress(OSError):
+                self._log.path_of(number).unlink()
 
     async def get(self, key: str) -> bytes | None:
         """Return a value, or None."""
@@ -349,10 +380,7 @@ class LocalStore:
                 with self._transaction(db):
                     db.execute("DELETE FROM outbox WHERE route = ? AND number <= ?", (route, gone.last))
                     released = release_segments(db, route, gone.last)
-                for segment in released:
-                    # The next start deletes it otherwise.
-                    with contextlib.suppress(OSError):
-                        self._log.path_of(segment).unlink()
+                self._delete_segments(released)
             return gone
 
         return await self._call(operation)
@@ -371,6 +399,10 @@ class LocalStore:
 def _get(db: sqlite3.Connection, key: str) -> bytes | None:
     rows = db.execute("SELECT value FROM key_values WHERE key = ?", (key,)).fetchall()
     return bytes(rows[0][0]) if rows else None
+
+
+def _insert_rows(db: sqlite3.Connection, rows: Sequence[Row]) -> None:
+    db.executemany(_INSERT, ((*row[:-1], len(row.frames), row.frames) for row in rows))
 
 
 def _write_values(db: sqlite3.Connection, values: Mapping[str, bytes]) -> None:
