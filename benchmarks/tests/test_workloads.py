@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -16,6 +17,8 @@ from benchmarks.workloads.chart import chart
 def test_a_workload_gives_measurements_that_can_be_drawn(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if name in ("modbus", "mqtt") and not (shutil.which("initdb") and shutil.which("mosquitto")):
+        pytest.skip("it needs PostgreSQL and mosquitto: see tools/install_peers.sh")
     monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path))
     comparisons = WORKLOADS[name](quick=True)
     assert any(comparison.ours > 0 for comparison in comparisons)

@@ -153,8 +153,8 @@ async def test_keys_that_change_each_second_are_not_saved_each_second(
     await start(simulated_mesh, tmp_path, text)
     await simulated_mesh.advance(5)
     checkpoints.clear()
-    await simulated_mesh.advance(60)
-    assert 1 <= len(checkpoints) <= 4 and min(checkpoints) > 10_000
+    await simulated_mesh.advance(95)
+    assert 1 <= len(checkpoints) <= 2 and min(checkpoints) > 10_000
 
 
 async def test_two_gateways_with_a_failover_source_publish_each_result_once(

@@ -65,7 +65,7 @@ async def test_status_says_when_the_leader_cannot_list_the_elections(
         raise NoQuorum("no majority", group="control")
 
     async with mesh.node("hub"), mesh.node("operator") as operator:
-        monkeypatch.setattr("meshfold_consensus.Elections.all", late)
+        monkeypatch.setattr("meshfold_consensus.elections.Elections.all", late)
         assert "leaders of elections are unknown" in str((await status_of(operator)).problems)
 
 
