@@ -20,6 +20,7 @@ from starlette import types as asgi
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.connection_guard import ConnectionGuard, Endpoints
+from meshfold_core.logs import get_logger
 
 __all__ = ("authenticate", "endpoints_of", "serve_asgi")
 
@@ -33,7 +34,7 @@ _GUARD_KEY: Final = "meshfold.guard"
 
 #: The guard of the server that is logging. All uvicorn servers of a process share one logger.
 _current_guard: ContextVar[ConnectionGuard | None] = ContextVar("guard", default=None)
-_uvicorn_log = logging.getLogger("uvicorn.error")
+_uvicorn_log = get_logger("uvicorn.error")
 
 
 def _is_within_log_budget(record: logging.LogRecord) -> bool:
