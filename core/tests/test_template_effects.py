@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import encodings
 import errno
 import os
 import socket
@@ -25,6 +26,7 @@ from meshfold.core.actors import Effects, Network, template
 from meshfold.core.errors import ConfigError
 from meshfold_core import connection_guard
 from meshfold_core.actors.catalog import http_server
+from meshfold_core.actors.catalog.bodies import read_body
 from meshfold_core.actors.catalog.draft import Draft
 from meshfold_core.actors.streams.frames import DATA, END, ERROR, FRAMES, Frame
 from meshfold_core.budget import Limit
@@ -353,6 +355,36 @@ def test_a_request_gets_503_without_credit_and_when_the_network_stops() -> None:
         client = hook.ask()
         hook.answer(hook.next(), body="back")
         assert response(client) == (201, b"back")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+def test_the_waiting_requests_of_one_address_leave_room_for_another() -> None:
+    with hooked(timeout=600) as hook:
+        for _ in range(256):
+            with hook.ask():
+                _ = hook.next()
+        assert response(hook.ask())[0] == 503
+        with socket.create_connection(("127.0.0.1", hook.port), PATIENCE, ("127.0.0.2", 0)) as other:
+            other.sendall(b"GET / HTTP/1.1\r\nhost: hook\r\n\r\n")
+            hook.answer(hook.next(), body="served")
+            assert response(other) == (201, b"served")
+
+
+@pytest.mark.parametrize(
+    ("parameters", "encoding"),
+    [
+        ('format=flowed; Charset="ISO-8859-15"', "iso-8859-15"),
+        ("charset=windows-1252, text/html", "cp1252"),
+        ("charset=utf-16le", "utf-16-le"),
+        ("charset=utf-16-invented", "utf-8"),
+        ("charset*=invented''x", "utf-8"),
+        ("charset*=a;charset*0=b", "utf-8"),
+        pytest.param('x="' + ";" * 60_000, "utf-8", id="unclosed quote"),
+    ],
+)
+def test_a_content_type_selects_only_known_charsets(parameters: str, encoding: str) -> None:
+    assert read_body("5 €".encode(encoding), f"text/plain; {parameters}", strict=True) == "5 €"
+    assert not any("invented" in name for name in vars(encodings)["_cache"])
 
 
 def test_a_client_that_never_finishes_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:

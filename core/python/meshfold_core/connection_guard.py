@@ -102,6 +102,15 @@ class ConnectionGuard:
                 self._suppressed_lines = 0
             return True
 
+    def report(self, text: str) -> None:
+        """Warn about a client that has exceeded a limit, for `REPORTED_S`."""
+        with self._lock:
+            if self._reported_until_s is None:
+                _log.warning("%s", text)
+            self._reported_until_s = time.monotonic() + REPORTED_S
+            if self.problems is not None:
+                self.problems.report("connections", text, fix="stop or block that client", severity="warning")
+
     def close(self) -> None:
         """Disconnect all clients."""
         with self._lock:
@@ -130,11 +139,7 @@ class ConnectionGuard:
         self._disconnect(oldest)
         (_, port), (host, _) = oldest
         text = f"{host} has too many unauthenticated connections to port {port}, so its oldest are closed"
-        if self._reported_until_s is None:
-            _log.warning("%s", text)
-        self._reported_until_s = time.monotonic() + REPORTED_S
-        if self.problems is not None:
-            self.problems.report("connections", text, fix="stop or block that client", severity="warning")
+        self.report(text)
 
     def _clear_problem(self) -> None:
         self._reported_until_s = None

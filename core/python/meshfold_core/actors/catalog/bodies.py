@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import contextlib
 import re
-from email.message import Message
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
@@ -23,6 +22,11 @@ __all__ = ("JSON", "body_of", "fill_url", "headers_to_send", "read_body", "read_
 JSON: Final = "application/json"
 _NAME: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _VALUE: Final = re.compile(r"[\t\x20-\x7e\xa0-\xff]*")
+#: A closed set, because Python caches every codec name that is looked up. The parser in `email` is not used,
+#: because it takes quadratic time.
+_CHARSET: Final = re.compile(
+    r'; *charset *= *"?(iso-8859-[0-9]{1,2}|windows-[0-9]{3,4}|utf-16(?:-?[bl]e)?)"? *(?:;|$)'
+)
 #: Headers that say where a message ends or whom it is for. The templates set them.
 _OWN: Final = ("content-length", "transfer-encoding", "connection", "host")
 
@@ -66,16 +70,15 @@ def read_body(data: bytes, content_type: str, *, strict: bool) -> Any:
 
     :raises ValueError: with `strict`, if it should be JSON and is not
     """
-    headers = Message()
-    headers["content-type"] = content_type.partition(",")[0]
-    if data and headers.get_content_type().endswith(("/json", "+json")):
+    content_type = content_type.partition(",")[0].lower().replace("\t", " ")
+    if data and content_type.partition(";")[0].rstrip().endswith(("/json", "+json")):
         with contextlib.suppress(*(() if strict else (ValueError,))):
             # As a field of an event, the body is one level deeper.
             check_json(b"[%b]" % data)
             return msgspec.json.decode(data)
-    charset = headers.get_content_charset("utf-8")
+    charset = _CHARSET.search(content_type)
     try:
-        return data.decode(charset if charset.startswith(("iso-8859", "windows-", "utf-16")) else "utf-8")
+        return data.decode(charset[1] if charset else "utf-8")
     except (ValueError, LookupError):
         return {"base64": base64.b64encode(data).decode()}
 

@@ -184,7 +184,7 @@ class HttpListen(Actor):
     has only the last.
 
     With `certificate` and `key`, two PEM files within `Effects.secrets`, it serves HTTPS. The files are
-    reloaded when they change. There is no authentication, and the limit is 256 open requests, so put a
+    reloaded when they change. There is no authentication, and an address gets 256 open requests, so put a
     reverse proxy in front of it on a public network.
     """
 

@@ -24,6 +24,7 @@ from meshfold_core.actors.catalog.bodies import read_body, read_headers
 from meshfold_core.actors.catalog.certificate import Certificate
 from meshfold_core.actors.catalog.http_exchanges import Exchanges, Listening, Method, Response
 from meshfold_core.asgi import endpoints_of, serve_asgi
+from meshfold_core.budget import Budget, Limit
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.connection_guard import ConnectionGuard
 from meshfold_core.errors import EncodeError, MeshfoldError
@@ -33,8 +34,8 @@ __all__ = ("Server",)
 
 #: How long a connection may take to close, in seconds.
 _LINGER_S: Final = 2
-#: The maximum requests that wait for the network, including those whose client has left.
-_WAITING_MAX: Final = 256
+#: The requests of one address that wait for the network, including those whose client has left.
+_OPEN_REQUESTS: Final = Limit("open_requests", "open requests", 256, total=512)
 _HEADER_BYTES_MAX: Final = 64 * 1024
 
 
@@ -63,6 +64,7 @@ class Server:
         self._guard = ConnectionGuard(max(config.timeout, _LINGER_S), problems)
         self.port: int = self._listener.getsockname()[1]
         self._waiting: set[str] = set()
+        self._open_requests = Budget(_OPEN_REQUESTS, where=f"port {self.port}")
         self._stop = asyncio.Event()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="meshfold http", daemon=True)
@@ -138,11 +140,18 @@ class Server:
             event = self._event_of(request, bytes(data))
         except ValueError:
             return Response(HTTPStatus.BAD_REQUEST)
-        if self._stop.is_set() or len(self._waiting) >= _WAITING_MAX:
+        if self._stop.is_set():
+            return Response(HTTPStatus.SERVICE_UNAVAILABLE)
+        _, (host, _) = endpoints = endpoints_of(request.scope)
+        if not self._open_requests.try_charge(host):
+            self._guard.report(self._open_requests.error(host).what)
             return Response(HTTPStatus.SERVICE_UNAVAILABLE)
         # The client is now waiting for us. Its timeout restarts when the response begins.
-        self._guard.authenticate(endpoints_of(request.scope))
-        return await self._ask(event)
+        self._guard.authenticate(endpoints)
+        try:
+            return await self._ask(event)
+        finally:
+            self._open_requests.release(host)
 
     def _event_of(self, request: Request, data: bytes) -> dict[str, Any]:
         """Raises `ValueError` if the body should be JSON and is not."""
