@@ -228,3 +228,35 @@ def test_invented_producers_of_one_route_do_not_evict_other_routes_from_an_offse
         offset.touch(b"truck-2 " + number.to_bytes(16))
     offset.touch(b"truck-3 " + bytes(16))
     assert offset.has(honest, 1, 5) and len(offset.sources) == SOURCES_MAX
+
+
+@each_of(["handler", "pipe"], in_ci=["handler", "pipe"])
+async def test_invented_producers_have_one_share_of_dead_letters_and_their_writer_is_named(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    async def bad(node: mf.Node, stop: asyncio.Event) -> None:
+        own = FLEET.of(node.name)
+        unchecked = mf.route(own.text, UNCHECKED)
+        with mf.Graph() as graph, graph.links.tap(unchecked) as tap:
+            graph.publish(unchecked, {"km": -1.0})
+            invalid = tap.drain()
+        assert invalid is not None
+        log = parts_of(node).store.routes.log
+        await log.declare(own, "at_least_once", Retention())
+        for number in range(12):
+            batch = invalid if number % 2 else Sections(1, 1, b"m", b"p")
+            await log.append(own, batch, origin=Origin.logical(bytes([number]), bytes(8)))
+
+    monkeypatch.setattr(producer_shares, "INVALID_VALUES", replace(INVALID_VALUES, amount=5))
+    mesh = simulated_mesh
+    await mesh.apply(RULES)
+    tracker, _ = await mesh.start("tracker", ("truck-2", bad))
+    if kind == "handler":
+        tracker.on(FLEET, name="job")(lambda position: None)
+    else:
+        tracker.pipe(FLEET).map(mf.field("km")).into(RESULTS, name="job")
+    await mesh.advance(15)
+    (row,) = (await mesh.command("consumer ls --json")).json["consumers"]
+    assert (row["dead"], row["counters"].get("invalid")) == (5, 7)
+    assert await named(mesh, "sends invalid values") == {"truck-2"}
+    assert "a writer of truck-2/> has exceeded" in str((await mesh.status()).warnings)

@@ -213,9 +213,8 @@ class DeadLetters:
         If not, the caller skips the event and counts it.
         """
         size_bytes = OVERHEAD_BYTES + len(description) + event.payload_size * self._keeps_payload(event)
-        return (
-            self._shares.allows(self._shares.name_of(event.producer), size_bytes) or event.id in self._by_id
-        )
+        producer = self._shares.party_of(event.producer, event.route.addr)
+        return self._shares.allows(producer, size_bytes) or event.id in self._by_id
 
     def _keeps_payload(self, event: Event[Any]) -> bool:
         return self._keeps_large_payloads or event.payload_size <= self._bytes_max // 4
@@ -237,7 +236,7 @@ class DeadLetters:
         """
         if attempts and event.id not in self._by_id:
             self.on_failed(event)
-        producer = self._shares.name_of(event.producer) if is_invalid else ""
+        producer = self._shares.party_of(event.producer, event.route.addr) if is_invalid else ""
         letter = self._new_letter(event.id, group, event.route.address, 1, attempts, reason)
         packed = pack_events([event if self._keeps_payload(event) else redact(event)])
         schema = hashlib.sha256(description).digest()[:8]
@@ -268,7 +267,7 @@ class DeadLetters:
 
         Return False instead if their producer has used its share.
         """
-        producer = self._shares.name_of(parse_event_id(first_id)[0])
+        producer = self._shares.party_of(parse_event_id(first_id)[0], route.addr)
         if first_id not in self._by_id and not self._shares.allows(producer, OVERHEAD_BYTES):
             return False
         letter = self._new_letter(first_id, "", route.address, events, 0, reason)

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from meshfold_core.budget import Budget, BudgetPolicy
+from meshfold_core.model.address import Address
 from meshfold_mesh.protocol.limits import INVALID_BYTES, INVALID_VALUES
 
 __all__ = ("ProducerShares",)
@@ -19,7 +20,7 @@ class ProducerShares:
     """The budgets of one dead-letter store.
 
     :param limit_bytes: the size limit of a checkpoint, if any
-    :param name_of: returns the name of a producer by its tag
+    :param name_of: returns the name of a producer by its tag, or the tag in hex if it is not a known node
     """
 
     def __init__(
@@ -36,7 +37,17 @@ class ProducerShares:
             )
         self._letters = Budget(INVALID_VALUES, policy=policy, where=f"the consumer {consumer}")
         self._bytes = Budget(size_limit, policy=policy, where=f"the consumer {consumer}")
-        self.name_of = name_of
+        self._name_of = name_of
+
+    def party_of(self, producer: bytes, address: Address) -> str:
+        """Return the party that is charged for an invalid value.
+
+        A writer can invent producers that are not nodes, so these have one share for all routes of an owner.
+        """
+        name = self._name_of(producer)
+        if name != producer.hex():
+            return name
+        return f"a writer of {address.owner}/>" + (f"@{address.site}" if address.site else "")
 
     def allows(self, producer: str, size_bytes: int) -> bool:
         """Return whether a producer has room for another dead letter, and report it if not."""

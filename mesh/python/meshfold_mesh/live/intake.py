@@ -73,7 +73,7 @@ class Intake:
             invalid += invalid_payloads(self.route, payload)
         if not invalid:
             return payload, ()
-        self._refusals.reject_values(batch.producer, batch.route.text)
+        self._refusals.reject_values(batch.sender, batch.route.text)
         return payload, sorted(index for index, _ in invalid)
 
     def events(self, batch: Batch, taints: Sequence[Taint] = ()) -> ValidatedEvents:
@@ -83,13 +83,13 @@ class Intake:
         invalid += invalid_events(self.route, events)
         reasons = {events[index].seq: reason for index, reason in invalid if index >= batch.seen}
         if reasons:
-            self._refusals.reject_values(batch.producer, batch.route.text)
+            self._refusals.reject_values(batch.sender, batch.route.text)
         return ValidatedEvents(events[batch.seen :], reasons)
 
     def incompatible_events(self, batch: Batch, error: SchemaMismatch) -> ValidatedEvents:
         """Return the events of a batch for which `events` has raised this error. All are invalid."""
         events = self.stored_events(batch)
-        self._refusals.reject_values(batch.producer, batch.route.text, error.what)
+        self._refusals.reject_values(batch.sender, batch.route.text, error.what)
         return ValidatedEvents(events, {event.seq: error.what for event in events})
 
     def stored_events(self, batch: Batch, taints: Sequence[Taint] = ()) -> list[Event[Any]]:

@@ -221,8 +221,7 @@ class BrokerBatches:
         """
         if route.addr.layer == "internal":
             return False
-        given = self._routes.given(route)
-        if given.placeholders and not given.latest:
+        if self._routes.given(route).placeholders:
             # What one device has declared, or when, must not stop the reader of the others.
             return True
         state = self.entries.following.routes.get(route.address)

@@ -96,7 +96,7 @@ class GraphReader(DurableReader):
                 raise
             # One of the routes that match must not stop the others.
             self._drop(batch, "schema", batch.count - done)
-            self._refusals.reject_values(batch.producer, batch.route.text, error.what)
+            self._refusals.reject_values(batch.sender, batch.route.text, error.what)
         except DecodeError:
             self._refusals.reject("batch", self.route.text)
             self._drop(batch, "link_loss", batch.count - done)
