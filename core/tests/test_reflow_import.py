@@ -46,9 +46,11 @@ def test_an_export_of_20_actors_runs_after_import(tmp_path: Path) -> None:
 
 @pytest.mark.covers("R42")
 def test_every_template_has_its_component_and_a_case() -> None:
-    # reflow has no counterpart of `gather`, or of the operators on streams.
+    # reflow has no counterpart of `gather` and `decode`, or of the operators on streams.
     assert sorted(one.template for one in COMPONENTS.values()) == sorted(
-        info.name for info in templates() if info.name != "gather" and info.group != "operators"
+        info.name
+        for info in templates()
+        if info.name not in ("gather", "decode") and info.group != "operators"
     )
     assert {case[0] for case in CASES} == set(COMPONENTS)
 
