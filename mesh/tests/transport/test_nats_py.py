@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlparse
 
 import pytest
 from nats import errors
@@ -24,7 +25,8 @@ from nats.nuid import DIGITS, MAX_INC, PREFIX_LENGTH, TOTAL_LENGTH
 
 from mesh.tests.support.plain_server import PlainServer
 from mesh.tests.support.waiting import POLL_S, WAIT_S, until
-from meshfold_mesh.transport.client import UNSENT_BYTES, HardenedClient
+from meshfold_mesh.transport import NatsTransport
+from meshfold_mesh.transport.client import UNSENT_BYTES, HardenedClient, _Socket
 
 GREETING = b'INFO {"version":"2.15.1","server_name":"scripted","max_payload":99999999,"headers":true}\r\n'
 #: So long a test waits for something that must not happen.
@@ -262,3 +264,28 @@ def test_the_jetstream_manager_lacks_what_the_store_needs() -> None:
     assert "direct" not in {field.name for field in fields(api.ConsumerConfig)}
     assert "no_erase" not in inspect.signature(JetStreamManager.delete_msg).parameters
     assert inspect.signature(JetStreamManager.purge_stream).return_annotation == "bool"
+
+
+async def test_a_socket_that_is_closed_while_it_connects_does_not_stay_open(server: ScriptedServer) -> None:
+    socket = _Socket(None)
+    connecting = asyncio.create_task(socket.connect(urlparse(f"nats://127.0.0.1:{server.port}"), 1024, 60))
+    await asyncio.sleep(0)
+    socket.close()
+    with pytest.raises(ConnectionError):
+        await connecting
+    await until(lambda: hasattr(server, "transport") and server.transport.is_closing())
+
+
+async def test_a_transport_that_is_cancelled_while_it_drains_closes_its_socket(
+    server: ScriptedServer,
+) -> None:
+    transport = NatsTransport(f"nats://127.0.0.1:{server.port}", name="test", inbox_prefix="_INBOX")
+    await transport.connect()
+    server.answers = False
+    server.received = b""
+    closing = asyncio.create_task(transport.close())
+    await until(lambda: b"PING" in server.received)
+    closing.cancel()
+    await asyncio.wait([closing])
+    assert not transport.connected
+    await until(server.transport.is_closing)

@@ -106,6 +106,7 @@ class _Socket(TcpTransport):
         self._collected_bytes = 0
         #: whether something was written in this step of the event loop
         self._collecting = False
+        self._is_closed = False
 
     async def connect(self, uri: ParseResult, buffer_size: int, connect_timeout: int) -> None:
         if self._proxy is None:
@@ -131,6 +132,9 @@ class _Socket(TcpTransport):
             # The cause is a firewall, or a name that a server advertised. nats-py would never reconnect after
             # these errors.
             raise ConnectionError(str(error)) from None
+        if self._is_closed:
+            writer.transport.abort()
+            raise ConnectionAbortedError("the connection was closed while it was being opened")
         self._bare_io_reader = self._io_reader = reader
         self._bare_io_writer = self._io_writer = writer
         self._socket = writer.get_extra_info("socket")
@@ -183,6 +187,7 @@ class _Socket(TcpTransport):
 
     def close(self) -> None:
         """Close at once. Bytes that were not sent are lost."""
+        self._is_closed = True
         if self._io_writer is not None and not self._io_writer.is_closing():
             self._io_writer.transport.abort()
         elif self._bare_io_writer is not None:

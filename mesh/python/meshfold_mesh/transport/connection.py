@@ -376,10 +376,12 @@ class NatsConnection:
         With `drain`, published messages are sent and received ones are handled first.
         """
         self._up = False
-        if drain and self.connected:
-            with contextlib.suppress(TransportClosed, TransportTimeout):
-                await self.barrier(2 * DRAIN_S)
-        await self.abandon()
+        try:
+            if drain and self.connected:
+                with contextlib.suppress(TransportClosed, TransportTimeout):
+                    await self.barrier(2 * DRAIN_S)
+        finally:
+            await self.abandon()
 
     async def abandon(self) -> None:
         """Close at once."""
