@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import io
 import json
 import math
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any
 
 import numpy
 import pytest
+from PIL import Image as Pillow
 
 from library.media.tests.helpers import run
 from library.tests.support.workbench import Workbench
@@ -169,6 +171,17 @@ def test_blended_clips_move_a_skinned_model(tmp_path: Path) -> None:
             assert centre_of(bench.result(state)) == centre
 
 
+def with_views(**fields: int) -> str:
+    document = json.loads(skinned_gltf())
+    return json.dumps(document | {"bufferViews": [view | fields for view in document["bufferViews"]]})
+
+
+def with_images(count: int, file_format: str) -> str:
+    Pillow.new("1", (4096, 4096)).save(file := io.BytesIO(), file_format)
+    image = {"uri": f"data:image/png;base64,{base64.b64encode(file.getvalue()).decode()}"}
+    return json.dumps(json.loads(skinned_gltf()) | {"images": [image] * count})
+
+
 def test_a_model_must_be_allowed_intact_and_self_contained(tmp_path: Path) -> None:
     objects = {"flag": {"file": str(path := tmp_path / "flag.gltf")}}
     with pytest.raises(EffectDenied), Workbench("scene.render", objects=objects):
@@ -176,6 +189,10 @@ def test_a_model_must_be_allowed_intact_and_self_contained(tmp_path: Path) -> No
     for text, reason in (
         (skinned_gltf()[:-9], "cannot load"),
         ('{"images": [{"uri": "/x.png"}]}', "another file"),
+        (with_views(byteStride=1 << 40, byteLength=1 << 50), "past the end"),
+        (with_views(byteStride=-252), "non-negative"),
+        (with_images(9, "PNG"), "scale them down"),
+        (with_images(1, "BMP"), "not a PNG"),
     ):
         path.write_text(text)
         with (

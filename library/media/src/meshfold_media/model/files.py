@@ -39,7 +39,7 @@ class Decode(Function):
         data = tick[self.in_]
         kind = _detect(data) if self.config.format == "auto" else self.config.format
         try:
-            file_type = check_gltf(data) if kind == "gltf" else kind
+            file_type = check_gltf(data, textures=False) if kind == "gltf" else kind
             if kind == "obj" or (kind == "stl" and data.startswith(b"solid") and b"\0" not in data):
                 data = data.decode(errors="replace").encode()
             elif kind == "stl" and len(data) != 84 + 50 * int.from_bytes(data[80:84], "little"):

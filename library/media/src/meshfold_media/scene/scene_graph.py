@@ -37,7 +37,7 @@ def _load_gltf(path: str, read: Callable[[str], bytes]) -> Any:
         data = read(path)
         # pygfx can only open a path, and the original could change after it was checked.
         with tempfile.TemporaryDirectory() as folder:
-            copy = Path(folder, f"model.{check_gltf(data)}")
+            copy = Path(folder, f"model.{check_gltf(data, textures=True)}")
             copy.write_bytes(data)
             return pygfx.load_gltf(str(copy), quiet=True, remote_ok=False)
     except Exception as error:  # noqa: BLE001 - the parser raises many types
