@@ -243,14 +243,14 @@ class LocalStore:
 
     def _absorb_segment(self, db: sqlite3.Connection, row: Row) -> int | None:
         """Move all rows of a row's segment, if it has one, into the database. Return the segment's number."""
-        found = db.execute(
+        segments = db.execute(
             "SELECT number, last FROM segments"
             " WHERE number = (SELECT segment FROM outbox WHERE route = ? AND number = ?)",
             (row.route, row.number),
         ).fetchall()
-        if not found:
+        if not segments:
             return None
-        ((segment, last),) = found
+        ((segment, last),) = segments
         query = "SELECT segment, * FROM outbox WHERE route = ? AND number <= ? ORDER BY number DESC"
         with contextlib.closing(db.execute(query, (row.route, last))) as cursor:
             records = list(takewhile(lambda record: record[0] == segment, cursor))
