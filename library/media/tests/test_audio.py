@@ -56,13 +56,15 @@ def test_a_recording_is_normalised_and_silence_is_not(measure: str, expected_db:
         assert "NaN" in bench.failure(Signal(numpy.full((9, 1), math.nan), RATE))
 
 
-@pytest.mark.parametrize("cuts", [[], [100, RATE, 2 * RATE, 2 * RATE + 5]])
+@pytest.mark.parametrize("cuts", [[*range(160, 3 * RATE, 160)], [100, RATE, 2 * RATE, 2 * RATE + 5]])
 def test_noise_is_reduced_and_a_tone_is_kept(cuts: list[int]) -> None:
     noise = numpy.random.default_rng(1).normal(0, 0.01, (3 * RATE, 2))
     clean = numpy.vstack((numpy.zeros((2 * RATE, 1)), tone(440, -12)))
     with Workbench("audio.denoise") as bench:
         result = numpy.vstack([part.samples for part in bench.results(blocks(clean + noise, RATE, cuts))])
-    assert result.shape == noise.shape
+    with Workbench("audio.denoise") as bench:
+        whole = numpy.vstack([part.samples for part in bench.results([Signal(clean + noise, RATE)])])
+    assert result.shape == noise.shape and numpy.allclose(result, whole)
     assert level_db(result[RATE : RATE + 8000]) < level_db(noise) - 15
     assert level_db(result[-12_000:-4000]) == pytest.approx(-12, abs=0.5)
 

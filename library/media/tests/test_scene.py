@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy
 import pytest
+import trimesh
 from PIL import Image as Pillow
 
 from library.media.tests.helpers import run
@@ -180,6 +181,20 @@ def with_images(count: int, file_format: str) -> str:
     Pillow.new("1", (4096, 4096)).save(file := io.BytesIO(), file_format)
     image = {"uri": f"data:image/png;base64,{base64.b64encode(file.getvalue()).decode()}"}
     return json.dumps(json.loads(skinned_gltf()) | {"images": [image] * count})
+
+
+def test_a_model_shows_its_texture(tmp_path: Path) -> None:
+    box = trimesh.creation.box((4, 4, 4))
+    material = trimesh.visual.material.PBRMaterial(
+        baseColorTexture=Pillow.new("RGB", (2, 2), "#00ff00"), metallicFactor=0
+    )
+    box.visual = trimesh.visual.TextureVisuals(numpy.full((8, 2), 0.5), material)
+    box.export(path := str(tmp_path / "box.glb"))
+    with Workbench(
+        "scene.render", Effects(files=[tmp_path]), objects={"box": {"file": path}}, **FRONT
+    ) as bench:
+        red, green, blue, _ = bench.result(SceneState()).pixels[40, 40]
+    assert green > 200 and max(red, blue) < 20
 
 
 def test_a_model_must_be_allowed_intact_and_self_contained(tmp_path: Path) -> None:

@@ -28,6 +28,8 @@ Window: TypeAlias = Annotated[int, msgspec.Meta(ge=256, le=16_384)]
 _SILENCE_DB: Final = -200.0
 #: The most that a gate attenuates.
 _RANGE_DB: Final = 80.0
+#: The windows before and after a sample that its noise reduction depends on.
+_CONTEXT_STEPS: Final = 3
 #: An exponential decay loses this much in one time constant.
 _DECAY_DB: Final = 20 / math.log(10)
 
@@ -36,6 +38,12 @@ def _samples_of(signal: Signal) -> Array:
     if not signal.samples.size or not numpy.isfinite(signal.samples).all():
         raise ValueError("the signal is empty, or contains NaN or infinity")
     return signal.samples
+
+
+def _slice(signal: Signal, start: int, end: int | None) -> Signal:
+    index = signal.index + start
+    time = None if signal.time is None else signal.time_of(index)
+    return Signal(signal.samples[start:end].copy(), signal.rate, index, time)
 
 
 def _check_audio(signal: Signal) -> None:
@@ -133,12 +141,13 @@ class Normalize(Function):
 class Denoise(SignalActor):
     """Removes steady background noise by spectral gating, with noisereduce.
 
-    The start of each stream, for the duration `profile`, must contain only the noise. Blocks that end before
-    that are passed on unchanged. `strength` is the fraction of the noise to remove, and `window` is the
+    The start of each stream, for the duration `profile`, must contain only the noise. A stream that ends
+    before that is passed on unchanged. `strength` is the fraction of the noise to remove, and `window` is the
     length of the Fourier transform in samples.
 
-    The result depends on the block size near the edges of a block, because the library smooths its mask with
-    later samples. Use blocks of half a second or more.
+    The result does not depend on the block size, unless the noise is over 80 dB below the signal, where the
+    library clips its levels. It lags by up to four windows, because the gate also looks at later samples. The
+    rest is emitted at a gap, and when the network drains.
     """
 
     runs = "thread"
@@ -150,37 +159,64 @@ class Denoise(SignalActor):
         window: Window = 1024
 
     def reach(self, rate: float) -> int:
-        return max(int(self.config.window), math.ceil(self.config.profile * rate))
+        return max(8 * int(self.config.window), math.ceil(self.config.profile * rate))
 
     def process(self, tick: Tick[Any], signal: Signal, past: StreamState) -> None:
         _check_audio(signal)
-        samples = signal.samples
+        needed = max(self.config.window, math.ceil(self.config.profile * signal.rate))
+        check_size(needed * signal.samples[0].nbytes)
+        # The buffer begins with samples that were already emitted, as context for the next ones.
+        noise, buffer, emitted = past.memory or (None, replace(signal, samples=signal.samples[:0]), 0)
+        buffer = replace(buffer, samples=numpy.concatenate((buffer.samples, signal.samples)))
+        if noise is None and len(buffer.samples) >= needed:
+            noise = buffer.samples[:needed].copy()
+        past.memory = (noise, buffer, emitted)
+        if noise is not None:
+            self._emit(tick, past, (len(buffer.samples) // self._step - _CONTEXT_STEPS) * self._step)
+
+    def before_reset(self, tick: Tick[Any], past: StreamState, key: str | None) -> None:
+        if past.memory is not None:
+            self._emit(tick, past, len(past.memory[1].samples), key)
+
+    def on_drain(self, tick: Tick[Any]) -> None:
+        streams = self.streams(tick)
+        for key in list(streams):
+            self.before_reset(tick, streams[key], key)
+
+    @property
+    def _step(self) -> int:
+        """Four hops of the transform. The buffer advances in these steps, so its windows stay aligned."""
+        return int(self.config.window) // 4 * 4
+
+    def _emit(self, tick: Tick[Any], past: StreamState, end: int, key: str | None = None) -> None:
+        noise, buffer, emitted = past.memory
+        if end <= emitted:
+            return
+        result = buffer if noise is None else replace(buffer, samples=self._reduce(buffer, noise))
+        past.emit(tick, self.out, _slice(result, emitted, end), key)
+        first = 0 if noise is None else max(0, end // self._step - _CONTEXT_STEPS) * self._step
+        past.memory = (noise, _slice(buffer, first, None), end - first)
+
+    def _reduce(self, signal: Signal, noise: Array) -> Array:
         window = self.config.window
-        needed = self.reach(signal.rate)
-        check_size(needed * samples[0].nbytes)
-        noise = samples[:0] if past.memory is None else past.memory
-        if len(noise) < needed:
-            noise = past.memory = numpy.concatenate((noise, samples[: needed - len(noise)]))
-        if len(noise) == needed:
-            channels = [
-                noisereduce.reduce_noise(
-                    channel,
-                    signal.rate,
-                    stationary=True,
-                    y_noise=profile,
-                    prop_decrease=self.config.strength,
-                    n_fft=window,
-                    # Smoothing across frequencies would attenuate tones.
-                    freq_mask_smooth_hz=None,
-                    time_mask_smooth_ms=1000 * window / signal.rate,
-                    padding=4 * window,
-                    # With several chunks, the library would write a temporary file.
-                    chunk_size=max(len(channel), needed),
-                )
-                for channel, profile in zip(samples.T, noise.T, strict=True)
-            ]
-            signal = replace(signal, samples=numpy.stack(channels, axis=1))
-        past.emit(tick, self.out, signal)
+        channels = [
+            noisereduce.reduce_noise(
+                channel,
+                signal.rate,
+                stationary=True,
+                y_noise=profile,
+                prop_decrease=self.config.strength,
+                n_fft=window,
+                # Smoothing across frequencies would attenuate tones.
+                freq_mask_smooth_hz=None,
+                time_mask_smooth_ms=1000 * window / signal.rate,
+                padding=window,
+                # With several chunks, the library would write a temporary file.
+                chunk_size=max(len(channel), len(profile)),
+            )
+            for channel, profile in zip(signal.samples.T, noise.T, strict=True)
+        ]
+        return numpy.stack(channels, axis=1)
 
 
 class Stretch(Function):
