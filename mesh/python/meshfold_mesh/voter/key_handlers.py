@@ -241,7 +241,8 @@ class KeyHandlers:
 
     async def _confirms(self, grantee: Identity, name: str) -> bool:
         """Poll a grantee until it has erased an epoch, because the policy may still be in flight."""
-        if not self._trust.directory.alive(grantee.tag):
+        # A node that has just started can have keys before its first heartbeat has arrived.
+        if self._trust.directory.silent(grantee.tag):
             return False
         for _ in range(CONFIRM_TRIES):
             try:
