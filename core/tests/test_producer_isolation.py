@@ -133,11 +133,44 @@ def test_a_wrong_clock_changes_no_result_of_another_producer(operator: str, cloc
         assert fault is None or ("bad", fault) in reader.faults
 
 
-def test_a_producer_that_catches_up_is_waited_for() -> None:
+def test_a_producer_that_catches_up_is_waited_for_and_reported() -> None:
     reader = Reader(OPERATORS["window"])
     for second in range(100):
         reader.publish("backlog", START + min(second, 5 * second - 300) * S)
         reader.publish("live", START + second * S)
+        reader.wait(1)
+    assert (reader.operator.counters.dropped, reader.faults) == ({}, {("backlog", "holds")})
+
+
+FLEET = mf.route("{vehicle}/test/in", int)
+#: The name and the event time with which a malicious device publishes in each second.
+HOLDS: dict[str, Callable[[int], tuple[str, int]]] = {
+    "endless backlog": lambda second: ("bad", START - int(YEAR * 0.99**second)),
+    "new producers": lambda second: (f"bad {second // 5}", START),
+}
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("hold", HOLDS)
+def test_the_total_hold_of_a_device_is_bounded_and_reported(hold: str, restarts: bool) -> None:
+    reader = Reader(lambda graph: counted(graph.pipe(FLEET)))
+    for second in range(400):
+        reader.publish(*HOLDS[hold](second), route=FLEET.of("bad"))
+        reader.publish("honest", START + second * S, route=FLEET.of("honest"))
+        reader.wait(1)
+        if restarts and second % 50 == 49:
+            reader.restart()
+    assert [value for _, value in reader.results_of("honest")][1:31] == [10] * 30
+    assert {name.split()[0] for name, kind in reader.faults if kind == "holds"} == {"bad"}
+
+
+def test_invented_producers_do_not_outvote_delayed_devices() -> None:
+    reader = Reader(lambda graph: counted(graph.pipe(FLEET)))
+    for second in range(400):
+        for name in ("a", "b"):
+            reader.publish(name, START + (second - 25) * S, route=FLEET.of(name))
+        for number in range(3):
+            reader.publish(f"bad {number}", START + second * S, route=FLEET.of("bad"))
         reader.wait(1)
     assert (reader.operator.counters.dropped, reader.faults) == ({}, set())
 

@@ -15,6 +15,8 @@ const FAULTS_MAX: usize = 256;
 pub enum ProducerFault {
     /// Its event time stands still, or lags behind that of the others.
     Behind,
+    /// It is far behind the others, and the watermark has waited for its route for a long time.
+    Holds,
     /// Its event time is in the future, and that of others is not.
     Ahead,
     /// It has more than its share of `keys_max`.
@@ -28,6 +30,7 @@ impl ProducerFault {
     pub fn name(self) -> &'static str {
         match self {
             Self::Behind => "behind",
+            Self::Holds => "holds",
             Self::Ahead => "ahead",
             Self::Keys => "keys",
             Self::Items => "items",

@@ -8,12 +8,13 @@
 //!
 //! A source whose time has not advanced for `idle` no longer holds the watermark back. Without that setting it is
 //! `IDLE_DEFAULT`, and only the time counts in which some source sends: after an outage, all inputs have time to catch
-//! up. `lag.rs` has the rule for a source whose time advances too slowly.
+//! up. `lag.rs` has the rule for a source whose time advances too slowly, and `hold.rs` limits the total wait.
 //!
 //! Behind a join or a window, the sources are different: see `upstream.rs`.
 
 mod arrival;
 mod future;
+mod hold;
 mod lag;
 mod progress;
 
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::arrival::Arrival;
 pub(super) use self::future::credible;
+use self::hold::Hold;
 use self::progress::{Progress, Standing};
 use super::ahead::Ahead;
 use super::producers::ProducerFault;
@@ -167,6 +169,8 @@ pub struct Watermark {
     #[serde(skip, default = "never")]
     reviewed_at: i64,
     since_review_s: Option<i64>,
+    /// The routes that held the watermark back at the last review, by port and route.
+    holds: BTreeMap<(usize, Tag), Hold>,
     ahead: Ahead,
     day: TimeOfDay,
 }
@@ -188,6 +192,7 @@ impl Default for Watermark {
             is_capped: false,
             reviewed_at: NEVER,
             since_review_s: None,
+            holds: BTreeMap::new(),
             ahead: Ahead::default(),
             day: TimeOfDay::default(),
         }
@@ -405,6 +410,7 @@ impl Watermark {
             self.add_source(clock, id.incarnation, arrival);
         }
         changed |= self.review(clock, now);
+        self.report_hold(arrival, out);
         if arrival.port == 0 && clock.upstream == Upstream::Mixed {
             let time = if is_suspect {
                 credible(arrival.time, arrival.wall)

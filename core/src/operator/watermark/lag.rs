@@ -1,18 +1,31 @@
 //! Limits for how long a source that keeps sending can hold the watermark back.
 //!
 //! Once in each idle timeout, a **review** compares the sources. A source is **lagging** if it has not reached the time
-//! that most producers of its port had at the previous review, unless it is catching up. It is also lagging if its time
+//! that most producers and routes of its port had at the previous review, unless it is catching up. It is also lagging if its time
 //! runs at less than half speed while another source keeps up with the wall clock. A lagging source counts as idle until
 //! its items are in time again.
 
 use std::collections::BTreeMap;
 
 use super::{Arrival, Clock, NEVER, Progress, SECOND, STAGE, Watermark};
+use crate::event::Tag;
 use crate::operator::Out;
 use crate::operator::producers::ProducerFault;
 
 /// A source is catching up if it would reach the others within so many reviews.
-const CATCH_UP_REVIEWS: i64 = 16;
+pub(super) const CATCH_UP_REVIEWS: i64 = 16;
+
+/// The upper medians of the times that the sources of a port had at the previous review.
+struct Medians {
+    of_producers: i64,
+    /// Each route counts once, however many producers its writer invents.
+    of_routes: i64,
+}
+
+fn upper_median(mut times: Vec<i64>) -> i64 {
+    times.sort_unstable();
+    times[times.len() / 2]
+}
 
 impl Progress {
     /// Return its time at the previous review, if it has advanced since and is not known to be wrong.
@@ -62,7 +75,10 @@ impl Watermark {
                     gained.saturating_sub(elapsed)
                         <= target.saturating_sub(source.time) / CATCH_UP_REVIEWS
                 };
-                let median = medians.get(port).copied().filter(is_out_of_reach);
+                let median = medians
+                    .get(port)
+                    .map(|medians| medians.of_producers.min(medians.of_routes))
+                    .filter(is_out_of_reach);
                 let target = median.max(live.filter(|_| gained < patience / 2));
                 let target = target.map(|target| target.min(then));
                 source.lags_until = target.filter(|target| source.time < *target);
@@ -73,27 +89,39 @@ impl Watermark {
                 source.stalled_s = patience / SECOND + 1;
             }
         }
+        let targets = medians
+            .iter()
+            .filter(|(_, medians)| medians.of_routes >= then.saturating_sub(patience))
+            .map(|(port, medians)| (*port, medians.of_routes.min(then).saturating_sub(patience)));
+        self.charge_holds(&targets.collect(), patience, now);
     }
 
-    /// Return, by port, the upper median of the producers' times at the previous review.
-    fn medians(&self) -> BTreeMap<usize, i64> {
-        let mut ports = BTreeMap::<usize, BTreeMap<_, i64>>::new();
-        for ((port, producer, _), source) in &self.sources {
+    /// Return the medians by port. A producer with several routes counts only for the one with its latest time.
+    fn medians(&self) -> BTreeMap<usize, Medians> {
+        let mut producers = BTreeMap::new();
+        for (&(port, producer, route), source) in &self.sources {
             if let Some(time) = source.reference() {
-                let latest = ports
-                    .entry(*port)
-                    .or_default()
-                    .entry(producer)
-                    .or_insert(time);
-                *latest = time.max(*latest);
+                let latest = producers.entry((port, producer)).or_insert((time, route));
+                *latest = (time, route).max(*latest);
             }
         }
-        let median = |(port, producers): (usize, BTreeMap<_, i64>)| {
-            let mut times: Vec<_> = producers.into_values().collect();
-            times.sort_unstable();
-            (port, times[times.len() / 2])
+        let mut ports = BTreeMap::<usize, BTreeMap<Tag, Vec<i64>>>::new();
+        for ((port, _), (time, route)) in producers {
+            ports
+                .entry(port)
+                .or_default()
+                .entry(route)
+                .or_default()
+                .push(time);
+        }
+        let medians = |routes: BTreeMap<Tag, Vec<i64>>| Medians {
+            of_producers: upper_median(routes.values().flatten().copied().collect()),
+            of_routes: upper_median(routes.into_values().map(upper_median).collect()),
         };
-        ports.into_iter().map(median).collect()
+        ports
+            .into_iter()
+            .map(|(port, routes)| (port, medians(routes)))
+            .collect()
     }
 
     /// Report the producer of a late item, if it is behind the others by more than the idle timeout.
