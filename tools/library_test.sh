@@ -10,7 +10,7 @@ if ! dpkg --status "${packages[@]}" >/dev/null 2>&1; then
     apt-get update --quiet
     apt-get install --quiet --yes --no-install-recommends "${packages[@]}"
 fi
-export PATH="$PATH:$PWD/target/mediamtx/bin"
+export PATH="$PWD/.venv/bin:$PATH:$PWD/target/mediamtx/bin"
 command -v mediamtx >/dev/null || micromamba create --quiet --yes --prefix "$PWD/target/mediamtx" --channel conda-forge mediamtx
 
 .venv/bin/pyright --project library/pyrightconfig.json

@@ -9,6 +9,7 @@ import threading
 from collections.abc import Iterator
 from importlib.metadata import distribution
 from pathlib import Path
+from time import time_ns
 from typing import Any
 
 import av
@@ -149,9 +150,11 @@ def test_a_live_camera_comes_back_and_a_slow_reader_gets_the_newest_frame(tmp_pa
     with Workbench("video.camera", LOOPBACK, source=url, user="me", password={"$env": "PASSWORD"}) as bench:
         for _ in range(2):
             assert "gives no frames" in problem_of(bench)
-            bench.events()
+            outage_ns = time_ns()
             with rtsp_server(tmp_path, port):
-                first = bench.next()
+                # The last frame of the previous connection can still be on its way.
+                while (first := bench.next()).value.time < outage_ns:
+                    pass
                 assert "DELIVERY_DROPPED" in first.taints and abs(int(first.value.pixels[9, 9, 0]) - 99) < 4
                 with bench.graph.observe(bench.net.route("it.out"), lambda _: IDLE.wait(0.2)):
                     while "DELIVERY_SAMPLED" not in bench.next().taints:
