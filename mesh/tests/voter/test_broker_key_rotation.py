@@ -130,3 +130,19 @@ async def test_a_real_server_rejects_the_keys_of_the_removed_founder_also_after_
             tmp_path / "server", stolen.accounts, port=machines.server.port
         )
         await wait_for_rotation()
+
+
+async def test_a_node_that_starts_with_its_narrow_login_and_no_voter_logs_in_later(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    await mesh.start("edge")
+    await mesh.stop("edge")
+    await mesh.stop("hub")
+    await mesh.command(f"voter rebuild --dir {mesh.folder('hub')} --key-file {mesh.root_key} --yes")
+    await mesh.start("hub")
+    await mesh.advance(HANDOVER_S + 10)
+    with mesh.pause("hub"):
+        mesh.launch("edge")
+        await mesh.advance(10)
+    await mesh.until(lambda: is_logged_in(mesh.node("edge")), 30)

@@ -158,8 +158,8 @@ class Credentials:
             await self._refresh(renew_login=False)
             return
         # A retry that has the saved keys fetches none: on a slow connection, the response would delay the
-        # subscriptions beyond their timeout again.
-        if not self._again_s:
+        # subscriptions beyond their timeout again. The narrow login cannot subscribe, so it is replaced.
+        if not self._again_s or self._connection.transport.narrow:
             await self._fetch_or_resume(needs_keys=needs_keys)
         await self._begin_taking_part()
 
@@ -173,7 +173,7 @@ class Credentials:
                 and (self._policy_sync.saved_keys.resume() or not needs_keys)
             ):
                 self._again_s = FIRST_RETRY_S
-            elif await fetch:
+            elif await fetch or self._connection.transport.narrow:
                 await self._connection.transport.renew()
 
     def start(self) -> None:
