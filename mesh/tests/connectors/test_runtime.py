@@ -355,6 +355,32 @@ async def test_a_command_holds_if_a_sink_restarts_before_its_next_write(
     assert table.rows == [1, 2, 3]
 
 
+async def test_a_sink_that_is_killed_after_a_replay_does_not_repeat_it(simulated_mesh: SimulatedMesh) -> None:
+    class Hanging(Table):
+        async def write(self, events: Sequence[Event[float]], offset: bytes) -> None:
+            await super().write(events, offset)
+            if self.rows == [1, 1]:
+                await asyncio.Event().wait()
+
+    async def app(node: Node, stop: asyncio.Event) -> None:
+        node.sink("table", table, of=NUMBERS)
+        await stop.wait()
+
+    table = Hanging()
+    gateway = await simulated_mesh.start("gateway")
+    await simulated_mesh.start(("writer", app))
+    await gateway.publish(NUMBERS, 1.0)
+    await until(lambda: table.rows)
+    await simulated_mesh.advance("5s")
+    await simulated_mesh.command("consumer seek table --to first --yes")
+    await until(lambda: table.rows == [1, 1])
+    simulated_mesh.kill("writer")
+    await simulated_mesh.start(("writer", app))
+    await gateway.publish(NUMBERS, 2.0)
+    await until(lambda: 2.0 in table.rows)
+    assert table.rows == [1, 1, 2]
+
+
 async def test_the_offset_of_the_peer_makes_a_sink_exactly_once(mesh: LocalMesh) -> None:
     results = route("hub/line/results", float, retention="1d")
     table = Table()

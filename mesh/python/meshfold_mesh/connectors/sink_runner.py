@@ -60,6 +60,8 @@ class _PeerOffset(msgspec.Struct, array_like=True):
     offset: ReaderOffset
     #: The ids of redriven dead letters among the events. The offset had already passed them.
     redriven: list[str]
+    #: The id of the last seek. It distinguishes the end of a replay from the same offset before the seek.
+    seek: str
 
     @classmethod
     def decode(cls, stored: bytes) -> _PeerOffset:
@@ -306,7 +308,7 @@ class SinkRunner(HandlerRunner):
         ]
         for pending, seq in taken:
             pending.remove(seq)
-        encoded = msgspec.msgpack.encode(_PeerOffset(self.offset(), redriven))
+        encoded = msgspec.msgpack.encode(_PeerOffset(self.offset(), redriven, self.commands.seek.id))
         for pending, seq in taken:
             pending.add(seq)
         return encoded
