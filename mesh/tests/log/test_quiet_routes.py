@@ -73,6 +73,26 @@ async def test_an_idle_node_shows_as_silent_within_10_s_and_only_if_it_is(
         await simulated_mesh.until(lambda: directory.silent(bytes.fromhex(sensor.id)), within=10)
 
 
+async def test_a_consumer_that_stops_during_a_pause_acknowledges_first(simulated_mesh: SimulatedMesh) -> None:
+    sensor, _ = await start(simulated_mesh)
+    await sensor.publish(COUNTS, 1)
+    await simulated_mesh.advance(3)
+    await simulated_mesh.stop("reader")
+    await sensor.share(COUNTS).reached("processed", 1)
+
+
+@pytest.mark.parametrize("shreddable", [False, True])
+async def test_a_node_with_a_shreddable_route_keeps_no_old_log_files(
+    simulated_mesh: SimulatedMesh, shreddable: bool
+) -> None:
+    sensor = await simulated_mesh.start("sensor")
+    await sensor.publish(mf.route("sensor/line/names", str, retention="7d", shreddable=shreddable), "a name")
+    for _ in range(30):
+        await sensor.publish(mf.route("sensor/line/images", bytes, retention="7d"), bytes(60_000))
+        await simulated_mesh.advance(1)
+    assert any(simulated_mesh.folder("sensor").rglob("*-rows.*")) != shreddable
+
+
 @pytest.mark.parametrize("waits_first", [False, True])
 async def test_a_consumer_that_restarted_during_a_pause_acknowledges(
     simulated_mesh: SimulatedMesh, waits_first: bool
@@ -80,7 +100,7 @@ async def test_a_consumer_that_restarted_during_a_pause_acknowledges(
     sensor, _ = await start(simulated_mesh)
     await sensor.publish(COUNTS, 1)
     await simulated_mesh.advance(3)
-    await simulated_mesh.stop("reader")
+    simulated_mesh.kill("reader")
     if waits_first:
         with pytest.raises(TransportTimeout, match="no consumer has acknowledged"):
             await sensor.share(COUNTS).reached("processed", 1)

@@ -157,6 +157,8 @@ class DurableLog:
         self._local = _LocalParts(scope, LocalOutboxes(me, sealing))
         #: The tracker of this node and, on a link node, one for each site.
         self._quota_trackers: dict[str, QuotaTracker] = {}
+        #: Whether this node has written or read a shreddable route since it started.
+        self.uses_shreddable_route = False
 
     def _quota_tracker(self, address: str) -> QuotaTracker:
         account = account_of(address, self._me.name)
@@ -278,6 +280,7 @@ class DurableLog:
         :param link: to the frame before it, if that is small
         :raises TooLarge: if it has more than 64 MiB
         """
+        self.uses_shreddable_route |= route.shreddable
         fields: BatchFields = {
             "schema_id": schema_id or route.schema.id,
             "first_seq": batch.first_seq,
@@ -436,6 +439,7 @@ class DurableLog:
             voter. Each producer's events keep their order. False reads all in the order of the stream, which
             is the same for every reader
         """
+        self.uses_shreddable_route |= any(route.shreddable for route in routes)
         start = offset or ReaderOffset()
         broker = BrokerBatches(
             opener=self.opener,

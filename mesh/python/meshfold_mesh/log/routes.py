@@ -85,7 +85,8 @@ class DurableRoutes:
         self._live = live
         self.log = log
         self.payloads = payloads
-        self.committer = Committer(scope, LocalStore(me.store.restart_state.database_path))
+        store = LocalStore(me.store.restart_state.database_path, lambda: log.uses_shreddable_route)
+        self.committer = Committer(scope, store)
         self.earlier = OutboxRecovery(me, scope.child("earlier outboxes"), log, self.committer)
         self._shares: dict[str, DurablePublisher] = {}
         self._reads: dict[str, DurableReader] = {}

@@ -24,7 +24,13 @@ import msgspec
 from meshfold_core.concurrency.tasks import settle
 from meshfold_core.errors import StoreDamaged, StoreUnavailable
 from meshfold_core.formats import Format
-from meshfold_mesh.log.disk.segments import SEGMENTS_TABLE, delete_unused_files, move_rows, release_segments
+from meshfold_mesh.log.disk.segments import (
+    INSERT_ROW,
+    SEGMENTS_TABLE,
+    delete_unused_files,
+    move_rows,
+    release_segments,
+)
 from meshfold_mesh.log.disk.sqlite import connect, typed_errors, unavailable
 from meshfold_mesh.log.disk.write_ahead_log import SALT_BYTES, OpenRow, Row, WriteAheadLog
 
@@ -46,7 +52,6 @@ CREATE TABLE IF NOT EXISTS outbox (
 );
 CREATE TABLE IF NOT EXISTS key_values (key TEXT PRIMARY KEY, value BLOB);
 """
-_INSERT: Final = "INSERT OR REPLACE INTO outbox VALUES (?, ?, ?, ?, ?, NULL, NULL, ?)"
 _PUT: Final = "INSERT OR REPLACE INTO key_values VALUES (?, ?)"
 #: Writing this as a value removes the key.
 REMOVED: Final = b""
@@ -76,10 +81,14 @@ class LocalStore:
 
     Every method raises `StoreUnavailable` if the disk is full or fails, `StoreDamaged` if the file is
     corrupt, and `NewerFormat` if a newer version has written it.
+
+    :param has_shreddable_data: while it returns True, no segments are created, because a segment also retains
+        the replaced rows and values of other routes
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, has_shreddable_data: Callable[[], bool] = lambda: False) -> None:
         self._path = path
+        self._has_shreddable_data = has_shreddable_data
         # An executor is avoided because its locks and its second future take as long as a fast disk.
         self._calls: SimpleQueue[_Call] = SimpleQueue()
         self._thread: threading.Thread | None = None
@@ -161,7 +170,7 @@ class LocalStore:
         number = self._log.number
         db.execute("BEGIN")
         if salt is not None:
-            number = move_rows(db, self._log)
+            number = move_rows(db, self._log, may_keep_file=not self._has_shreddable_data())
             _write_values(db, {**self._log.values, _SALT: salt, _LOG_FILE: b"%d" % number})
         yield
         db.execute("COMMIT")
@@ -402,7 +411,7 @@ def _get(db: sqlite3.Connection, key: str) -> bytes | None:
 
 
 def _insert_rows(db: sqlite3.Connection, rows: Sequence[Row]) -> None:
-    db.executemany(_INSERT, ((*row[:-1], len(row.frames), row.frames) for row in rows))
+    db.executemany(INSERT_ROW, ((*row[:-1], len(row.frames), None, None, row.frames) for row in rows))
 
 
 def _write_values(db: sqlite3.Connection, values: Mapping[str, bytes]) -> None:

@@ -14,14 +14,14 @@ from typing import Final
 
 from meshfold_mesh.log.disk.write_ahead_log import WriteAheadLog
 
-__all__ = ("SEGMENTS_TABLE", "delete_unused_files", "move_rows", "release_segments")
+__all__ = ("INSERT_ROW", "SEGMENTS_TABLE", "delete_unused_files", "move_rows", "release_segments")
 
 SEGMENTS_TABLE: Final = (
     "CREATE TABLE IF NOT EXISTS segments (number INTEGER PRIMARY KEY, route TEXT, last INT);"
 )
 #: Rows are worth a file if they have this size, and fill half of it.
 SEGMENT_BYTES_MIN: Final = 256 * 1024
-_INSERT: Final = "INSERT OR REPLACE INTO outbox VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
+INSERT_ROW: Final = "INSERT OR REPLACE INTO outbox VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
 
 
 def _owner(log: WriteAheadLog) -> str | None:
@@ -32,9 +32,9 @@ def _owner(log: WriteAheadLog) -> str | None:
     return next((route for route, size in sizes.items() if size >= least), None)
 
 
-def move_rows(db: sqlite3.Connection, log: WriteAheadLog) -> int:
+def move_rows(db: sqlite3.Connection, log: WriteAheadLog, *, may_keep_file: bool) -> int:
     """Add the rows of the log to a transaction. Return the number of the file in which the log continues."""
-    owner = _owner(log)
+    owner = _owner(log) if may_keep_file else None
     records: list[tuple[object, ...]] = []
     for row in log.rows:
         stays = row.route == owner
@@ -42,7 +42,7 @@ def move_rows(db: sqlite3.Connection, log: WriteAheadLog) -> int:
             (log.number, log.positions[row.route, row.number], None) if stays else (None, None, row.frames)
         )
         records.append((*row[:-1], len(row.frames), *content))
-    db.executemany(_INSERT, records)
+    db.executemany(INSERT_ROW, records)
     if owner is None:
         return log.number
     log.truncate()

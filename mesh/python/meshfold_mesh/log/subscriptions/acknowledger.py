@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Sequence
 from itertools import compress
 from typing import Any, Final, NamedTuple
@@ -29,6 +30,8 @@ ACKNOWLEDGED_MAX: Final = 256
 #: on them.
 AT_ONCE_MAX: Final = 256
 PER_S: Final = 50
+#: Seconds that a stopping reader spends on its last acknowledgements.
+FLUSH_S: Final = 0.5
 
 
 class _Producer(NamedTuple):
@@ -78,8 +81,24 @@ class Acknowledger:
         listeners[self._on_resume] = None
         try:
             await self._run()
+        except asyncio.CancelledError:
+            if self._on_awaited is None:
+                await self._flush()
+            raise
         finally:
             del listeners[self._on_resume]
+
+    async def _flush(self) -> None:
+        """Send the paused acknowledgements, because a producer that waits later cannot ask this reader."""
+        is_paused = self._log.acknowledgements.is_paused
+        paused = [
+            (producer, mark)
+            for producer, mark in self._marks().items()
+            if is_paused(*producer, mark.incarnation)
+        ]
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(FLUSH_S):
+                await all_of(self._notify(*each) for each in paused[-AT_ONCE_MAX:])
 
     def _on_resume(self, address: str, tag: bytes) -> None:
         """Repeat the last acknowledgement: the producer was not waiting then, or was unknown to this node."""
