@@ -90,6 +90,27 @@ async def test_events_that_expire_within_a_run_are_counted_once(simulated_mesh: 
 
 
 @pytest.mark.slow
+async def test_events_that_expire_before_a_new_journal_lists_their_route_are_counted(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    await mesh.start("edge")
+    await run_producer(mesh, range(2), "1m")
+    await mesh.advance(120)
+    centre = await mesh.add_site("centre")
+    await mesh.link(centre, routes=["edge/>"])
+    await mesh.stop("link-1")
+    (journal,) = mesh.folder("link-1").rglob("journal.db")
+    journal.unlink()
+    await run_producer(mesh, range(3), "1m")
+    await mesh.advance(120)
+    await run_producer(mesh, range(1), "1m")
+    await mesh.restart("link-1")
+    await mesh.advance(20)
+    assert await verdict_of(mesh) == await verdict_of(centre) == (1, "gaps", 4, 1)
+
+
+@pytest.mark.slow
 async def test_what_had_expired_before_there_was_a_link_is_no_loss(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     edge = await mesh.start("edge")

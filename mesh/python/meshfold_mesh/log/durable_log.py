@@ -39,7 +39,7 @@ from meshfold_mesh.log.client.vouchers import Vouchers
 from meshfold_mesh.log.disk.local_rows import LocalOutboxes
 from meshfold_mesh.log.disk.resealer import Resealer
 from meshfold_mesh.log.entry import EntryHeader, Origin, Sealable, events_in, fill_entries, pack
-from meshfold_mesh.log.offset import ReaderOffset
+from meshfold_mesh.log.offset import PassedCount, ReaderOffset
 from meshfold_mesh.log.reading.broker_batches import BrokerBatches
 from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.log.reading.log_reader import LogReader, MergedBatches
@@ -471,6 +471,15 @@ class DurableLog:
         It raises the errors of `VoterClient.ask`.
         """
         return (await self._voters.ask(DURABLE_STATE, RouteStateQuery(route.address))).state
+
+    async def first_offset_for(self, site: str, route: Route[Any]) -> ReaderOffset:
+        """Return an offset that counts as missed what has expired since the rules send a route to a site.
+
+        It raises the errors of `VoterClient.ask`.
+        """
+        response = await self._voters.ask(DURABLE_STATE, RouteStateQuery(route.address, site=site))
+        generation = "" if response.state is None else response.state.generation
+        return ReaderOffset(passed={route.address: PassedCount(generation, 0, response.expired_before_link)})
 
     async def awaits_newer_program(self, batch: Batch) -> bool:
         """Return whether a reader should wait before a batch whose schema it cannot read, instead of

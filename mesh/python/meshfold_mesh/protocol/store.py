@@ -283,12 +283,16 @@ class RouteStateQuery(Record, frozen=True):
     route: str
     #: the sender is missing events after this entry, so the voters should check the route
     gap_after: int | None = None
+    #: the linked site for which the sender exports the route
+    site: RouteName = ""
 
 
 class RouteStateResponse(Record, frozen=True):
     """Delivery guarantee, retention and usage of a route; None if it is not durable."""
 
     state: RouteState | None
+    #: the part of `expired_events` from before the rules sent the route to the query's `site`
+    expired_before_link: Count = 0
 
 
 class SchemaQuery(Record, frozen=True):

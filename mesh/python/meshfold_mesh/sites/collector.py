@@ -18,7 +18,6 @@ from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.client.vouchers import Vouchers
 from meshfold_mesh.log.durable_log import DurableLog
-from meshfold_mesh.log.offset import PassedCount
 from meshfold_mesh.log.reading.deduplicator import Deduplicator
 from meshfold_mesh.log.reading.frames import StoredFrame, StoredFrames
 from meshfold_mesh.log.reading.mirrored import unwrap
@@ -52,13 +51,9 @@ class _Cursor(msgspec.Struct, array_like=True):
     claimed: int = 0
 
 
-def first_cursor(route: Route[Any], *, is_new: bool) -> bytes:
-    """Return the cursor of a new channel.
-
-    :param is_new: whether the route was created after the link, in which case all its expired events count as
-        skipped
-    """
-    return encode(_Cursor(ReaderOffset(passed={route.address: PassedCount("", 0, 0)} if is_new else {})))
+def first_cursor(offset: ReaderOffset) -> bytes:
+    """Return the cursor of a new channel that starts at an offset in the store."""
+    return encode(_Cursor(offset))
 
 
 class FrameCollector:

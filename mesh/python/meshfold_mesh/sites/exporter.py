@@ -18,7 +18,6 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, pack, unpack
 from meshfold_mesh.member.directory import Directory
-from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.protocol.site_names import METADATA
 from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.chunk_runs import fill_bundles
@@ -68,9 +67,6 @@ class ChannelExporter:
         self._route = route
         self._settings = settings
         self._rules = settings.rules
-        channel.cursor = channel.cursor or first_cursor(
-            route, is_new=selects(journal.totals.listed, route.address)
-        )
         #: the event loop time at which the channel had last caught up with the store
         self.caught_up_s = 0.0
 
@@ -97,6 +93,8 @@ class ChannelExporter:
         peer = settings.theirs.fingerprint
         if self._waits_in_store():
             return
+        if not channel.cursor:
+            channel.cursor = first_cursor(await self._log.first_offset_for(settings.site, self._route))
         while True:
             # A new collector learns what has expired while the channel was full.
             collector = self._collector(

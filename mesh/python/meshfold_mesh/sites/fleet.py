@@ -189,7 +189,6 @@ class LinkFleet:
     async def _find_routes(self) -> None:
         if not any(link.settings.rules.routes for link in self.links.values()):
             return
-        asked_for = list(self.links.values())
         try:
             routes = await self._parts.durable.log.routes(sorted(self._leaving_starts()))
         except MeshfoldError as error:
@@ -201,8 +200,6 @@ class LinkFleet:
         if new := [listed for listed in routes if listed.address not in known]:
             for link in self.links.values():
                 link.export(new)
-        for link in asked_for:
-            link.journal.totals.listed = link.settings.rules.routes
 
     def _leaving_starts(self) -> set[str]:
         """Return patterns that cover all outgoing routes.

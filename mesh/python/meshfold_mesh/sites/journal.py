@@ -71,9 +71,6 @@ class LinkTotals(msgspec.Struct):
     #: by subject: the problems of this end, and those that the peer reported
     problems: dict[str, str] = {}
     their_problems: dict[str, str] = {}
-    #: the patterns for which every matching route has been given a channel. A matching route without a
-    #: channel must be newer than the link
-    listed: tuple[str, ...] = ()
     #: the journal's clock and the wall clock at the last save
     clock_ms: int = 0
     saved_ms: int = 0

@@ -22,7 +22,9 @@ from meshfold_consensus.raft_log import RaftLog
 from meshfold_mesh.base.address_index import AddressIndex
 from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
 from meshfold_mesh.protocol.consumers import ConsumerKind, TaskProgress
+from meshfold_mesh.protocol.link_table import for_site
 from meshfold_mesh.protocol.store import Retention, StreamOffset, Writer
+from meshfold_mesh.voter.links.link_registry import LinkRegistry
 from meshfold_mesh.voter.policy.policy_store import POLICY_KEY
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, logged_grant
 from meshfold_mesh.voter.state.rules_log import RulesLog
@@ -249,6 +251,14 @@ class StoreCatalog:
     async def put_route(self, address: str, record: RouteRecord) -> None:
         """Save a route."""
         await self._put(f"route/{address}", record)
+
+    def sent_patterns(self) -> dict[str, tuple[str, ...]]:
+        """Return the patterns of the routes that the rules send to each linked site."""
+        return {
+            site.name: for_site(table.leaving, site.name)
+            for site in LinkRegistry(self._log).sites()
+            if not site.removed_at and (table := self.rules.current.link_to(site.name, site.link)) is not None
+        }
 
     async def put_usage(self, address: str, usage: RouteUsage) -> None:
         """Save the usage of a route."""

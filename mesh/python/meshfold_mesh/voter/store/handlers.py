@@ -395,7 +395,10 @@ class StoreHandlers:
         gap_after = None if address.placeholders else query.gap_after
         if state is not None and gap_after is not None and gap_after >= state.expired_seq:
             self._scrubber.suspect(address.text)
-        return RouteStateResponse(state)
+        if state is None or not query.site or address.placeholders:
+            return RouteStateResponse(state)
+        usage = self._usage(address.text)
+        return RouteStateResponse(state, usage.expired_before_link.get(query.site, usage.expired_events))
 
     async def schema(self, sender: Identity, query: SchemaQuery) -> SchemaResponse:
         """Handle `durable_schema`."""

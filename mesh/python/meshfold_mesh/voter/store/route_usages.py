@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Mapping
+from functools import cache
 from typing import Final
 
 from meshfold_core.concurrency.tasks import all_of
+from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import account_of, is_mirror
 from meshfold_mesh.protocol.store import StreamOffset
@@ -95,9 +97,16 @@ class RouteUsages:
 
     async def expire(self, addresses: set[str], now_ns: int) -> None:
         """Remove what is beyond the retention of these routes at a time."""
+        sent_patterns = cache(self._catalog.sent_patterns)
         for address in addresses:
             usage = self.of(address)
+            expired = usage.expired_events
             if usage.expire(self._routes[address].retention, now_ns):
+                usage.expired_before_link = {
+                    site: usage.expired_before_link.get(site, expired)
+                    for site, patterns in sent_patterns().items()
+                    if selects(patterns, address)
+                }
                 self.quotas.refund(usage.refund())
                 self._unpurged.add(address)
         for address in sorted(self._unpurged):

@@ -48,6 +48,8 @@ class RouteUsage(msgspec.Struct):
     expired_seq: int = 0
     #: the events in them
     expired_events: int = 0
+    #: By linked site: `expired_events` when the rules began to send it the route. The next expiry adds it
+    expired_before_link: dict[str, int] = {}
     #: (run, number) of the last label, by class of subject + writer
     labels: dict[bytes, tuple[int, int]] = {}
     #: see `RouteState.mark`; the next generation begins with it
