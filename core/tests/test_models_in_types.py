@@ -5,10 +5,11 @@ from decimal import Decimal
 from typing import Any, Literal
 
 import pytest
-from pydantic import BaseModel, SecretStr
+from pydantic import BaseModel, SecretStr, computed_field
 
 from meshfold.core import Schema
 from meshfold.core.errors import DecodeError, EncodeError, SchemaMismatch
+from meshfold_core.history.layout import Layout
 
 
 class Placed(BaseModel):
@@ -52,3 +53,26 @@ def test_a_value_comes_back_with_its_classes_and_others_are_refused(kind: Any, v
 def test_a_secret_in_a_list_is_refused() -> None:
     with pytest.raises(SchemaMismatch, match="password is a secret"):
         Schema.of(list[Login])
+
+
+class Note(BaseModel):
+    content: Any
+
+    @computed_field  # type: ignore[prop-decorator] # mypy supports no decorator on a property
+    @property
+    def length(self) -> int:
+        return len(self.content)
+
+
+def test_a_secret_in_an_untyped_field_is_rejected_instead_of_masked() -> None:
+    schema = Schema.of(Note)
+    assert schema.decode(schema.encode(Note(content="*" * 10))).length == 10
+    with pytest.raises(EncodeError, match="secret"):
+        schema.encode(Note(content={"keys": [SecretStr("sesame")]}))
+
+
+def test_a_computed_field_is_a_column() -> None:
+    assert list(Layout(Schema.from_description(Schema.of(Note).description), None).fields) == [
+        "content",
+        "length",
+    ]

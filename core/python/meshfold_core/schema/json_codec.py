@@ -187,7 +187,7 @@ def _has_model(kind: Any, seen: set[object]) -> bool:
 
 
 def _pydantic(of: Any) -> Codec:
-    from meshfold_core.schema.pydantic_model import adapter_of, json_schema, unwritten
+    from meshfold_core.schema.pydantic_model import adapter_of, json_schema, unwritten, write_json
 
     name = getattr(of, "__name__", repr(of))
     lost = list(unwritten(of, name))
@@ -202,7 +202,7 @@ def _pydantic(of: Any) -> Codec:
     return JsonCodec(
         of,
         json_schema(adapter),
-        lambda value: adapter.dump_json(value, warnings="error", by_alias=False),
+        lambda value: write_json(adapter, value),
         lambda data: adapter.validate_json(data, strict=True, by_alias=False, by_name=True),
         lambda value: adapter.dump_python(value, warnings=False, by_alias=False),
     )

@@ -1,13 +1,13 @@
 """Support for pydantic models: their JSON Schema, and the fields that pydantic does not serialize.
 
-Both are determined when the schema is created.
+Both are determined when the schema is created, except for the contents of fields of type `Any`.
 """
 
 from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator
-from typing import Annotated, Any, get_args, get_origin, get_type_hints, is_typeddict
+from typing import Annotated, Any, Final, get_args, get_origin, get_type_hints, is_typeddict
 
 from pydantic import (
     BaseModel,
@@ -23,13 +23,22 @@ from pydantic.json_schema import GenerateJsonSchema
 
 from meshfold_core.errors import SchemaMismatch
 
-__all__ = ("adapter_of", "json_schema", "unwritten")
+__all__ = ("adapter_of", "json_schema", "unwritten", "write_json")
+
+_MASK: Final = b'"**********"'
 
 
 class _Generator(GenerateJsonSchema):
     def decimal_schema(self, schema: Any) -> dict[str, Any]:
         """Describe a decimal as it is written. pydantic's own description differs between its versions."""
         return {"type": "string", "format": "decimal"}
+
+    def model_fields_schema(self, schema: Any) -> dict[str, Any]:
+        """Add the computed fields as optional ones, because they are written, and so belong in tables."""
+        described = super().model_fields_schema(schema)
+        for field in schema.get("computed_fields", ()):
+            described["properties"][field["property_name"]] = self.generate_inner(field["return_schema"])
+        return described
 
 
 def adapter_of(kind: Any) -> TypeAdapter[Any]:
@@ -53,6 +62,25 @@ def json_schema(adapter: TypeAdapter[Any]) -> dict[str, Any]:
     because a model may read another alias than it writes.
     """
     return adapter.json_schema(by_alias=False, schema_generator=_Generator)
+
+
+def write_json(adapter: TypeAdapter[Any], value: Any) -> bytes:
+    """Encode a value.
+
+    :raises ValueError: if it does not match its type, or has a secret in a field of type `Any`
+    """
+    data = adapter.dump_json(value, warnings="error", by_alias=False)
+    if _MASK in data and _has_secret(adapter.dump_python(value, warnings=False)):
+        raise ValueError("it contains a secret, which pydantic writes as asterisks")
+    return data
+
+
+def _has_secret(value: Any) -> bool:
+    if isinstance(value, dict):
+        return any(map(_has_secret, value.items()))
+    if isinstance(value, list | tuple | set | frozenset):
+        return any(map(_has_secret, value))
+    return _is_masked(type(value))
 
 
 def unwritten(kind: Any, name: str) -> Iterator[str]:
