@@ -164,7 +164,7 @@ async def test_a_lost_session_and_a_full_queue_of_the_broker_are_gaps(broker: Mo
 
 @pytest.mark.parametrize(
     ("version", "retained", "is_restarted"),
-    [("5", True, True), ("3.1.1", False, True), ("3.1.1", True, False)],
+    [("5", True, True), ("3.1.1", True, True), ("3.1.1", True, False)],
 )
 async def test_a_new_session_that_was_cut_before_it_had_the_filters_gets_them(
     broker: Mosquitto, monkeypatch: pytest.MonkeyPatch, version: Any, retained: bool, is_restarted: bool

@@ -152,6 +152,22 @@ async def test_what_a_stream_removes_while_the_source_is_behind_is_a_gap(stored:
     assert "has removed messages" in "".join(gaps)
 
 
+@pytest.mark.parametrize("is_purged", [True, False])
+async def test_what_is_deleted_while_the_source_is_offline_is_a_gap(stored: Stored, is_purged: bool) -> None:
+    await stored.start()
+    async with opened(source := NatsSource(stored.url, subject=">", stream="LINE")):
+        await stored.send([1])
+        offset = (await source.read()).offset
+        await source.ack()
+    await stored.send([2])
+    async with stored.client() as client:
+        streams = client.jetstream()
+        await (streams.purge_stream("LINE") if is_purged else streams.delete_msg("LINE", 2))
+    await stored.send([3])
+    async with opened(source, offset=offset):
+        assert "has removed messages" in (await source.read()).missing
+
+
 async def test_removed_messages_of_other_subjects_are_no_gap_for_a_source_that_waits(stored: Stored) -> None:
     await keep_three(stored)
     source = NatsSource(stored.url, subject="line.a", stream="LINE")

@@ -99,7 +99,7 @@ class MqttSource:
         self._decoder = MessageDecoder(fields)
         self._retained = retained
         self._dropped_topic = dropped_topic
-        self._is_wanted = functools.lru_cache(TOPICS_MAX)(self._matches)
+        self._is_wanted = functools.lru_cache(TOPICS_MAX)(functools.partial(_matches, self._topics))
         self._connection: MqttConnection | None = None
         self._unacknowledged: list[Message] = []
         #: it outlasts a connection that fails, because the next one finds the new, empty session
@@ -131,13 +131,15 @@ class MqttSource:
         session.
         """
         client = connection.client
+        #: the filters whose retained messages arrive a second time, which MQTT 3.1.1 cannot prevent
+        self._repeated = [] if connection.is_v5 else [topic for topic in known if topic in self._topics]
         #: the topics of the requests without a response, by their number
         self._requests = {client.unsubscribe(topic)[1]: topic for topic in known if topic not in self._topics}
         for topic in self._topics:
             if connection.is_v5:
                 options = SubscribeOptions(qos=1, retainHandling=1 if self._takes_retained else 2)
                 self._requests[client.subscribe(topic, options=options)[1]] = topic
-            elif not (self._takes_retained and topic in known):  # Its retained messages would come again.
+            else:
                 self._requests[client.subscribe(topic, qos=1)[1]] = topic
         if self._dropped_topic is not None:
             self._requests[client.subscribe(self._dropped_topic)[1]] = self._dropped_topic
@@ -180,7 +182,7 @@ class MqttSource:
         if topic == self._dropped_topic:
             self._record_dropped(payload)
             return []
-        if message.retain and not self._takes_retained:
+        if message.retain and not self._is_retained_wanted(message):
             return []
         if self._was_offline and message.qos == 0:
             self._was_offline = False
@@ -194,8 +196,8 @@ class MqttSource:
         headers = message.user_properties if self._decoder.reads_headers else None
         return self._decoder.decode(payload, topic, topic, None, headers)
 
-    def _matches(self, topic: str) -> bool:
-        return any(paho.topic_matches_sub("/".join(_levels(own)), topic) for own in self._topics)
+    def _is_retained_wanted(self, message: Message) -> bool:
+        return self._takes_retained and (message.dup or not _matches(self._repeated, message.topic))
 
     def _record_dropped(self, payload: bytes) -> None:
         before = self._session.dropped
@@ -217,6 +219,10 @@ class MqttSource:
         if self._connection is not None:
             self._connection.close()
         self._connection = None
+
+
+def _matches(filters: list[str], topic: str) -> bool:
+    return any(paho.topic_matches_sub("/".join(_levels(each)), topic) for each in filters)
 
 
 def _levels(topic: str) -> list[str]:

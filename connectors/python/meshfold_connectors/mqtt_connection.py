@@ -62,6 +62,7 @@ class Message(NamedTuple):
     mid: int
     qos: int
     retain: bool
+    dup: bool
     user_properties: list[tuple[str, str]] | None
 
 
@@ -142,7 +143,13 @@ class MqttConnection:
         properties = getattr(message.properties, "UserProperty", None)
         self.messages.append(
             Message(
-                message.topic, bytes(message.payload), message.mid, message.qos, message.retain, properties
+                message.topic,
+                bytes(message.payload),
+                message.mid,
+                message.qos,
+                message.retain,
+                message.dup,
+                properties,
             )
         )
         self._packets += 1

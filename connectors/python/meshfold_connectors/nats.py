@@ -29,6 +29,7 @@ from meshfold_core.durations import instant_ns
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.model.event import Event
 from meshfold_core.ports.connectors import Reading, Readings, Secret, Setup
+from meshfold_security.capability import pattern_covers
 
 __all__ = ("NatsSink", "NatsSource")
 
@@ -115,7 +116,8 @@ class NatsSource:
 
     With `stream`, the source uses a durable JetStream consumer. It acknowledges a message only after it is on
     disk, and drops redeliveries by their sequence number. It reports a gap if the stream's limits remove
-    messages before they are read, or if the stream is recreated.
+    messages before they are read, or if the stream is recreated. If `subject` matches all subjects of the
+    stream, it also detects purged and deleted messages.
 
     Without `stream`, the source uses core NATS, which stores nothing. Every disconnection is then reported as
     bad quality.
@@ -175,9 +177,17 @@ class NatsSource:
             # Then the messages of an earlier connection come first, and the order is kept.
             await asyncio.sleep(ACK_S)
         self._stream_info = functools.partial(streams.stream_info, self._stream)
-        first = (await self._stream_info()).state.first_seq
+        stream = await self._stream_info()
+        first = stream.state.first_seq
+        #: whether no message is filtered out, so that each missing sequence number is a gap
+        self._reads_all = bool(stream.config.subjects) and all(
+            pattern_covers(self._subject, subject) for subject in stream.config.subjects or ()
+        )
         saved = int(setup.offset or 0)
         acknowledged = consumer.ack_floor.stream_seq if consumer.ack_floor else 0
+        if saved and self._reads_all:
+            # A purge also advances the acknowledgements.
+            acknowledged = min(saved, acknowledged)
         self._gap = _REMOVED if saved and first > max(saved, acknowledged) + 1 else ""
         if saved and not (consumer.delivered and consumer.delivered.consumer_seq):
             self._gap = "the stream or its consumer was recreated"
@@ -212,13 +222,19 @@ class NatsSource:
             self._record_removed(await self._stream_info())
             self._seen = max(numbers)
         items = [reading for message in messages for reading in self._stored_readings(message)]
-        readings = Readings(items, b"%d" % numbers[-1], self._gap)
+        readings = Readings(items, b"%d" % self._seen, self._gap)
         self._gap = ""
         return readings
 
     def _record_removed(self, stream: api.StreamInfo) -> None:
-        # The other kinds of streams also remove what other consumers have acknowledged.
-        if stream.config.retention == api.RetentionPolicy.LIMITS and stream.state.first_seq > self._seen + 1:
+        state = stream.state
+        is_truncated = state.first_seq > self._seen + 1
+        if self._reads_all:
+            is_gap = is_truncated or (bool(state.num_deleted) and state.last_seq > self._seen)
+        else:
+            # The other kinds of streams also remove what other consumers have acknowledged.
+            is_gap = is_truncated and stream.config.retention == api.RetentionPolicy.LIMITS
+        if is_gap:
             self._gap = _REMOVED
 
     async def _fetch(self) -> list[Msg]:
