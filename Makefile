@@ -115,6 +115,7 @@ types: bootstrap
 
 fix: bootstrap
 	$(BIN)/python -m tools.registry
+	$(BIN)/python -m tools.formats
 	$(BIN)/python -m tools.examples
 	$(BIN)/python -m tools.parity
 	$(BIN)/python -m tools.hostile_rows

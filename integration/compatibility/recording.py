@@ -9,12 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import lzma
-import pkgutil
 import struct
 from collections.abc import Callable, Generator
-from functools import cache, partial
 from pathlib import Path
 from typing import Any, TypeVar
 from unittest.mock import patch
@@ -23,13 +20,11 @@ import msgspec
 
 from meshfold.testing import SimulatedMesh
 from meshfold_consensus.raft_log import RaftLog
-from meshfold_mesh import protocol
-from meshfold_mesh.protocol import records
-from meshfold_mesh.protocol.call import Call
-from meshfold_mesh.sites import messages, packets
+from meshfold_core.record_codec import VersionedCodec, split_level
 from meshfold_native import Raft
 from meshfold_testing.broker.client import ClientConnection
 from meshfold_testing.broker.router import Packet, Router
+from tools.formats import codecs
 
 T = TypeVar("T")
 
@@ -37,14 +32,6 @@ PACKETS = "packets.json.xz"
 BODIES = "bodies.json.xz"
 #: Bodies that are kept of each kind: the longest, which have the most fields.
 BODIES_MAX = 3
-#: The modules that decode the messages of `records`.
-_READERS = ("live.credit_receiver", "presence.heartbeat_receiver", "rpc.request_listener", "rpc.requester")
-#: The decoders of the messages of links, and the module that uses each.
-_OF_LINKS = {
-    "decode_packet": "peer_connection",
-    "decode_messages": "peer_connection",
-    "decode_statement": "endpoint",
-}
 #: In front of a message between voters.
 _SENDER = struct.Struct(">Q")
 
@@ -109,38 +96,18 @@ def recorded_bodies() -> Generator[dict[str, list[bytes]]]:
 
         return patch.object(owner, name, note)
 
-    def of_link(name: str, decoded: Any, body: bytes) -> tuple[str, bytes]:
+    def of_record(decoded: Any, codec: VersionedCodec[Any], body: bytes) -> tuple[str, bytes]:
         parts = decoded if isinstance(decoded, list) else [getattr(decoded, "content", decoded)]
-        return f"link {name} {'+'.join(sorted({type(part).__name__ for part in parts}))}", body
+        return f"record {codec.name} {'+'.join(sorted({type(part).__name__ for part in parts}))}", body
 
     def of_raft(refusal: str | None, log: RaftLog, body: bytes, sender: int) -> tuple[str, bytes]:
         return f"raft {body[0]}", _SENDER.pack(sender) + body
 
     bodies: dict[str, list[bytes]] = {}
-    with contextlib.ExitStack() as stack:
-        enter = stack.enter_context
-        enter(watch(Call, "decode_request", lambda _, call, body: (f"request {call.name}", body)))
-        enter(watch(Call, "decode_response", lambda _, call, body, sender: (f"answer {call.name}", body)))
-        for name in _READERS:
-            module = importlib.import_module(f"meshfold_mesh.{name}")
-            enter(watch(module, "decode", lambda _, body, kind: (f"record {kind.__name__}", body)))
-        for name, user in _OF_LINKS.items():
-            enter(watch(importlib.import_module(f"meshfold_mesh.sites.{user}"), name, partial(of_link, name)))
-        enter(watch(RaftLog, "receive", of_raft))
+    with watch(VersionedCodec, "decode", of_record), watch(RaftLog, "receive", of_raft):
         yield bodies
     for kind, group in sorted(seen.items()):
         bodies[kind] = sorted(group, key=lambda body: (-len(body), body))[:BODIES_MAX]
-
-
-@cache
-def calls() -> dict[str, Call[Any, Any]]:
-    """Return the calls of this version, by name."""
-    declared = {}
-    for module in pkgutil.walk_packages(protocol.__path__, f"{protocol.__name__}."):
-        for value in vars(importlib.import_module(module.name)).values():
-            entries = value.values() if isinstance(value, dict) else [value]
-            declared |= {entry.name: entry for entry in entries if isinstance(entry, Call)}
-    return declared
 
 
 def understood(kind: str, body: bytes) -> tuple[object, object]:
@@ -148,20 +115,13 @@ def understood(kind: str, body: bytes) -> tuple[object, object]:
 
     Return what was sent and what was understood, both as plain data.
     """
-    codec: Any = msgspec.json
     match kind.split():
-        case ["request", name]:
-            codec = msgspec.msgpack if calls()[name].is_binary else codec
-            decoded = calls()[name].decode_request(body)
-        case ["answer", name]:
-            codec = msgspec.msgpack if calls()[name].is_binary else codec
-            decoded = calls()[name].decode_response(body, "an earlier release")
-        case ["record", name]:
-            codec = msgspec.msgpack
-            decoded = records.decode(body, getattr(records, name))
-        case ["link", name, *_]:
-            codec = msgspec.msgpack
-            decoded = getattr(packets if name == "decode_packet" else messages, name)(body)
+        case ["record", name, *_]:
+            codec = codecs()[name]
+            level, bare = split_level(body)
+            _, again = split_level(codec.encode(codec.decode(body), level))
+            plain = msgspec.json.decode if codec.encoding == "json" else msgspec.msgpack.decode
+            return plain(bare), plain(again)
         case ["raft", _]:
             # The engine has no decoder of its own for Python.
             # A voter that is not the recipient gets as far as the address.
@@ -177,4 +137,3 @@ def understood(kind: str, body: bytes) -> tuple[object, object]:
             return "address", voter.step(body[_SENDER.size :], *_SENDER.unpack_from(body))
         case _:
             raise ValueError(f"unknown kind of body: {kind}")
-    return codec.decode(body), codec.decode(codec.encode(decoded))

@@ -153,7 +153,7 @@ def contains(new: object, old: object) -> bool:
 @each_release
 def test_no_field_of_a_message_is_refused_or_lost(release: Path) -> None:
     bodies = load(release / BODIES, dict[str, list[bytes]])
-    assert {kind.split()[0] for kind in bodies} == {"request", "answer", "record", "link", "raft"}
+    assert {kind.split()[0] for kind in bodies} == {"record", "raft"}
     for kind, group in bodies.items():
         for body in group:
             old, new = understood(kind, body)

@@ -19,6 +19,8 @@ from integration.compatibility.recording import BODIES, PACKETS, Sent, Wire, rec
 from integration.compatibility.saved_mesh import ARCHIVE, SavedMesh, archive_of, reopen
 from meshfold.core.stores import EventLog, Keyspace
 from meshfold.testing import SimulatedMesh, simulate
+from meshfold_core.record_codec import NEWEST_LEVEL
+from tools.formats import LEVEL_FILE
 
 HERE = Path(__file__).parent
 VOTERS = ("a", "b", "c")
@@ -156,6 +158,7 @@ def write(release: Path) -> None:
     for group in bodies.values():
         check_anonymous(b"".join(group))
     save(release / BODIES, bodies)
+    (release / LEVEL_FILE).write_text(f"{NEWEST_LEVEL}\n")
 
 
 def main(arguments: list[str]) -> None:

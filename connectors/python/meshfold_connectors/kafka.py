@@ -12,7 +12,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, TypeAlias, TypeVar
 
-import msgspec
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
 from meshfold_connectors.decoder import MessageDecoder, text_or_bytes
@@ -23,6 +22,7 @@ from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.model.event import Event
 from meshfold_core.ports.connectors import Reading, Readings, Secret, Setup
+from meshfold_core.record_codec import Codec
 
 __all__ = ("KafkaSink", "KafkaSource")
 
@@ -35,6 +35,7 @@ METADATA_REFRESH_S: Final = 10.0
 DELIVERY_S: Final = 20.0
 POLL_S: Final = 0.2
 _PERMANENT_ERRORS: Final = ("MSG_SIZE_TOO_LARGE", "INVALID_RECORD", "INVALID_TIMESTAMP")
+_OFFSETS: Final = Codec("kafka.offsets", dict[str, dict[int, int]], "json")
 
 
 @dataclass(slots=True)
@@ -172,7 +173,7 @@ class KafkaSource:
         """See `Source.open`."""
         self._decoder.bind(setup)
         #: the next offset, by topic and partition
-        self._offsets = msgspec.json.decode(setup.offset or b"{}", type=dict[str, dict[int, int]])
+        self._offsets = _OFFSETS.decode(setup.offset or b"{}")
         self._assigned: set[tuple[str, int]] = set()
         self._gap = ""
         settings = self._cluster.begin(setup) | {
@@ -219,7 +220,7 @@ class KafkaSource:
         """See `Source.read`."""
         while (items := await self._cluster.call(self._poll, self._consumer)) is None and not self._gap:
             pass
-        readings = Readings(items or [], msgspec.json.encode(self._offsets), self._gap)
+        readings = Readings(items or [], _OFFSETS.encode(self._offsets), self._gap)
         self._gap = ""
         return readings
 

@@ -24,6 +24,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.model.event import Event
 from meshfold_core.ports.connectors import Reading, Readings, Secret, Setup
+from meshfold_core.record_codec import Codec
 
 __all__ = ("MqttSink", "MqttSource")
 
@@ -45,6 +46,9 @@ class _Session(msgspec.Struct):
     topics: list[str] = []
     #: the broker's last count of dropped messages
     dropped: int | None = None
+
+
+_SESSION: Final = Codec("mqtt.session", _Session, "json")
 
 
 class MqttSource:
@@ -114,7 +118,7 @@ class MqttSource:
             self._broker, setup, client_id, keeps_session=not setup.is_probe
         )
         await connection.connect()
-        saved = msgspec.json.decode(setup.offset or b"{}", type=_Session)
+        saved = _SESSION.decode(setup.offset or b"{}")
         self._is_session_new |= not connection.had_session
         self._request_filters(connection, [] if self._is_session_new else saved.topics)
         self._session = _Session(self._topics, saved.dropped)
@@ -169,7 +173,7 @@ class MqttSource:
         items = [reading for message in self._unacknowledged for reading in self._readings_of(message)]
         offset = None
         if not self._requests:
-            offset = msgspec.json.encode(self._session)
+            offset = _SESSION.encode(self._session)
             self._has_news = False
             self._is_session_new = False
         readings = Readings(items, offset, self._gap)

@@ -28,6 +28,7 @@ from meshfold_core.history.arrow_files import ParquetFile
 from meshfold_core.history.layout import Layout
 from meshfold_core.model.event import Event
 from meshfold_core.ports.connectors import Setup
+from meshfold_core.record_codec import Codec
 
 __all__ = ("Parquet",)
 
@@ -43,6 +44,9 @@ class _Commit(msgspec.Struct):
     offset: bytes
     #: the name of the last file
     file: str
+
+
+_COMMIT: Final = Codec("parquet.commit", _Commit, "json")
 
 
 class Parquet:
@@ -100,7 +104,7 @@ class Parquet:
     def _written(self, folder: Folder) -> _Commit | None:
         name = f"{self._hidden}.offset"
         try:
-            written = msgspec.json.decode(folder.read(name, _OFFSET_BYTES_MAX), type=_Commit)
+            written = _COMMIT.decode(folder.read(name, _OFFSET_BYTES_MAX))
         except FileNotFoundError:
             return None
         except (msgspec.MsgspecError, UnicodeError, RecursionError):
@@ -146,7 +150,7 @@ class Parquet:
                 raise Rejected(error.what) from None
             folder.remove(note)
             with folder.open(note, "xb", access=_FILE_ACCESS) as file:
-                file.write(msgspec.json.encode(_Commit(offset, name)))
+                file.write(_COMMIT.encode(_Commit(offset, name)))
                 file.flush()
                 os.fsync(file.fileno())
             folder.sync()

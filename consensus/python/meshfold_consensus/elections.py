@@ -17,6 +17,7 @@ from meshfold_consensus.token import Token, check_name
 from meshfold_core.errors import NoQuorum, NotLeader, QueueFull, StoreDamaged
 from meshfold_core.ports.clock import Clock
 from meshfold_core.ports.control_log import ControlLog
+from meshfold_core.record_codec import Codec
 
 __all__ = ("PREFIX", "Elections")
 
@@ -25,11 +26,12 @@ PREFIX: Final = "election/"
 #: Further campaigns are rejected until a lease expires.
 ELECTIONS_MAX: Final = 4096
 ELECTIONS_EACH_MAX: Final = 2048
+_LEASE: Final = Codec("control.lease", LeaseHolder, "json")
 
 
 def _read(key: str, value: bytes) -> LeaseHolder:
     try:
-        return msgspec.json.decode(value, type=LeaseHolder)
+        return _LEASE.decode(value)
     except msgspec.MsgspecError as error:
         raise StoreDamaged(f"the entry {key} of the control log is not a valid lease: {error}") from None
 
@@ -112,7 +114,7 @@ class Elections:
         outcome = table.campaign(name, candidate, self._now_ns())
         if not isinstance(outcome, Vacant):
             return outcome
-        record = msgspec.json.encode(candidate)
+        record = _LEASE.encode(candidate)
         try:
             if version == 0:
                 await self._make_room(table, candidate)

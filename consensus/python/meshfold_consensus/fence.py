@@ -20,11 +20,13 @@ from meshfold_consensus.token import Token
 from meshfold_core.errors import ConfigError, Fenced, QueueFull, StoreDamaged
 from meshfold_core.files import replace_file
 from meshfold_core.formats import Format
+from meshfold_core.record_codec import Codec
 
 __all__ = ("Fence", "FencedSink")
 
 #: How many elections one file can store.
 ELECTIONS_MAX: Final = 1024
+_CHECKSUMMED: Final = Codec("fence.checksummed", list[tuple[str, int]], "json")
 
 
 class FencedSink(Protocol):
@@ -42,13 +44,19 @@ class _Versioned(msgspec.Struct, frozen=True, kw_only=True):
     version: int = 1
 
 
+_VERSION: Final = Codec("fence.version", _Versioned, "json")
+
+
 class _File(_Versioned, frozen=True, forbid_unknown_fields=True):
     highest: dict[str, int]
     crc: int
 
 
+_FILE: Final = Codec("fence.file", _File, "json")
+
+
 def _crc(highest: dict[str, int]) -> int:
-    return zlib.crc32(msgspec.json.encode(sorted(highest.items())))
+    return zlib.crc32(_CHECKSUMMED.encode(sorted(highest.items())))
 
 
 class Fence:
@@ -99,8 +107,8 @@ class Fence:
                 f"cannot read the fence {self._path}: {error.strerror}", item=str(self._path)
             ) from error
         try:
-            Format.FENCE.check(msgspec.json.decode(data, type=_Versioned).version, self._path)
-            content = msgspec.json.decode(data, type=_File)
+            Format.FENCE.check(_VERSION.decode(data).version, self._path)
+            content = _FILE.decode(data)
         except msgspec.MsgspecError:
             content = None
         if content is None or content.crc != _crc(content.highest):
@@ -115,7 +123,7 @@ class Fence:
     def _write(self, highest: dict[str, int]) -> None:
         content = _File(highest, _crc(highest), version=Format.FENCE.version)
         try:
-            replace_file(self._path, msgspec.json.encode(content))
+            replace_file(self._path, _FILE.encode(content))
         except OSError as error:
             raise ConfigError(
                 f"cannot write the fence {self._path}: {error.strerror}; the token was not accepted",

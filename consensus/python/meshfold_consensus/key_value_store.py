@@ -22,6 +22,7 @@ from meshfold_consensus.storage_quota import StorageQuota
 from meshfold_consensus.wal import Snapshot
 from meshfold_core.errors import StoreDamaged
 from meshfold_core.ports.control_log import Change, Versioned
+from meshfold_core.record_codec import Codec
 
 __all__ = ("KeyValueStore",)
 
@@ -34,6 +35,9 @@ HISTORY_BYTES_MAX: Final = 8 * 1024 * 1024
 class _State(msgspec.Struct, array_like=True):
     values: list[tuple[str, int, bytes]]
     commands: list[tuple[bytes, int]]
+
+
+_STATE: Final = Codec("control.snapshot", _State)
 
 
 class KeyValueStore:
@@ -188,7 +192,7 @@ class KeyValueStore:
     def dump(self, term: int) -> Snapshot:
         """Return the current state as a snapshot."""
         values = [(key, value.version, value.value) for key, value in sorted(self.values.items())]
-        state = msgspec.msgpack.encode(_State(values, self._commands.dump()))
+        state = _STATE.encode(_State(values, self._commands.dump()))
         return Snapshot(self.applied, term, state)
 
     def load(self, snapshot: Snapshot) -> None:
@@ -197,7 +201,7 @@ class KeyValueStore:
         :raises StoreDamaged: if the snapshot cannot be decoded
         """
         try:
-            state = msgspec.msgpack.decode(snapshot.state, type=_State)
+            state = _STATE.decode(snapshot.state)
         except msgspec.MsgspecError as error:
             raise StoreDamaged(
                 f"the snapshot at index {snapshot.index} cannot be decoded: {error}", path="", offset=0

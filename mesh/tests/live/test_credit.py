@@ -89,7 +89,7 @@ def test_a_reader_that_answers_no_heartbeat_is_given_up_and_places_are_bounded()
     [{"at": -1}, {"events": -1}, {"events": 2**63}, {"payload_bytes": -5}, {"events": "9"}, {"more": 1}],
 )
 def test_a_word_that_is_none_is_refused(change: dict[str, Any]) -> None:
-    document = msgspec.msgpack.decode(encode(word(1, 2, 3))) | change
+    document = msgspec.msgpack.decode(encode(word(1, 2, 3), 1)) | change
     with pytest.raises(FrameRejected) as caught:
         decode(msgspec.msgpack.encode(document), Credit)
     assert caught.value.reason == "decode"

@@ -49,7 +49,7 @@ def sizes(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     def measuring(method: Callable[..., Any]) -> Callable[..., Any]:
         def measured(owner: object, data: Any, *rest: object) -> Any:
             name = owner.name if isinstance(owner, Call) else "heartbeats"
-            largest[name] = max(largest[name], len(encode(data) if isinstance(data, Heartbeat) else data))
+            largest[name] = max(largest[name], len(encode(data, 1) if isinstance(data, Heartbeat) else data))
             return method(owner, data, *rest)
 
         return measured
@@ -154,5 +154,5 @@ def test_the_largest_message_of_a_heartbeat_fits_a_frame() -> None:
         reads=[f"d {address}"] * paging.PAGE_ROUTES_MAX,
         gone=[f"d {address}"] * paging.PAGE_ROUTES_MAX,
     )
-    assert len(encode(heartbeat)) < CONTROL_BYTES_MAX
-    assert decode(encode(heartbeat), Heartbeat) == heartbeat
+    assert len(encode(heartbeat, 1)) < CONTROL_BYTES_MAX
+    assert decode(encode(heartbeat, 1), Heartbeat) == heartbeat

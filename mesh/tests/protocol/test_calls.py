@@ -68,7 +68,7 @@ def test_only_requests_that_change_the_mesh_refuse_unknown_fields_in_any_of_thei
 def test_a_malformed_request_or_answer_is_refused() -> None:
     for call in CALLS:
         for data in (b"", b"7", b'{"\xff', b'{"deep":' + b"[" * 100_000):
-            with pytest.raises(FrameRejected, match="invalid request"):
+            with pytest.raises(FrameRejected, match="invalid `call.*request`"):
                 call.decode_request(data)
             with pytest.raises(FrameRejected, match="edge sent an invalid response"):
                 call.decode_response(data, "edge")

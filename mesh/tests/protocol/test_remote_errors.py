@@ -32,7 +32,7 @@ def test_every_error_arrives_with_its_class_fields_and_fix(name: str) -> None:
         sent = FrameRejected("limit", "too many", **FIELDS)
     else:
         sent = kind("it failed", fix="try this", **FIELDS)
-    arrived = received(encode(ResponseMessage.refusing(sent)))
+    arrived = received(encode(ResponseMessage.refusing(sent), 1))
     assert type(arrived) is kind
     assert (str(arrived), arrived.what, arrived.fix) == (str(sent), sent.what, sent.fix)
     assert arrived.fields == sent.fields
@@ -76,4 +76,7 @@ def test_what_a_peer_sends_is_cut_to_size() -> None:
 
 def test_an_error_can_be_sent_whatever_it_holds() -> None:
     sent = errors.ConfigError("the file \udcff", item=int, size=10**30)
-    assert received(encode(ResponseMessage.refusing(sent))).fields == {"item": "<class 'int'>", "size": None}
+    assert received(encode(ResponseMessage.refusing(sent), 1)).fields == {
+        "item": "<class 'int'>",
+        "size": None,
+    }

@@ -26,7 +26,7 @@ from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.protocol.subjects import GROUP
 
 #: Deeper than any decoder of Python follows.
-DEEP = encode(Query(REPORT.name, b'{"a":' + b"[" * 300_000 + b"]" * 300_000 + b"}"))
+DEEP = encode(Query(REPORT.name, b'{"a":' + b"[" * 300_000 + b"]" * 300_000 + b"}"), 1)
 
 
 async def put(asker: Node, asked: Node, body: bytes, reply: str) -> None:
@@ -59,7 +59,7 @@ async def test_nobody_has_a_node_speak_where_it_may_not_speak_itself(mesh: Local
             for subject in elsewhere:
                 await listener.subscribe(subject, lambda message: heard.append(message.subject))
             for subject in elsewhere:
-                await put(intruder, hub, encode(Query("status")), subject)
+                await put(intruder, hub, encode(Query("status"), 1), subject)
             await until(lambda: parts_of(hub).diagnostics.refusals.rejected["address"] == len(elsewhere))
             await parts_of(hub).connection.transport.barrier()
             await listener.barrier()

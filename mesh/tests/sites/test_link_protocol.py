@@ -16,6 +16,7 @@ from meshfold_mesh.sites import Budget, LinkRules
 from meshfold_mesh.sites.journal import open_journal
 from meshfold_mesh.sites.messages import (
     RANGES_MAX,
+    STATEMENT,
     Bundle,
     BundleFragment,
     BundleTrailer,
@@ -24,8 +25,6 @@ from meshfold_mesh.sites.messages import (
     Message,
     Offer,
     Signed,
-    decode_statement,
-    encode,
 )
 from meshfold_security.tunnel import check_statement, link_id
 
@@ -135,7 +134,7 @@ def test_a_site_that_stays_away_gets_a_signed_record_of_what_it_missed() -> None
         assert sim.b.stored["x"] == sim.a.published["x"][::4]
         assert channel.missed == sim.a.journal.outgoing["x"].missed == 30
         (gap,) = channel.gaps
-        offer = decode_statement(check_statement(link_id(sim.a.card, sim.b.card), sim.a.card, gap.offer))
+        offer = STATEMENT.decode(check_statement(link_id(sim.a.card, sim.b.card), sim.a.card, gap.offer))
         assert isinstance(offer, Offer) and (gap.after.events, offer.floor.events) == (10, 40)
 
 
@@ -200,7 +199,7 @@ def test_impossible_statements_of_the_other_end_are_refused() -> None:
         for message in (
             ChannelReceipt(bytes(8), 1, ChannelOffset()),
             Signed(b"short"),
-            Signed(tunnel.sign(encode(huge))),
+            Signed(tunnel.sign(STATEMENT.encode(huge))),
             [3, 1],
         ):
             sim.inject(sim.b, message)
@@ -374,7 +373,9 @@ def test_no_lie_of_the_other_end_breaks_the_journal(seed: int) -> None:
                     ours.id, asked, rng.choice((mark(), ours.floor, ours.head)), number(), early, number()
                 ),
             )
-            lies: list[Message] = [Signed(tunnel.sign(encode(statement))) for statement in statements]
+            lies: list[Message] = [
+                Signed(tunnel.sign(STATEMENT.encode(statement))) for statement in statements
+            ]
             lies += [
                 BundleFragment(theirs, number(), 0, BundleTrailer(1, 0, (number(), number())), b"?")
                 for _ in range(4)

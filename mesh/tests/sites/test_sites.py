@@ -11,6 +11,7 @@ import sqlite3
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -70,7 +71,7 @@ from meshfold_mesh.sites import LinkRules
 from meshfold_mesh.sites.collector import FrameCollector
 from meshfold_mesh.sites.journal import open_journal
 from meshfold_mesh.sites.merge_rules import SiteValue, merge
-from meshfold_mesh.sites.messages import Bundle, encode
+from meshfold_mesh.sites.messages import Bundle
 from meshfold_mesh.sites.mirror import wrap
 from meshfold_mesh.telemetry import TelemetrySettings
 from meshfold_ops.lookup.traces import find_spans
@@ -299,7 +300,7 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
             await log.append(mirror, wrap(len(forged) + 1, real, payloads=True))
             assert values(await arrivals(bergen, 1)) == [7]
     with contextlib.closing(sqlite3.connect(folder.journal)) as db, db:
-        db.execute("UPDATE bundles SET bundle = ?", (encode(forged[-1]),))
+        db.execute("UPDATE bundles SET bundle = ?", (msgspec.msgpack.encode(forged[-1]),))
     (row,) = sites.verify(folder).routes
     assert (row.result, row.events[0].why) == ("differs", "damaged")
 

@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from meshfold_core.errors import FrameRejected
+from meshfold_core.record_codec import Codec
 from meshfold_security.authority import Authority
 from meshfold_security.issuer import Issuer, IssuerCertificate
 from meshfold_security.key_tree import unwrap, wrap
@@ -24,6 +25,7 @@ __all__ = ("SealedBackup", "backup_key_record")
 
 KEY_DOMAIN: Final = b"MB1 backup key"
 DOMAIN: Final = b"MB1 backup"
+_SIGNED: Final = Codec("backup.signed_part", tuple[bytes, bytes, bytes])
 
 
 def backup_key_record(root: Authority) -> bytes:
@@ -60,7 +62,7 @@ class SealedBackup(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_
         # The certificate is bound to the box, so that no other issuer can pass the box off as its own.
         box = wrap(content, key_record[:32], DOMAIN + issuer.certificate.raw)
         fields = (sealed_root, issuer.certificate.raw, box)
-        return cls(*fields, issuer.sign(DOMAIN, msgspec.msgpack.encode(fields)))
+        return cls(*fields, issuer.sign(DOMAIN, _SIGNED.encode(fields)))
 
     @classmethod
     def decode(cls, raw: bytes) -> SealedBackup:
@@ -69,13 +71,13 @@ class SealedBackup(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_
         :raises FrameRejected: with reason `decode` if it is malformed
         """
         try:
-            return msgspec.msgpack.decode(raw, type=cls)
+            return _SEALED.decode(raw)
         except msgspec.MsgspecError as error:
             raise FrameRejected("decode", str(error)) from None
 
     def encode(self) -> bytes:
         """Return the backup as bytes."""
-        return msgspec.msgpack.encode(self)
+        return _SEALED.encode(self)
 
     def open(self, root: Authority) -> bytes:
         """Check that an issuer of this root has signed the backup, and return its content.
@@ -87,6 +89,9 @@ class SealedBackup(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_
         """
         certificate = IssuerCertificate.parse(self.certificate)
         certificate.verify(cluster=root.cluster, root_pub=root.identity_pub)
-        signed = msgspec.msgpack.encode((self.sealed_root, self.certificate, self.box))
+        signed = _SIGNED.encode((self.sealed_root, self.certificate, self.box))
         verify(certificate.identity_pub, DOMAIN, signed, self.signature)
         return unwrap(self.box, [_private_key(root)], DOMAIN + self.certificate, "the backup")
+
+
+_SEALED: Final = Codec("backup.sealed", SealedBackup)

@@ -32,6 +32,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from meshfold_core.errors import ConfigError, FrameRejected
+from meshfold_core.record_codec import Codec
 from meshfold_native import NoiseHandshake, SectionKey
 from meshfold_security.codec import Reader
 from meshfold_security.issuer import Issuer
@@ -99,7 +100,7 @@ class JoinToken(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
     def encode(self) -> str:
         """Return the token as a string without spaces."""
-        return PREFIX + base64.urlsafe_b64encode(msgspec.msgpack.encode(self)).decode().rstrip("=")
+        return PREFIX + base64.urlsafe_b64encode(_TOKEN.encode(self)).decode().rstrip("=")
 
     @classmethod
     def decode(cls, text: str) -> JoinToken:
@@ -116,9 +117,7 @@ class JoinToken(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
             # Python accepts these two of the other alphabet, and since 3.15 with a warning.
             if "+" in raw or "/" in raw:
                 raise ValueError
-            token = msgspec.msgpack.decode(
-                base64.b64decode(raw + "=" * (-len(raw) % 4), b"-_", True), type=cls
-            )
+            token = _TOKEN.decode(base64.b64decode(raw + "=" * (-len(raw) % 4), b"-_", True))
             sizes = len(token.cluster), len(token.authority), len(token.secret)
             if sizes != (16, 32, SECRET_BYTES) or not 0 <= token.expires_ms < 2**63:
                 raise ValueError
@@ -142,6 +141,9 @@ class JoinToken(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
     def __repr__(self) -> str:
         return f"JoinToken({self.mesh}, {self.name}, REDACTED)"
+
+
+_TOKEN: Final = Codec("join.token", JoinToken)
 
 
 def _claims(token: JoinToken) -> bytes:

@@ -13,7 +13,7 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from meshfold_core.errors import FrameRejected
+from meshfold_core.record_codec import Codec
 from meshfold_security.frame import SIGNATURE_BYTES
 from meshfold_security.issuer import Issuer, IssuerCertificate, Trust
 from meshfold_security.keys import verify
@@ -43,6 +43,9 @@ class _Statement(msgspec.Struct, array_like=True):
     former: Annotated[list[FormerProducer], msgspec.Meta(max_length=FORMER_MAX)]
 
 
+_STATEMENT: Final = Codec("link.revocations", _Statement)
+
+
 class Revocations(NamedTuple):
     """A revocation list whose signatures have been verified."""
 
@@ -54,9 +57,7 @@ class Revocations(NamedTuple):
     @staticmethod
     def write(issuer: Issuer, former: Sequence[FormerProducer]) -> bytes:
         """Sign a statement as a voter."""
-        body = msgspec.msgpack.encode(
-            _Statement(issuer.certificate.raw, issuer.trust.grant_root, list(former))
-        )
+        body = _STATEMENT.encode(_Statement(issuer.certificate.raw, issuer.trust.grant_root, list(former)))
         return body + issuer.sign(DOMAIN, body)
 
     @classmethod
@@ -66,10 +67,7 @@ class Revocations(NamedTuple):
         :raises FrameRejected: if it is malformed, or no issuer of that mesh signed it
         """
         body = raw[:-SIGNATURE_BYTES]
-        try:
-            signed_data = msgspec.msgpack.decode(body, type=_Statement)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            raise FrameRejected("format", "not a list of revocations") from None
+        signed_data = _STATEMENT.decode_untrusted(body, "format")
         issuer = IssuerCertificate.parse(signed_data.certificate)
         issuer.verify(cluster=issuer.cluster, root_pub=issuer.root_pub)
         verify(issuer.identity_pub, DOMAIN, body, raw[-SIGNATURE_BYTES:])

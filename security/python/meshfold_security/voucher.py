@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from meshfold_core.errors import FrameRejected, WiringError
 from meshfold_core.model.address import Address
+from meshfold_core.record_codec import Codec
 from meshfold_security.epochs import Vector, unpack_vector
 from meshfold_security.frame import SIGNATURE_BYTES
 from meshfold_security.identity import Identity
@@ -44,6 +45,9 @@ class _Statement(msgspec.Struct, array_like=True):
     token: int | None
     commitments: tuple[_Bytes32, _Bytes32]
     description: bytes
+
+
+_STATEMENT: Final = Codec("link.voucher", _Statement)
 
 
 def _box(keys: Mapping[str, bytes], voters_pub: bytes, mirror: Address) -> bytes:
@@ -93,7 +97,7 @@ class Voucher:
             commitment(key_class, address.tokens, vector, key) for key_class, key in keys.items()
         )
         signer = issuer.certificate.raw, issuer.trust.grant_root
-        body = msgspec.msgpack.encode(
+        body = _STATEMENT.encode(
             _Statement(*signer, address.text, producer, key_epochs, token, (meta, payload), description)
         )
         return body + issuer.sign(DOMAIN, body) + _box(keys, voters_pub, mirror)
@@ -107,10 +111,10 @@ class Voucher:
         :raises FrameRejected: if it is malformed, or no issuer of that mesh signed it
         """
         body = raw[: -BOX_BYTES - SIGNATURE_BYTES]
+        signed_data = _STATEMENT.decode_untrusted(body, "format")
         try:
-            signed_data = msgspec.msgpack.decode(body, type=_Statement)
             address = Address.parse(signed_data.route)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, WiringError):
+        except WiringError:
             raise FrameRejected("format", "not a voucher") from None
         issuer = IssuerCertificate.parse(signed_data.certificate)
         issuer.verify(cluster=issuer.cluster, root_pub=issuer.root_pub)

@@ -18,6 +18,7 @@ import msgspec
 from meshfold_core.errors import StoreDamaged
 from meshfold_core.files import sync_path
 from meshfold_core.formats import Format
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.files import write_private
 
 __all__ = ("SavedVersion", "Version")
@@ -48,6 +49,9 @@ class _Record(msgspec.Struct):
     refused_name: str
 
 
+_CODEC: Final = Codec("gateway.saved_version", _Record)
+
+
 class SavedVersion:
     """The saved version of one file. That of another file, which the node has run before, does not count."""
 
@@ -62,7 +66,7 @@ class SavedVersion:
         """
         try:
             raw = self._read_record()
-            record = None if raw is None else msgspec.msgpack.decode(raw, type=_Record)
+            record = None if raw is None else _CODEC.decode(raw)
             if record is None or record.file != self._file:
                 return None
             copies = {Path(os.fsdecode(path)): self._folder / name for path, name in record.named.items()}
@@ -87,9 +91,7 @@ class SavedVersion:
         before = self._read_record()
         names = {path: _name_of(path, content) for path, content in named.items()}
         listed = {os.fsencode(path): name for path, name in names.items()}
-        raw = msgspec.msgpack.encode(
-            _Record(Format.GATEWAY_FILE.version, self._file, data, listed, refused_name)
-        )
+        raw = _CODEC.encode(_Record(Format.GATEWAY_FILE.version, self._file, data, listed, refused_name))
         if before is None:
             self._folder.mkdir(0o700, exist_ok=True)
             sync_path(self._folder.parent)

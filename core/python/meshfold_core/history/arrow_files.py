@@ -11,8 +11,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO, Any, Final, TypeVar
 
-import msgspec
-
 from meshfold_core.errors import ConfigError, DecodeError, WiringError
 from meshfold_core.formats import Format
 from meshfold_core.history.gap import Gap
@@ -22,6 +20,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
+from meshfold_core.record_codec import Codec
 from meshfold_core.schema.codec import CODEC_ERRORS, missing, one_line
 from meshfold_native import pack_events, unpack_events, with_payload
 
@@ -40,6 +39,7 @@ _ROUTE: Final = b"meshfold.route"
 _SCHEMA: Final = b"meshfold.schema"
 _GAPS: Final = b"meshfold.gaps"
 _DAMAGED: Final[tuple[type[BaseException], ...]] = (*CODEC_ERRORS, OSError, WiringError, DecodeError)
+_GAP_LIST: Final = Codec("history.gaps", list[Gap], "json")
 
 
 class ParquetFile:
@@ -88,7 +88,7 @@ class ArrowFile:
     def finish(self, gaps: Sequence[Gap]) -> None:
         """Write the end of the file."""
         end = pa.RecordBatch.from_pylist([], self._schema)
-        self._writer.write_batch(end, custom_metadata={_GAPS: msgspec.json.encode(gaps)})
+        self._writer.write_batch(end, custom_metadata={_GAPS: _GAP_LIST.encode(list(gaps))})
         self._writer.close()
 
 
@@ -128,4 +128,4 @@ def _read(reader: Any, path: Path, route: Route[T]) -> tuple[list[Event[T]], lis
                 event = with_payload(event, event.route, convert(payload))
             events.append(event)
     _, end = reader.get_batch_with_custom_metadata(reader.num_record_batches - 1)
-    return events, msgspec.json.decode(end[_GAPS], type=list[Gap])
+    return events, _GAP_LIST.decode(end[_GAPS])

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from meshfold_core.errors import StoreDamaged
 from meshfold_core.formats import Format
 from meshfold_core.operators.graph_state import capture_state, restore_state
+from meshfold_core.record_codec import Codec
 
 if TYPE_CHECKING:
     from meshfold_core.kernel.kernel import Kernel
     from meshfold_core.stores.keyspace import Keyspace
 
 __all__ = ("restore_checkpoint", "save_checkpoint")
+
+_CHECKPOINT: Final = Codec("graph.checkpoint", tuple[int, list[tuple[str, bytes]]])
 
 
 def save_checkpoint(graph: Kernel, store: Keyspace) -> int:
@@ -30,7 +33,7 @@ def save_checkpoint(graph: Kernel, store: Keyspace) -> int:
     :raises StoreUnavailable: if it cannot be written; the previous checkpoint still exists
     """
     rows = list(capture_state(graph).items())
-    store.put(("checkpoint", graph.name), msgspec.msgpack.encode((Format.CHECKPOINT.version, rows)))
+    store.put(("checkpoint", graph.name), _CHECKPOINT.encode((Format.CHECKPOINT.version, rows)))
     return len(rows)
 
 
@@ -53,7 +56,7 @@ def restore_checkpoint(graph: Kernel, store: Keyspace) -> list[str]:
         return []
     Format.CHECKPOINT.check_record(data, store.path)
     try:
-        version, rows = msgspec.msgpack.decode(data, type=tuple[int, list[tuple[str, bytes]]])
+        version, rows = _CHECKPOINT.decode(data)
     except msgspec.MsgspecError:
         version = 0
         rows = []

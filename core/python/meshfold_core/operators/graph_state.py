@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
@@ -26,12 +26,14 @@ from meshfold_core.operators.operator import (
     saved_routes_of,
 )
 from meshfold_core.operators.stage_shapes import realigned, shapes_of
+from meshfold_core.record_codec import Codec
 from meshfold_native import OperatorInfo, checkpoint_rows, notes, operators
 
 if TYPE_CHECKING:
     from meshfold_native import GraphBase
 
 __all__ = (
+    "STATE_PARTS",
     "GraphState",
     "capture_state",
     "is_empty_actor",
@@ -45,8 +47,8 @@ __all__ = (
 
 #: The state of each operator, by its name.
 GraphState = dict[str, bytes]
-_PARTS: Final = msgspec.msgpack.Decoder(list[memoryview])
-_SHAPES: Final = msgspec.msgpack.Decoder(list[str] | ActorShape)
+STATE_PARTS: Final = Codec[Sequence[Any]]("operator.state_parts", list[memoryview])
+_SHAPES: Final = Codec[Sequence[str] | ActorShape]("operator.state_shape", cast(Any, list[str] | ActorShape))
 
 
 def capture_state(graph: GraphBase) -> GraphState:
@@ -74,12 +76,12 @@ def wiring_of(graph: GraphBase, number: int, note: object, *, is_final: bool = F
     shape = (
         _shapes(note, len(folds_of(graph, number))) if actor is None else actor.state_shape(is_final=is_final)
     )
-    return [saved_routes_of(graph, note), msgspec.msgpack.encode(shape)]
+    return [saved_routes_of(graph, note), _SHAPES.encode(shape)]
 
 
 def whole_layer(parts: list[bytes], wiring: list[bytes]) -> bytes:
     """Return the first layer of an operator's state. Later ones have only the parts."""
-    return as_layer(msgspec.msgpack.encode([*parts, *wiring]))
+    return as_layer(STATE_PARTS.encode([*parts, *wiring]))
 
 
 def restore_state(graph: GraphBase, state: Mapping[str, bytes]) -> list[str]:
@@ -104,7 +106,7 @@ def restore_layers(graph: GraphBase, name: str, number: int, state: bytes) -> bo
     Raises the same errors as `restore_state`.
     """
     try:
-        first, *later = (_PARTS.decode(layer) for layer in layers_in(state))
+        first, *later = (STATE_PARTS.decode(layer) for layer in layers_in(state))
         *whole, routes, saved_shapes = first
         parts = [b"".join(layers) for layers in zip(whole, *later, strict=True)]
         shapes = _SHAPES.decode(saved_shapes)
@@ -134,7 +136,7 @@ def restore_layers(graph: GraphBase, name: str, number: int, state: bytes) -> bo
 def _is_empty(state: bytes) -> bool:
     """Return whether a state is that of an actor which had nothing to lose."""
     try:
-        shapes = _SHAPES.decode(_PARTS.decode(layers_in(state)[0])[-1])
+        shapes = _SHAPES.decode(STATE_PARTS.decode(layers_in(state)[0])[-1])
     except (ValueError, IndexError, msgspec.MsgspecError):
         return False
     return isinstance(shapes, ActorShape) and shapes.is_empty

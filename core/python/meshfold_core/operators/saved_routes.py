@@ -8,11 +8,12 @@ rejected, unless `Schema.accepts` was called with `keep_state=True`.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
 from meshfold_core.errors import SchemaMismatch, WiringError
+from meshfold_core.record_codec import Codec
 from meshfold_core.schema.compatibility import keeps_state_of
 from meshfold_core.schema.descriptor import parse_description
 from meshfold_native import route_index
@@ -34,10 +35,15 @@ class _SavedRoute(NamedTuple):
     description: bytes
 
 
+_ROUTES: Final = Codec("operator.routes", list[_SavedRoute])
+
+
 def save_routes(graph: GraphBase, routes: Sequence[Route[Any]]) -> bytes:
     """Return the routes of an operator as a part of its state."""
-    rows = [(route.address, route_index(graph, route), route.schema.description) for route in routes]
-    return msgspec.msgpack.encode(rows)
+    rows = [
+        _SavedRoute(route.address, route_index(graph, route), route.schema.description) for route in routes
+    ]
+    return _ROUTES.encode(rows)
 
 
 def successors(
@@ -51,7 +57,7 @@ def successors(
     :raises WiringError: if `save_routes` did not write the data
     """
     try:
-        saved = msgspec.msgpack.decode(data, type=list[_SavedRoute])
+        saved = _ROUTES.decode(data)
     except (ValueError, msgspec.MsgspecError) as error:
         raise WiringError(f"the saved state of {name} is not valid: {error}", item=name) from None
     by_address = {route.address: route for route in routes}

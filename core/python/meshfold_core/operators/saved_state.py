@@ -22,6 +22,8 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
+from meshfold_core.record_codec import Codec
+
 __all__ = ("load_state", "save_state")
 
 #: First byte of every saved state. Neither MessagePack nor UTF-8 text begins with it.
@@ -34,6 +36,7 @@ _GIVEN: Final = "__given__"
 _CLASSES_MAX: Final = 256
 #: The factories of a `defaultdict` that can be restored.
 _FACTORIES: Final[dict[str, Any]] = {kind.__name__: kind for kind in (int, float, str, list, dict, set)}
+_VALUE: Final = Codec("operator.function_state", object)
 
 
 def _of_pairs(kind: Callable[..., Any]) -> tuple[Callable[[Any], Any], Callable[..., Any]]:
@@ -89,7 +92,7 @@ def save_state(value: Any, own: type) -> bytes:
     :raises TypeError: if a part of the value could not be restored with the same type
     """
     try:
-        return _MARK + msgspec.msgpack.encode(_parts(value, own))
+        return _MARK + _VALUE.encode(_parts(value, own))
     except RecursionError:
         raise TypeError("it contains itself") from None
 
@@ -106,7 +109,7 @@ def load_state(data: bytes, own: type) -> Any:
     if data[:1] != _MARK:
         raise ValueError("the bytes were not saved by a stateful function")
     try:
-        return _value(msgspec.msgpack.decode(data[1:]), own)
+        return _value(_VALUE.decode(data[1:]), own)
     except (msgspec.MsgspecError, LookupError, TypeError, AttributeError, RecursionError) as error:
         raise ValueError(str(error)) from error
 

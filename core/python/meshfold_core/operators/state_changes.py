@@ -15,9 +15,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
-import msgspec
-
 from meshfold_core.operators.graph_state import (
+    STATE_PARTS,
     is_empty_actor,
     named_operators,
     numbered,
@@ -120,4 +119,4 @@ def _increment(parts: list[bytes], last: list[bytes]) -> Increment:
     """A layer that equals the one before it would change nothing, so it is omitted."""
     if last:
         parts = [b"" if part == before else part for part, before in zip(parts, last, strict=True)]
-    return Increment(as_layer(msgspec.msgpack.encode(parts)) if any(parts) else b"")
+    return Increment(as_layer(STATE_PARTS.encode(parts)) if any(parts) else b"")

@@ -18,6 +18,7 @@ from meshfold_core.formats import Format
 from meshfold_core.model.address import Address
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.route import Route
+from meshfold_core.record_codec import Codec
 from meshfold_core.stores.keyspace import Keyspace
 from meshfold_core.writes.guarded_write import GuardedWrite
 from meshfold_native import route_of
@@ -56,6 +57,9 @@ class StoredWrite(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sending: bool
 
 
+_WRITE: Final = Codec("graph.guarded_write", StoredWrite)
+
+
 class WriteStore:
     """The waiting writes of one graph in a keyspace, by number."""
 
@@ -78,7 +82,7 @@ class WriteStore:
         """
         with self._store.transaction() as change:
             for write, sending in writes:
-                change.put(("write", write.number), msgspec.msgpack.encode(_packed(write, sending)))
+                change.put(("write", write.number), _WRITE.encode(_packed(write, sending)))
             for number in gone:
                 change.delete(("write", number))
             change.put("epoch", epoch.to_bytes(8, "big"))
@@ -94,7 +98,7 @@ class WriteStore:
         for entry in self._store.scan("write"):
             Format.GUARDED_WRITE.check_record(entry.value, self._store.path)
             try:
-                kept = msgspec.msgpack.decode(entry.value, type=StoredWrite)
+                kept = _WRITE.decode(entry.value)
             except msgspec.MsgspecError:
                 kept = None
             if kept is None or kept.version != Format.GUARDED_WRITE.version:

@@ -10,13 +10,13 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final
 
-import msgspec
-
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.disk.local_store import REMOVED
 
 __all__ = ("RecentIds",)
 
 DIGEST_BYTES: Final = 12
+_CHUNK: Final = Codec("source.recent_ids", tuple[int, list[bytes]])
 
 
 class RecentIds:
@@ -29,7 +29,7 @@ class RecentIds:
     def __init__(self, prefix: str, ids_max: int, saved: Iterable[bytes]) -> None:
         self._prefix = prefix
         self._ids_max = ids_max
-        chunks = sorted(msgspec.msgpack.decode(value, type=tuple[int, list[bytes]]) for value in saved)
+        chunks = sorted(_CHUNK.decode(value) for value in saved)
         self._chunks = deque(chunks)
         self._known = {digest for _, digests in chunks for digest in digests}
         self._added: list[bytes] = []
@@ -50,7 +50,7 @@ class RecentIds:
         chunk = (self._chunks[-1][0] + 1 if self._chunks else 0), self._added
         self._added = []
         self._chunks.append(chunk)
-        values = {f"{self._prefix}{chunk[0]}": msgspec.msgpack.encode(chunk)}
+        values = {f"{self._prefix}{chunk[0]}": _CHUNK.encode(chunk)}
         while len(self._known) - len(self._chunks[0][1]) >= self._ids_max:
             number, digests = self._chunks.popleft()
             self._known.difference_update(digests)

@@ -32,6 +32,7 @@ from meshfold_core.errors import ConfigError, DecodeError, Rejected
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.event import Event
 from meshfold_core.ports.connectors import Setup, Sink
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.connectors.options import SinkOptions
 from meshfold_mesh.connectors.runner import BACKOFF, CLOSE_S, OPEN_S, client_name, is_cancelled
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
@@ -66,9 +67,12 @@ class _PeerOffset(msgspec.Struct, array_like=True):
     @classmethod
     def decode(cls, stored: bytes) -> _PeerOffset:
         try:
-            return msgspec.msgpack.decode(stored, type=cls)
+            return _PEER_OFFSET.decode(stored)
         except msgspec.MsgspecError as error:
             raise DecodeError(f"not an offset: {error}", reason="decode", schema="offset") from None
+
+
+_PEER_OFFSET: Final = Codec("sink.offset", _PeerOffset)
 
 
 def _digest(stored: bytes) -> bytes:
@@ -308,7 +312,7 @@ class SinkRunner(HandlerRunner):
         ]
         for pending, seq in taken:
             pending.remove(seq)
-        encoded = msgspec.msgpack.encode(_PeerOffset(self.offset(), redriven, self.commands.seek.id))
+        encoded = _PEER_OFFSET.encode(_PeerOffset(self.offset(), redriven, self.commands.seek.id))
         for pending, seq in taken:
             pending.add(seq)
         return encoded

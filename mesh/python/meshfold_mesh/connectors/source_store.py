@@ -19,6 +19,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.route import Route
 from meshfold_core.ports.connectors import REASON_CHARS_MAX, Reading, Readings
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.connectors.options import SourceOptions
 from meshfold_mesh.connectors.quality_tracker import QualityChange, QualityTracker
@@ -35,12 +36,16 @@ PAYLOAD_BYTES_MAX: Final = 256 * 1024
 KEY_BYTES_MAX: Final = 255
 _NUMBERS: Final = (float, int)
 _INVALID: Final = (MeshfoldError, ValueError, TypeError, OverflowError)
+_GOOD_TAGS: Final = Codec("source.good_tags", list[str | None])
 
 
 class _SavedSource(msgspec.Struct, array_like=True):
     offset: bytes | None = None
     #: when the last readings were saved; 0 before the first
     read_ns: int = 0
+
+
+_SOURCE: Final = Codec("source.state", _SavedSource)
 
 
 class SourceStore:
@@ -94,11 +99,11 @@ class SourceStore:
         await self._committer.wait_for_writes()
         self._saved = _SavedSource()
         if value := await store.get(self._key):
-            self._saved = msgspec.msgpack.decode(value, type=_SavedSource)
+            self._saved = _SOURCE.decode(value)
         prefix = f"{self._key}/ids/"
         self._ids = RecentIds(prefix, self._options.ids_max, await store.scan(prefix))
         good = await store.get(f"{self._key}/good") if follows_good else None
-        tags = msgspec.msgpack.decode(good, type=list[str | None]) if good else []
+        tags = _GOOD_TAGS.decode(good) if good else []
         self.qualities = QualityTracker(follows_good=follows_good, good=tags)
 
     async def save(self, readings: Readings) -> None:
@@ -136,9 +141,9 @@ class SourceStore:
                 await self._publish(self._quality, quality, change.key, change.time_ns)
             await self._seal()
             self._require_open()
-            values = self._ids.take_values() | {self._key: msgspec.msgpack.encode(self._saved)}
+            values = self._ids.take_values() | {self._key: _SOURCE.encode(self._saved)}
             if changes:
-                values[f"{self._key}/good"] = msgspec.msgpack.encode(self.qualities.good)
+                values[f"{self._key}/good"] = _GOOD_TAGS.encode(self.qualities.good)
             return self._committer.write((), values)
 
     @contextlib.asynccontextmanager

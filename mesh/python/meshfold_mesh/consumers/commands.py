@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from meshfold_core.model.route import Route
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.protocol.consumers import ChangedDeadLetters, CommandResult, ConsumerCommand, InputCount
 
@@ -32,12 +33,15 @@ class AppliedCommands(msgspec.Struct, array_like=True):
     @classmethod
     def of(cls, saved: Mapping[str, bytes]) -> AppliedCommands:
         """Read the applied commands from the parts of a checkpoint."""
-        return msgspec.msgpack.decode(saved[_PART], type=cls) if _PART in saved else cls()
+        return _APPLIED.decode(saved[_PART]) if _PART in saved else cls()
 
     @property
     def parts(self) -> dict[str, bytes]:
         """Its contribution to the next checkpoint."""
-        return {_PART: msgspec.msgpack.encode(self)} if self.seek.id or self.request else {}
+        return {_PART: _APPLIED.encode(self)} if self.seek.id or self.request else {}
+
+
+_APPLIED: Final = Codec("consumer.applied_commands", AppliedCommands)
 
 
 def input_counts(offset: ReaderOffset, routes: Sequence[Route[Any]]) -> list[InputCount]:

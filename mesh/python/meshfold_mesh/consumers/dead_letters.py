@@ -27,6 +27,7 @@ from meshfold_core.model.ids import event_id, parse_event_id
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_core.operators.state_changes import Increment
+from meshfold_core.record_codec import Codec
 from meshfold_core.schema import Schema
 from meshfold_mesh.consumers.checkpoints.records import SavedParts, framed, unframed
 from meshfold_mesh.consumers.producer_shares import ProducerShares
@@ -87,7 +88,10 @@ class _Changes(msgspec.Struct, array_like=True):
     removed: list[int] = []
 
     def encode(self) -> bytes:
-        return framed(msgspec.msgpack.encode(self))
+        return framed(_CHANGES.encode(self))
+
+
+_CHANGES: Final = Codec("consumer.dead_letters", _Changes)
 
 
 class DeadLetters:
@@ -142,7 +146,7 @@ class DeadLetters:
     def _load(self, data: bytes) -> None:
         descriptions: dict[bytes, bytes] = {}
         for frame in unframed(data):
-            changes = msgspec.msgpack.decode(frame, type=_Changes)
+            changes = _CHANGES.decode(frame)
             descriptions |= changes.schemas
             for letter in changes.added:
                 self._retain(letter, descriptions.get(letter.schema, b""))

@@ -15,7 +15,13 @@ from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.errors import GrantDenied, MeshfoldError, NotLeader
 from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.runner import RunContext, TaskRunner
-from meshfold_mesh.protocol.consumers import CONSUMER_REGISTER, OUTPUTS_MAX, ConsumerCommand, RegisterTask
+from meshfold_mesh.protocol.consumers import (
+    CONSUMER_REGISTER,
+    OUTPUTS_MAX,
+    TASK_PROGRESS,
+    ConsumerCommand,
+    RegisterTask,
+)
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 
 __all__ = ("Registration",)
@@ -89,7 +95,7 @@ class Registration:
             outputs=sorted({route.addr.tag for route in task.outputs})[:OUTPUTS_MAX],
             command=AppliedCommands.of(runner.checkpoints.state.parts).seek,
         )
-        encoded = msgspec.msgpack.encode(progress)
+        encoded = TASK_PROGRESS.encode(progress)
         return RegisterTask(task.name.consumer, task.name.task, task.kind, runner.checkpoints.token, encoded)
 
     async def _report_regularly(self) -> None:

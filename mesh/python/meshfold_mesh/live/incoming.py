@@ -81,6 +81,7 @@ class IncomingBridge(Bridge):
         self.use = str(RouteUse(form, route.address))
         graph = me.graph
         self._trust = trust
+        self._me = me
         self._sealing = sealing
         self._connection = connection
         self._clock = me.clock
@@ -158,7 +159,7 @@ class IncomingBridge(Bridge):
         subject = self._connection.subjects.route("c", self.route.addr)
         frame = self._sealing.sealer.seal_members(
             FrameKind.CREDIT,
-            encode(credit),
+            encode(credit, self._me.format_level),
             hlc=self._clock.stamp(),
             policy_epoch=self._trust.policy_epoch,
             subject=subject,

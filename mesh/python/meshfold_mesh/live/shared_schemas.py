@@ -14,6 +14,7 @@ import msgspec
 
 from meshfold_core.errors import SchemaMismatch
 from meshfold_core.model.route import Route
+from meshfold_core.record_codec import Codec
 from meshfold_core.schema.compatibility import check_successor
 from meshfold_core.schema.descriptor import parse_description
 from meshfold_mesh.base.files import write_private
@@ -33,10 +34,13 @@ class _Saved(msgspec.Struct):
     descriptions: dict[bytes, bytes] = {}
 
 
+_SCHEMAS: Final = Codec("node.shared_schemas", _Saved)
+
+
 def _read(path: Path) -> _Saved:
     """Load the file. If it is missing or corrupt, return no schemas; readers still report a mismatch."""
     try:
-        return msgspec.msgpack.decode(path.read_bytes(), type=_Saved)
+        return _SCHEMAS.decode(path.read_bytes())
     except (OSError, ValueError, msgspec.MsgspecError):
         return _Saved()
 
@@ -87,5 +91,5 @@ class SharedSchemas:
             saved = self._saved
             used = {schema_id for earlier in saved.routes.values() for schema_id in earlier}
             saved.descriptions = {key: text for key, text in saved.descriptions.items() if key in used}
-            data = msgspec.msgpack.encode(saved)
+            data = _SCHEMAS.encode(saved)
         write_private(self._path, data)

@@ -15,6 +15,7 @@ import msgspec
 
 from meshfold_core.errors import DecodeError
 from meshfold_core.model.route import Route
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.store import RouteState, StreamOffset
 
@@ -293,7 +294,7 @@ class ReaderOffset(msgspec.Struct, array_like=True):
 
     def encode(self) -> bytes:
         """Return the offset as bytes."""
-        return msgspec.msgpack.encode(self)
+        return _OFFSET.encode(self)
 
     @classmethod
     def decode(cls, data: bytes) -> ReaderOffset:
@@ -302,6 +303,9 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         :raises DecodeError: if it is something else
         """
         try:
-            return msgspec.msgpack.decode(data, type=cls)
+            return _OFFSET.decode(data)
         except msgspec.MsgspecError as error:
             raise DecodeError(f"not an offset: {error}", reason="decode", schema="offset") from None
+
+
+_OFFSET: Final = Codec("log.reader_offset", ReaderOffset)

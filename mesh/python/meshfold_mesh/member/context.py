@@ -11,12 +11,14 @@ import contextlib
 import os
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
 from meshfold_core.errors import ConfigError, NewerFormat, StoreDamaged
 from meshfold_core.formats import Format
 from meshfold_core.logs import get_logger
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.files import read_named
 from meshfold_mesh.base.folders import is_trusted, user_folder
 from meshfold_mesh.transport import Login, TlsFiles
@@ -60,6 +62,9 @@ class _File(msgspec.Struct):
     member: str = ""
     #: whether the server belongs to the process of this file, so that NATS_* variables do not apply
     embedded: bool = False
+
+
+_CONTEXT: Final = Codec("node.context", _File, "json")
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +121,7 @@ class Context:
             Format.STATE_FOLDER.mark_folder(self.state_dir)
             fresh = self.path.with_suffix(".new")
             fresh.touch(mode=0o600)
-            fresh.write_bytes(msgspec.json.encode(record))
+            fresh.write_bytes(_CONTEXT.encode(_File(**record)))
             fresh.replace(self.path)
         except OSError as error:
             raise ConfigError(
@@ -220,7 +225,7 @@ class Context:
     def _read(cls, path: Path) -> Context:
         try:
             Format.STATE_FOLDER.check_folder(Path(os.path.realpath(path)).parent)
-            record = msgspec.json.decode(read_named(path, FILE_BYTES_MAX, str(path)), type=_File)
+            record = _CONTEXT.decode(read_named(path, FILE_BYTES_MAX, str(path)))
             folder = path.resolve().parent
             if record.member:
                 # A joined node has an authority while it is a voter.

@@ -14,6 +14,7 @@ from typing import Final, Literal
 import msgspec
 
 from meshfold_core.errors import FrameRejected
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.member.directory import MEMBERS_MAX
 from meshfold_security import Identity, NodeKeys
 from meshfold_security.keys import verify
@@ -48,7 +49,7 @@ class MemberListDelta(msgspec.Struct, frozen=True):
 
     def sign(self, keys: NodeKeys, cluster: bytes) -> bytes:
         """Return the record: tag of the voter 8 | signature 64 | JSON."""
-        body = msgspec.json.encode(self)
+        body = _DELTA.encode(self)
         return keys.tag + keys.sign(DOMAIN, cluster + body) + body
 
     @staticmethod
@@ -63,10 +64,10 @@ class MemberListDelta(msgspec.Struct, frozen=True):
         if voter is None:
             raise FrameRejected("member", "a member list that no voter signed")
         verify(voter.node_pub, DOMAIN, voter.cluster + body, signature)
-        try:
-            return msgspec.json.decode(body, type=MemberListDelta)
-        except (msgspec.DecodeError, ValueError) as error:
-            raise FrameRejected("format", f"invalid member list: {error}") from None
+        return _DELTA.decode_untrusted(body, "format")
+
+
+_DELTA: Final = Codec("message.member_list", MemberListDelta, "json")
 
 
 class MemberList:

@@ -6,6 +6,7 @@ from typing import Final
 
 from meshfold_core.graph import Graph
 from meshfold_core.model.clocks import SystemClock
+from meshfold_core.record_codec import FIRST_LEVEL
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.member.context import Context
@@ -50,6 +51,8 @@ class ThisNode:
         self.start_record: StartRecord | None = None
         #: record of the newest wrapping key; empty until the first key is replaced
         self.wrap_record = b""
+        #: the mesh's format level, at which this node writes; `PolicySync` takes it from the policy
+        self.format_level: int = FIRST_LEVEL
 
     def is_ours(self, identity: Identity) -> bool:
         """Whether an identity is that of this node."""

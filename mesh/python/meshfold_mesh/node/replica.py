@@ -17,8 +17,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
-
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import ConfigError, WiringError
 from meshfold_core.model.address import escape_token
@@ -27,7 +25,7 @@ from meshfold_mesh.base.folders import FolderLock
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment import Enrolment, MemberFolder
 from meshfold_mesh.member.enrolment.grant_files import read_identity
-from meshfold_mesh.member.enrolment.join_client import JoinDocument, save_membership
+from meshfold_mesh.member.enrolment.join_client import JOIN_DOCUMENT, save_membership
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold_mesh.member.enrolment.replica_folder import (
     UNFINISHED,
@@ -111,7 +109,7 @@ class ReplicaProcess:
         request = AdmitReplica(*ReplicaKeys.of(keys, self._member_pub))
         async with self._run_node(self.member, self._member_context, quiet=True, stays=False) as (session, _):
             answer = await session.voter_client.ask(REPLICA_ADMIT, request)
-        document = msgspec.msgpack.decode(answer.document, type=JoinDocument)
+        document = JOIN_DOCUMENT.decode(answer.document)
         with as_config_error("save a new replica"):
             await asyncio.to_thread(
                 save_membership, self.folder.path, keys, document, self._member_context.url

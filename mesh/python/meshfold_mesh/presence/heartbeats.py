@@ -216,7 +216,7 @@ class Heartbeats:
         # Bind the frame to the sender's own subject, so that all recipients get the same bytes.
         frame = self._sealer.seal_members(
             FrameKind.HEARTBEAT,
-            encode(heartbeat),
+            encode(heartbeat, self._me.format_level),
             hlc=self._me.clock.stamp(),
             policy_epoch=self._trust.policy_epoch,
             subject=subject,

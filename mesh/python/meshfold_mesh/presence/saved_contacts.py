@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from meshfold_core.errors import FrameRejected
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -24,6 +25,7 @@ __all__ = ("SavedContacts",)
 FILE: Final = "contacts"
 #: Contacts that are saved. Beyond that, those that were introduced longest ago are dropped.
 CONTACTS_MAX: Final = 256
+_CONTACTS: Final = Codec("node.contacts", dict[str, Contact], "json")
 
 
 def _read(path: Path) -> dict[str, Contact]:
@@ -32,7 +34,7 @@ def _read(path: Path) -> dict[str, Contact]:
     A missing or damaged file counts as empty, because the voters introduce the contacts again.
     """
     try:
-        return msgspec.json.decode(path.read_bytes(), type=dict[str, Contact])
+        return _CONTACTS.decode(path.read_bytes())
     except (OSError, msgspec.MsgspecError):
         return {}
 
@@ -52,7 +54,7 @@ class SavedContacts:
             older = [item for item in self.rows.items() if item[0] not in rows]
             self.rows = dict([*older, *rows.items()][-CONTACTS_MAX:])
             if self._files.writer is not None:
-                self._files.writer.put(self._files.folder / FILE, msgspec.json.encode(self.rows))
+                self._files.writer.put(self._files.folder / FILE, _CONTACTS.encode(self.rows))
 
     def nearby(self) -> list[Identity]:
         """Return the nodes of this state directory and their contacts,

@@ -1,18 +1,21 @@
 """The declaration of a command that one node sends to another.
 
-Nodes of different versions can share a mesh, because unknown fields are ignored in responses and in read-only
-requests. A request that changes the mesh is rejected if it has an unknown field, because that field might
+Requests and responses are written at the mesh's format level. Unknown fields are ignored in responses and in
+queries. A request that changes the mesh is rejected if it has an unknown field, because that field might
 have restricted the change.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
+from functools import cached_property
 from typing import Annotated, Final, Generic, Literal, TypeVar, get_origin
 
 import msgspec
 
-from meshfold_core.errors import FrameRejected
+from meshfold_core.errors import FrameRejected, NewerFormat
+from meshfold_core.record_codec import FIRST_LEVEL, EarlierShape, VersionedCodec
 
 __all__ = (
     "NOTHING",
@@ -87,6 +90,11 @@ class Call(Generic[RequestT, ResponseT]):
     needs_grants: bool = True
     #: whether its request and response are MessagePack instead of JSON, because they are mostly bytes
     is_binary: bool = False
+    #: the format levels that introduced the two types, and their earlier shapes; see `VersionedCodec`
+    request_since: int = FIRST_LEVEL
+    response_since: int = FIRST_LEVEL
+    earlier_requests: Sequence[EarlierShape] = ()
+    earlier_responses: Sequence[EarlierShape] = ()
 
     def __post_init__(self) -> None:
         if _rejects_unknown_fields(self.request) != self.changes_mesh:
@@ -95,36 +103,42 @@ class Call(Generic[RequestT, ResponseT]):
         if _rejects_unknown_fields(self.answer):
             raise TypeError(f"the response of `{self.name}` must be a Record")
 
-    def encode(self, record: RequestT | ResponseT) -> bytes:
-        """Encode a request or a response."""
-        return msgspec.msgpack.encode(record) if self.is_binary else msgspec.json.encode(record)
+    @cached_property
+    def request_codec(self) -> VersionedCodec[RequestT]:
+        """The codec of its requests."""
+        return self._codec("request", self.request, self.request_since, self.earlier_requests)
 
-    def _decode(self, data: bytes | msgspec.Raw, kind: type[T]) -> T:
-        return (
-            msgspec.msgpack.decode(data, type=kind)
-            if self.is_binary
-            else msgspec.json.decode(data, type=kind)
+    @cached_property
+    def response_codec(self) -> VersionedCodec[ResponseT]:
+        """The codec of its responses."""
+        return self._codec("response", self.answer, self.response_since, self.earlier_responses)
+
+    def _codec(
+        self, part: str, shape: type[T], since: int, earlier: Sequence[EarlierShape]
+    ) -> VersionedCodec[T]:
+        name = f"call.{self.name}.{part}"
+        return VersionedCodec(
+            name, shape, "msgpack" if self.is_binary else "json", since=since, earlier=earlier
         )
 
-    def decode_request(self, data: bytes | msgspec.Raw) -> RequestT:
+    def decode_request(self, data: bytes) -> RequestT:
         """Decode a request.
 
-        :raises FrameRejected: with reason `format` if it is malformed,
+        :raises FrameRejected: with reason `version` for a newer format level, or `format` if it is malformed,
             or changes the mesh and has an unknown field
         """
-        try:
-            return self._decode(data, self.request)
-        except (ValueError, RecursionError) as error:
-            raise FrameRejected("format", f"invalid request `{self.name}`: {error!s:.200}") from None
+        return self.request_codec.decode_untrusted(data, "format")
 
-    def decode_response(self, data: bytes | msgspec.Raw, sender: str) -> ResponseT:
+    def decode_response(self, data: bytes, sender: str) -> ResponseT:
         """Decode a response from the node named `sender`.
 
-        :raises FrameRejected: with reason `format` if it is malformed
+        :raises FrameRejected: with reason `version` for a newer format level, or `format` if it is malformed
         """
         try:
-            return self._decode(data, self.answer)
-        except (ValueError, RecursionError) as error:
+            return self.response_codec.decode(data)
+        except NewerFormat as error:
+            raise FrameRejected("version", f"the response of {sender}: {error.what}") from None
+        except ValueError as error:
             raise FrameRejected(
                 "format", f"{sender} sent an invalid response to `{self.name}`: {error!s:.200}"
             ) from None

@@ -12,6 +12,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from meshfold_core.flow.mailbox import GroupSnapshot
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.field_types import Counts, ElectionName, Name, Text
 from meshfold_mesh.protocol.paging import Page
@@ -31,6 +32,7 @@ __all__ = (
     "LETTERS_SHOWN_MAX",
     "OUTPUTS_MAX",
     "TASKS_SHOWN_MAX",
+    "TASK_PROGRESS",
     "ChangeDeadLetters",
     "ChangedDeadLetters",
     "CommandResult",
@@ -138,6 +140,9 @@ class TaskProgress(Record, frozen=True):
     outputs: Annotated[
         list[Annotated[bytes, msgspec.Meta(max_length=8)]], msgspec.Meta(max_length=OUTPUTS_MAX)
     ] = []
+
+
+TASK_PROGRESS: Final = Codec("consumer.progress", TaskProgress)
 
 
 class RegisterTask(ChangeRequest, frozen=True):

@@ -6,6 +6,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.paging import RouteName
 
@@ -30,6 +31,7 @@ __all__ = (
 
 #: The maximum routes whose keys a node may request by name in one query.
 NAMED_ROUTES_MAX: Final = 512
+_SIGNED: Final = Codec("message.signed_grants", tuple[bytes, list[bytes]], "json")
 
 
 class Challenge(Record, frozen=True):
@@ -61,7 +63,7 @@ class FetchKeys(ChangeRequest, frozen=True):
 
     def signed_part(self) -> bytes:
         """The bytes that the proof of possession signs."""
-        return msgspec.json.encode((self.nonce, self.grants))
+        return _SIGNED.encode((self.nonce, self.grants))
 
 
 class KeyDelivery(Record, frozen=True):

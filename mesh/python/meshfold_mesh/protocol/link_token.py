@@ -8,7 +8,8 @@ from typing import Annotated, Final
 
 import msgspec
 
-from meshfold_core.errors import ConfigError, FrameRejected
+from meshfold_core.errors import ConfigError
+from meshfold_core.record_codec import Codec
 from meshfold_security.tunnel import Card
 
 __all__ = ("SiteIntroduction", "SiteToken")
@@ -36,7 +37,7 @@ class SiteToken(msgspec.Struct, array_like=True):
 
     def encode(self) -> str:
         """Return it as one line of text."""
-        raw = msgspec.msgpack.encode(self)
+        raw = _TOKEN.encode(self)
         return PREFIX + base64.urlsafe_b64encode(hashlib.sha256(raw).digest()[:CHECK_BYTES] + raw).decode()
 
     @classmethod
@@ -50,9 +51,7 @@ class SiteToken(msgspec.Struct, array_like=True):
             # warning.
             if "+" in text or "/" in text:
                 raise ValueError
-            token = msgspec.msgpack.decode(
-                base64.urlsafe_b64decode(text[len(PREFIX) :])[CHECK_BYTES:], type=cls
-            )
+            token = _TOKEN.decode(base64.urlsafe_b64decode(text[len(PREFIX) :])[CHECK_BYTES:])
         except (ValueError, msgspec.MsgspecError):
             token = None
         if token is None or token.encode() != text:
@@ -62,6 +61,9 @@ class SiteToken(msgspec.Struct, array_like=True):
                 item="token",
             )
         return token
+
+
+_TOKEN: Final = Codec("link.token", SiteToken)
 
 
 class SiteIntroduction(msgspec.Struct, array_like=True):
@@ -74,7 +76,7 @@ class SiteIntroduction(msgspec.Struct, array_like=True):
 
     def encode(self) -> bytes:
         """Return it as bytes."""
-        return msgspec.msgpack.encode(self)
+        return _INTRODUCTION.encode(self)
 
     @classmethod
     def parse(cls, raw: bytes) -> SiteIntroduction:
@@ -82,7 +84,7 @@ class SiteIntroduction(msgspec.Struct, array_like=True):
 
         :raises FrameRejected: if the bytes are not an introduction
         """
-        try:
-            return msgspec.msgpack.decode(raw, type=cls)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
-            raise FrameRejected("format", "not the introduction of a site") from None
+        return _INTRODUCTION.decode_untrusted(raw, "format")
+
+
+_INTRODUCTION: Final = Codec("link.introduction", SiteIntroduction)

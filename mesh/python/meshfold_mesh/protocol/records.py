@@ -1,7 +1,6 @@
 """The control messages between nodes: heartbeats, credit, queries, write requests and responses.
 
-They are sent as MessagePack inside encrypted frames. Unknown fields are rejected, because all nodes of a mesh
-use the same protocol version.
+They are sent as MessagePack inside encrypted frames, at the mesh's format level.
 """
 
 from __future__ import annotations
@@ -12,6 +11,7 @@ from typing import Annotated, Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from meshfold_core.errors import FrameRejected, MeshfoldError
+from meshfold_core.record_codec import Codec, VersionedCodec
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold_mesh.protocol.call import Count
 from meshfold_mesh.protocol.elections import GroupRow
@@ -211,27 +211,30 @@ class ResponseMessage(msgspec.Struct, array_like=True, frozen=True, omit_default
         return cls(error=ErrorRecord.of(error))
 
 
-def encode(record: msgspec.Struct) -> bytes:
-    """Encode a message. An array ends with its last field that is not empty."""
-    if not isinstance(record, (Query, ResponseMessage)):
-        return msgspec.msgpack.encode(record)
-    fields = list(msgspec.structs.astuple(record))
-    while len(fields) > 1 and not fields[-1]:
-        fields.pop()
-    return msgspec.msgpack.encode(fields)
+_CODECS: Final[dict[type, VersionedCodec[Any]]] = {
+    Heartbeat: Codec("message.heartbeat", Heartbeat),
+    Credit: Codec("message.credit", Credit),
+    Query: Codec("message.query", Query, "trimmed"),
+    Write: Codec("message.write", Write),
+    ResponseMessage: Codec("message.response", ResponseMessage, "trimmed"),
+}
+
+
+def encode(record: msgspec.Struct, level: int) -> bytes:
+    """Encode a message at the mesh's format level."""
+    return _CODECS[type(record)].encode(record, level)
 
 
 def decode(data: bytes, kind: type[T]) -> T:
     """Decode a message of one kind.
 
-    :raises FrameRejected: with reason `decode` if it is malformed, `size` if it is too large
+    :raises FrameRejected: with reason `decode` if it is malformed, `size` if it is too large, `version` if
+        it has a newer format level
     """
     if len(data) > CONTROL_BYTES_MAX:
         raise FrameRejected("size", f"control record of {len(data)} bytes")
-    try:
-        return msgspec.msgpack.decode(data, type=kind)
-    except (ValueError, RecursionError) as error:
-        raise FrameRejected("decode", str(error)) from None
+    codec: VersionedCodec[T] = _CODECS[kind]
+    return codec.decode_untrusted(data)
 
 
 def convert(document: dict[str, Any], kind: type[T]) -> T:

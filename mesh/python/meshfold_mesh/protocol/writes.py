@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Final, Literal
 
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.protocol.call import Record
 
-__all__ = ("WriteOutcome", "WriteState")
+__all__ = ("WRITE_OUTCOME", "WriteOutcome", "WriteState")
 
 WriteState = Literal["taken", "acknowledged", "refused", "reported"]
 
@@ -26,3 +27,6 @@ class WriteOutcome(Record, frozen=True, omit_defaults=True):
     #: whether that schema differs from the one of the owner's requests, because the device reports a
     #: different quantity
     observed: bool = False
+
+
+WRITE_OUTCOME: Final = Codec("message.write_outcome", WriteOutcome, "json")

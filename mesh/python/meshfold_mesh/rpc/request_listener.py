@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar
 
-from msgspec import json, structs
+from msgspec import structs
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import (
@@ -33,7 +33,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.limits import OPEN_REQUESTS, REQUEST_BYTES
 from meshfold_mesh.protocol.records import Query, ResponseMessage, Write, decode, encode
-from meshfold_mesh.protocol.writes import WriteOutcome
+from meshfold_mesh.protocol.writes import WRITE_OUTCOME, WriteOutcome
 from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_mesh.rpc.requester import reply_subject
 from meshfold_security import Identity
@@ -141,7 +141,12 @@ class RequestListener(Generic[Request]):
         except FrameRejected:
             self._request_work.add(sender, REJECTION_WORK + work_of(body))
             raise
-        self._begin(sender, request, message, lambda answer: channel.seal_response(encode(answer), data))
+        self._begin(
+            sender,
+            request,
+            message,
+            lambda answer: channel.seal_response(encode(answer, self._me.format_level), data),
+        )
 
     def _take_from_box(self, message: Message) -> None:
         sealing = self._sealing
@@ -152,7 +157,7 @@ class RequestListener(Generic[Request]):
         request = self._decode(opened.sender, opened.body)
 
         def seal(answer: ResponseMessage) -> bytes:
-            body = encode(structs.replace(answer, handshake=handshake))
+            body = encode(structs.replace(answer, handshake=handshake), self._me.format_level)
             return sealing.seal_message(FrameKind.ANSWER, opened.sender, body, reply_subject(opened.header))
 
         if opened.stale and not sealing.nonce.proves(request.nonce, self._me.clock.mono_ms()):
@@ -227,7 +232,11 @@ class RequestListener(Generic[Request]):
         self._scope.isolate("answering a request", finish())
 
     def _answer(self, outcome: WriteOutcome | ResponseMessage) -> ResponseMessage:
-        return outcome if isinstance(outcome, ResponseMessage) else ResponseMessage(json.encode(outcome))
+        return (
+            outcome
+            if isinstance(outcome, ResponseMessage)
+            else ResponseMessage(WRITE_OUTCOME.encode(outcome))
+        )
 
     def _refusal(self, sender: Identity, error: Exception, load: int) -> ResponseMessage:
         self._request_work.add(sender, load * REJECTION_WORK)

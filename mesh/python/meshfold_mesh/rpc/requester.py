@@ -90,7 +90,7 @@ class Requester:
             allows
         """
         grants = [grant.raw for grant in self._me.grants.values()] if call.needs_grants else []
-        query = Query(call.name, call.encode(request), grants)
+        query = Query(call.name, call.request_codec.encode(request, self._me.format_level), grants)
         subjects = self._connection.subjects
         tag = recipient.tag
         subject = subjects.voter_queries(tag) if as_voter else subjects.node("q", tag)
@@ -143,7 +143,10 @@ class Requester:
         sealing = self._sealing
         grants = record.grants
         shown = self._shown.get(channel) == grants
-        body = encode(structs.replace(record, grants=[] if shown else grants, wrap=self._me.wrap_record))
+        body = encode(
+            structs.replace(record, grants=[] if shown else grants, wrap=self._me.wrap_record),
+            self._me.format_level,
+        )
         request = channel.seal_request(_KINDS[type(record)], body, subject, sent_ms)
         try:
             data = (await self._connection.transport.request(subject, request, timeout_s=timeout_s)).data
@@ -197,7 +200,8 @@ class Requester:
             handshake = b"" if offer is None else offer.message
             nonce = self._nonces.get(recipient.tag, b"")
             body = encode(
-                structs.replace(record, nonce=nonce, wrap=self._me.wrap_record, handshake=handshake)
+                structs.replace(record, nonce=nonce, wrap=self._me.wrap_record, handshake=handshake),
+                self._me.format_level,
             )
             request = self._sealing.seal_message(_KINDS[type(record)], recipient, body, subject)
             message = await self._connection.transport.request(

@@ -97,7 +97,8 @@ class Responder:
         """
         served = self._find(call.name)
         answer: ResponseT = await served.handler(
-            self._me.identity, served.call.decode_request(call.encode(request))
+            self._me.identity,
+            served.call.decode_request(call.request_codec.encode(request, self._me.format_level)),
         )
         return answer
 
@@ -126,7 +127,9 @@ class Responder:
             raise
 
     async def _run(self, served: _Served, sender: Identity, query: Query) -> bytes:
-        return served.call.encode(await served.handler(sender, self._decode(served.call, query, sender)))
+        return served.call.response_codec.encode(
+            await served.handler(sender, self._decode(served.call, query, sender)), self._me.format_level
+        )
 
     async def _run_within_budget(self, served: _Served, sender: Identity, query: Query) -> bytes:
         async with self._slots.slot(self._me.budgets.party_of(sender.name)):

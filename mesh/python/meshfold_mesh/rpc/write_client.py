@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
-import msgspec
 from msgspec import structs
 
 from meshfold_consensus import Token
@@ -38,7 +37,7 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX, TypedValue
 from meshfold_mesh.protocol.links import SITE_WRITE, SiteWrite, SiteWritten
 from meshfold_mesh.protocol.records import TIME_NS_MAX, TIME_NS_MIN, VALUE_BYTES_MAX, Write
-from meshfold_mesh.protocol.writes import WriteOutcome, WriteState
+from meshfold_mesh.protocol.writes import WRITE_OUTCOME, WriteOutcome, WriteState
 from meshfold_mesh.rpc.link_runner import LinkRunner
 from meshfold_mesh.rpc.peer_clocks import PeerClocks
 from meshfold_mesh.rpc.requester import Requester
@@ -53,7 +52,6 @@ OWNER_SHARE: Final = 0.8
 LOOK_S: Final = 0.02
 
 T = TypeVar("T")
-_OUTCOME: Final = msgspec.json.Decoder(WriteOutcome)
 
 
 @dataclass(frozen=True, slots=True)
@@ -319,9 +317,10 @@ def _no_owner(r: Route[Any], node: str | None) -> TransportTimeout:
 
 def _decode(document: bytes, owner: Identity) -> WriteOutcome:
     try:
-        return _OUTCOME.decode(document)
-    except (ValueError, RecursionError):
-        raise FrameRejected("format", f"{owner.name} sent an invalid response to a write request") from None
+        return WRITE_OUTCOME.decode_untrusted(document, "format")
+    except FrameRejected as error:
+        what = f"{owner.name} sent an invalid response to a write request: {error.what}"
+        raise FrameRejected(error.reason, what) from None
 
 
 def _read(r: Route[T], outcome: WriteOutcome, owner: str) -> WriteResponse[T]:

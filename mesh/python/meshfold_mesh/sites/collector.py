@@ -14,6 +14,7 @@ import msgspec
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.client.vouchers import Vouchers
@@ -29,7 +30,7 @@ from meshfold_mesh.protocol.site_names import is_mirror, mirror_of
 from meshfold_mesh.protocol.store import FollowResponse
 from meshfold_mesh.protocol.vouchers import VouchRequest
 from meshfold_mesh.rpc.voter_client import VoterClient
-from meshfold_mesh.sites.messages import encode, events_of
+from meshfold_mesh.sites.messages import events_of
 from meshfold_security import Header
 from meshfold_security.epochs import unpack_vector
 
@@ -51,9 +52,12 @@ class _Cursor(msgspec.Struct, array_like=True):
     claimed: int = 0
 
 
+_CURSOR: Final = Codec("link.cursor", _Cursor)
+
+
 def first_cursor(offset: ReaderOffset) -> bytes:
     """Return the cursor of a new channel that starts at an offset in the store."""
-    return encode(_Cursor(offset))
+    return _CURSOR.encode(_Cursor(offset))
 
 
 class FrameCollector:
@@ -78,7 +82,7 @@ class FrameCollector:
         recipient: bytes,
         peer: str,
     ) -> None:
-        self._cursor = msgspec.msgpack.decode(cursor, type=_Cursor) if cursor else _Cursor()
+        self._cursor = _CURSOR.decode(cursor) if cursor else _Cursor()
         offset = self._cursor.store
         self._trust = trust
         self._sealing = sealing
@@ -100,7 +104,7 @@ class FrameCollector:
     @property
     def cursor(self) -> bytes:
         """The position after the last frame that `collect` returned."""
-        return encode(self._cursor)
+        return _CURSOR.encode(self._cursor)
 
     @property
     def skipped(self) -> int:

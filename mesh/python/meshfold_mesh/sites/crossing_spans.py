@@ -17,11 +17,12 @@ import msgspec
 from msgspec import structs
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import Rejected, TransportClosed, WiringError
+from meshfold_core.errors import FrameRejected, Rejected, TransportClosed, WiringError
 from meshfold_core.logs import get_logger
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
+from meshfold_core.record_codec import Codec
 from meshfold_core.schema import Schema
 from meshfold_mesh.base.files import write_private
 from meshfold_mesh.protocol.site_names import SPANS, mirror_of
@@ -43,6 +44,8 @@ RUNS_MAX: Final = 4096
 FILE: Final = "span-places.json"
 
 _log = get_logger("meshfold.mesh")
+_PLACES: Final = Codec("link.span_offsets", dict[str, int], "json")
+_SPANS: Final = Codec("link.spans", list[TracedSpan])
 
 
 class CrossingSpans:
@@ -62,7 +65,7 @@ class CrossingSpans:
         #: by the incarnation of a node: how many of its spans were collected
         self._places: dict[str, int] = {}
         with contextlib.suppress(OSError, msgspec.MsgspecError):
-            self._places = msgspec.json.decode(self._path.read_bytes(), type=dict[str, int])
+            self._places = _PLACES.decode(self._path.read_bytes())
         self._is_reading = False
 
     async def follow(self, *, leads: bool) -> None:
@@ -92,12 +95,12 @@ class CrossingSpans:
                 if answer.missed:
                     _log.warning("%s has dropped %d spans before they were collected", name, answer.missed)
                 if spans := [traced for traced in answer.spans if self._leaves(traced.span.route)]:
-                    await self._node.publish(ROUTE, msgspec.msgpack.encode(spans))
+                    await self._node.publish(ROUTE, _SPANS.encode(spans))
             if places.items() <= self._places.items():
                 return
             earlier = [item for item in self._places.items() if item[0] not in places]
             self._places = dict([*earlier, *places.items()][-RUNS_MAX:])
-            await asyncio.to_thread(write_private, self._path, msgspec.json.encode(self._places))
+            await asyncio.to_thread(write_private, self._path, _PLACES.encode(self._places))
 
     def _leaves(self, route: str) -> bool:
         """Return whether a route's spans may be sent.
@@ -113,9 +116,9 @@ class CrossingSpans:
     async def _take(self, event: Event[bytes]) -> None:
         site = event.site or ""
         try:
-            sent = msgspec.msgpack.decode(event.value, type=list[TracedSpan])
+            sent = _SPANS.decode_untrusted(event.value)
             spans = [self._renamed(traced, site) for traced in sent]
-        except (msgspec.MsgspecError, UnicodeDecodeError, WiringError) as error:
+        except (FrameRejected, WiringError) as error:
             raise Rejected(f"{site} has sent invalid spans: {error}") from None
         known = {(traced.span.service, traced.span.span_id) for traced in list(self._kept)[-len(spans) :]}
         self._kept.extend(

@@ -19,6 +19,7 @@ from meshfold_mesh.sites.messages import (
     FRAGMENT_BYTES_MIN,
     PROBLEM_CHARACTERS_MAX,
     PROBLEMS_MAX,
+    STATEMENT,
     BundleFragment,
     ChannelReceipt,
     Message,
@@ -27,8 +28,6 @@ from meshfold_mesh.sites.messages import (
     RpcFragment,
     Signed,
     StoredReport,
-    decode_statement,
-    encode,
 )
 from meshfold_mesh.sites.meter import BudgetMeter, Now
 from meshfold_mesh.sites.peer_connection import PeerConnection
@@ -158,7 +157,7 @@ class Endpoint:
 
     def _take_statement(self, statement: bytes, now: Now) -> None:
         conversation = self._conversation
-        message = decode_statement(check_statement(self._tunnel.id, self._tunnel.theirs, statement))
+        message = STATEMENT.decode_untrusted(check_statement(self._tunnel.id, self._tunnel.theirs, statement))
         if isinstance(message, Offer):
             if len(conversation.receipts) >= RECEIPTS_MAX:
                 raise FrameRejected("limit", "too many receipts are pending")
@@ -287,7 +286,7 @@ class Endpoint:
                 self._sign(sender.offer(now.mono_ms), now)
 
     def _sign(self, statement: Offer | ChannelReceipt, now: Now) -> None:
-        self._connection.send(Signed(self._tunnel.sign(encode(statement))), now)
+        self._connection.send(Signed(self._tunnel.sign(STATEMENT.encode(statement))), now)
 
     def _send_channels(self, senders: list[ChannelSender], now: Now) -> None:
         conversation = self._conversation

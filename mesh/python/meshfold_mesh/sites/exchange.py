@@ -12,12 +12,14 @@ import itertools
 import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import ConfigError, FrameRejected, MeshfoldError, TransportTimeout, WouldBlock
+from meshfold_core.errors import ConfigError, MeshfoldError, TransportTimeout, WouldBlock
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX
@@ -29,12 +31,11 @@ __all__ = ("SiteCall", "SiteExchange")
 
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
-T = TypeVar("T")
 
 _RESPONSE: Final = "answer"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class SiteCall(Generic[RequestT, ResponseT]):
     """The declaration of a call between sites: its name, request type and response type."""
 
@@ -44,22 +45,28 @@ class SiteCall(Generic[RequestT, ResponseT]):
     #: whether it is sent before all events
     urgent: bool = True
 
+    @cached_property
+    def request_codec(self) -> Codec[RequestT]:
+        """The codec of its requests."""
+        return Codec(f"site_call.{self.name}.request", self.request)
+
+    @cached_property
+    def response_codec(self) -> Codec[ResponseT]:
+        """The codec of its responses."""
+        return Codec(f"site_call.{self.name}.response", self.response)
+
 
 class _Envelope(msgspec.Struct, array_like=True):
     id: int
-    body: msgspec.Raw
+    body: bytes
     error: ErrorRecord | None = None
 
 
-def _decode(data: bytes | msgspec.Raw, kind: type[T]) -> T:
-    try:
-        return msgspec.msgpack.decode(data, type=kind)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise FrameRejected("decode", f"invalid message from the other site: {error!s:.200}") from None
+_ENVELOPE: Final = Codec("link.call_envelope", _Envelope)
 
 
-def _encode(number: int, body: object, error: ErrorRecord | None = None) -> bytes:
-    return msgspec.msgpack.encode(_Envelope(number, msgspec.Raw(msgspec.msgpack.encode(body)), error))
+def _encode(number: int, body: bytes, error: ErrorRecord | None = None) -> bytes:
+    return _ENVELOPE.encode(_Envelope(number, body, error))
 
 
 class SiteExchange:
@@ -102,7 +109,7 @@ class SiteExchange:
         :raises MeshfoldError: the error that the remote handler raised
         """
         number = next(self._numbers)
-        body = _encode(number, request)
+        body = _encode(number, call.request_codec.encode(request))
         if not self._post(call.name, body, within_ms=int(1000 * timeout_s), urgent=call.urgent):
             what = f"{self._site} is offline, or the budget of its link is spent"
             raise TransportTimeout(what, fix="see `meshfold link ls`", subject=self._site, may_have_run=False)
@@ -116,14 +123,14 @@ class SiteExchange:
             del self._waiting[number]
         if response.error is not None:
             raise response.error.to_error()
-        return _decode(response.body, call.response)
+        return call.response_codec.decode_untrusted(response.body)
 
     def take(self, rpc: RpcMessage) -> None:
         """Handle an RPC message from the peer.
 
         :raises FrameRejected: if it is malformed
         """
-        envelope = _decode(rpc.body, _Envelope)
+        envelope = _ENVELOPE.decode_untrusted(rpc.body)
         if rpc.kind == _RESPONSE:
             if (waiting := self._waiting.get(envelope.id)) is not None and not waiting.done():
                 waiting.set_result(envelope)
@@ -133,7 +140,7 @@ class SiteExchange:
             self._rate.charge(self._party, load)
             self._open.charge(self._party, load)
         except WouldBlock as error:
-            self._post(_RESPONSE, _encode(envelope.id, None, ErrorRecord.of(error)))
+            self._post(_RESPONSE, _encode(envelope.id, b"", ErrorRecord.of(error)))
         else:
             self._scope.isolate("answering the other site", self._respond(rpc, envelope, load))
 
@@ -150,9 +157,13 @@ class SiteExchange:
             with contextlib.suppress(TimeoutError):
                 if left_s > 0:
                     async with asyncio.timeout(left_s):
-                        response = await handler(_decode(envelope.body, call.request), left_s)
-                    self._post(_RESPONSE, _encode(envelope.id, response), urgent=call.urgent)
+                        response = await handler(call.request_codec.decode_untrusted(envelope.body), left_s)
+                    self._post(
+                        _RESPONSE,
+                        _encode(envelope.id, call.response_codec.encode(response)),
+                        urgent=call.urgent,
+                    )
         except MeshfoldError as error:
-            self._post(_RESPONSE, _encode(envelope.id, None, ErrorRecord.of(error)))
+            self._post(_RESPONSE, _encode(envelope.id, b"", ErrorRecord.of(error)))
         finally:
             self._open.release(self._party, load)

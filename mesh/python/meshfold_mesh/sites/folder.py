@@ -18,6 +18,7 @@ import msgspec
 from meshfold_core.errors import ConfigError
 from meshfold_core.formats import Format
 from meshfold_core.model.address import check_site
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.files import read_named, write_private
 from meshfold_mesh.base.folders import FolderLock
 from meshfold_mesh.protocol.link_table import for_site
@@ -61,6 +62,9 @@ class LinkSettings(msgspec.Struct, frozen=True):
             blind=table.blind,
         )
         return cls(site.name, table.name, rules, link.card, site.card)
+
+
+_SETTINGS: Final = Codec("link.settings", LinkSettings, "json")
 
 
 class LinkFolder:
@@ -122,7 +126,7 @@ class LinkFolder:
         path = self.path / FILE
         raw = read_named(path, FILE_BYTES_MAX, "link", fix="run this on the machine that runs the links")
         try:
-            return msgspec.json.decode(raw, type=LinkSettings)
+            return _SETTINGS.decode(raw)
         except msgspec.MsgspecError as error:
             raise ConfigError(f"{path} is invalid: {error}", item=str(path)) from None
 
@@ -141,4 +145,4 @@ class LinkFolder:
                 path.unlink()
         if known != settings:
             Format.LINK_FOLDER.mark_folder(self.path)
-            write_private(self.path / FILE, msgspec.json.format(msgspec.json.encode(settings)))
+            write_private(self.path / FILE, msgspec.json.format(_SETTINGS.encode(settings)))

@@ -14,11 +14,12 @@ import msgspec
 
 from meshfold_core.errors import FrameRejected
 from meshfold_core.formats import Format
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.disk.sqlite import connect, typed_errors
 from meshfold_mesh.log.entry import unpack
 from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.chunk_runs import RUN_MAX
-from meshfold_mesh.sites.messages import Bundle, ChannelOffset, PartialBundle, encode
+from meshfold_mesh.sites.messages import Bundle, ChannelOffset, PartialBundle
 from meshfold_mesh.sites.rules import Budget
 from meshfold_security import Header
 
@@ -43,6 +44,9 @@ CREATE TABLE IF NOT EXISTS runs (channel INT, low INT, high INT, PRIMARY KEY (ch
 CREATE TABLE IF NOT EXISTS fragments (channel INT, start INT, data BLOB, PRIMARY KEY (channel, start));
 CREATE TABLE IF NOT EXISTS totals (key INTEGER PRIMARY KEY, state BLOB);
 """
+_CHANNEL: Final = Codec("link.channel", Channel)
+_BUNDLE: Final = Codec("link.bundle", Bundle)
+_OFFSET: Final = Codec("link.channel_offset", ChannelOffset)
 
 
 class LinkTotals(msgspec.Struct):
@@ -80,6 +84,9 @@ class LinkTotals(msgspec.Struct):
         self.rejected[reason] = self.rejected.get(reason, 0) + 1
 
 
+_TOTALS: Final = Codec("link.totals", LinkTotals)
+
+
 def _is_well_formed(bundle: Bundle) -> bool:
     try:
         for frame in unpack(bundle.frames):
@@ -102,11 +109,13 @@ class LinkJournal:
         # Open a transaction, so that a reader sees a consistent snapshot while the link keeps running.
         db.execute("BEGIN")
         self._saved: dict[int, bytes] = dict(db.execute("SELECT key, state FROM channels").fetchall())
-        channels = [msgspec.msgpack.decode(state, type=Channel) for state in self._saved.values()]
+        channels = [_CHANNEL.decode(state) for state in self._saved.values()]
         self.outgoing = {channel.route: channel for channel in channels if channel.outgoing}
         self.incoming = {channel.route: channel for channel in channels if not channel.outgoing}
-        (self._saved[0],) = db.execute("SELECT state FROM totals").fetchone() or (encode(LinkTotals()),)
-        self.totals = msgspec.msgpack.decode(self._saved[0], type=LinkTotals)
+        (self._saved[0],) = db.execute("SELECT state FROM totals").fetchone() or (
+            _TOTALS.encode(LinkTotals()),
+        )
+        self.totals = _TOTALS.decode(self._saved[0])
         self._clock: Callable[[], int] | None = None
         self._committed_changes = db.total_changes
         #: callbacks that run after each commit that changed something
@@ -141,7 +150,7 @@ class LinkJournal:
 
     def _append(self, channel: Channel, bundle: Bundle, at_ms: int) -> None:
         head = channel.head.after(bundle)
-        row = channel.key, head.bundles, at_ms, encode(head), encode(bundle)
+        row = channel.key, head.bundles, at_ms, _OFFSET.encode(head), _BUNDLE.encode(bundle)
         self._db.execute("INSERT OR REPLACE INTO bundles VALUES (?, ?, ?, ?, ?)", row)
         channel.head = head
 
@@ -154,12 +163,12 @@ class LinkJournal:
     def bundle(self, channel: Channel, number: int) -> Bundle:
         """Return a bundle after the floor."""
         row = self._row("SELECT bundle, at_ms FROM bundles WHERE channel = ? AND number = ?", channel, number)
-        return msgspec.msgpack.decode(row[0], type=Bundle)
+        return _BUNDLE.decode(row[0])
 
     def entry(self, channel: Channel, number: int) -> tuple[ChannelOffset, int]:
         """Return the offset of a bundle after the floor, and the journal time at which it was added."""
         row = self._row("SELECT mark, at_ms FROM bundles WHERE channel = ? AND number = ?", channel, number)
-        return msgspec.msgpack.decode(row[0], type=ChannelOffset), row[1]
+        return _OFFSET.decode(row[0]), row[1]
 
     def contradicts(self, channel: Channel, mark: ChannelOffset) -> bool:
         """Return whether this end has different totals or a different hash at that bundle number."""
@@ -225,7 +234,7 @@ class LinkJournal:
     def hold(self, channel: Channel, number: int, bundle: Bundle) -> None:
         """Add a received bundle to the early bundles."""
         self._db.execute(
-            "INSERT INTO bundles VALUES (?, ?, 0, NULL, ?)", (channel.key, number, encode(bundle))
+            "INSERT INTO bundles VALUES (?, ?, 0, NULL, ?)", (channel.key, number, _BUNDLE.encode(bundle))
         )
         channel.early.add(number, bundle)
 
@@ -369,13 +378,15 @@ class LinkJournal:
     def commit(self) -> None:
         """Write all changes to disk, including those of the channels and the totals."""
         for channel in self.channels:
-            self._save("INSERT OR REPLACE INTO channels VALUES (?, ?)", channel.key, encode(channel))
+            self._save("INSERT OR REPLACE INTO channels VALUES (?, ?)", channel.key, _CHANNEL.encode(channel))
         totals = self.totals
-        has_changed = self._db.total_changes != self._committed_changes or encode(totals) != self._saved[0]
+        has_changed = (
+            self._db.total_changes != self._committed_changes or _TOTALS.encode(totals) != self._saved[0]
+        )
         if self._clock is not None and (has_changed or self._clock() > totals.clock_ms + CLOCK_SAVED_MS):
             totals.clock_ms = self._clock()
             totals.saved_ms = time.time_ns() // 1_000_000
-        self._save("INSERT OR REPLACE INTO totals VALUES (?, ?)", 0, encode(totals))
+        self._save("INSERT OR REPLACE INTO totals VALUES (?, ?)", 0, _TOTALS.encode(totals))
         self._db.commit()
         self._committed_changes = self._db.total_changes
         for watcher in self.watchers if has_changed else ():

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Callable
-from typing import Annotated, Final, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, NamedTuple, cast
 
 import msgspec
 
-from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import FrameKind
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, is_for_reader
 from meshfold_mesh.sites.rules import Budget
@@ -21,9 +20,11 @@ __all__ = (
     "FRAMES_BYTES_MAX",
     "IN_FLIGHT_BYTES_MAX",
     "IN_FLIGHT_MAX",
+    "MESSAGES",
     "PROBLEMS_MAX",
     "PROBLEM_CHARACTERS_MAX",
     "RANGES_MAX",
+    "STATEMENT",
     "VOUCHERS_MAX",
     "VOUCHER_BYTES_MAX",
     "Bundle",
@@ -41,10 +42,6 @@ __all__ = (
     "Signed",
     "StoredReport",
     "StoredTotals",
-    "decode_messages",
-    "decode_statement",
-    "decoder_of",
-    "encode",
     "ends_batch",
     "events_of",
     "short_voucher",
@@ -69,7 +66,6 @@ PROBLEM_CHARACTERS_MAX: Final = 300
 #: The minimum size that a bundle counts as, so that the remote site cannot fill the disk with tiny bundles.
 BUNDLE_BYTES_MIN: Final = 512
 
-T = TypeVar("T")
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 _ChannelId = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 _Text = Annotated[str, msgspec.Meta(max_length=512)]
@@ -239,22 +235,5 @@ class RpcFragment(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 Message = Signed | BundleFragment | StoredReport | Problems | RpcFragment
 
-
-def decoder_of(decoder: msgspec.msgpack.Decoder[T]) -> Callable[[bytes], T]:
-    """Return a decode function that raises `FrameRejected` with reason `decode` for malformed input."""
-
-    def decode(data: bytes) -> T:
-        try:
-            return decoder.decode(data)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            raise FrameRejected("decode", str(error)) from None
-
-    return decode
-
-
-_STATEMENTS: Final[msgspec.msgpack.Decoder[Offer | ChannelReceipt]] = msgspec.msgpack.Decoder(
-    Offer | ChannelReceipt
-)
-encode: Final = msgspec.msgpack.encode
-decode_messages: Final = decoder_of(msgspec.msgpack.Decoder(list[Message]))
-decode_statement: Final = decoder_of(_STATEMENTS)
+MESSAGES: Final = Codec("link.messages", list[Message])
+STATEMENT: Final = Codec[Offer | ChannelReceipt]("link.statement", cast(Any, Offer | ChannelReceipt))

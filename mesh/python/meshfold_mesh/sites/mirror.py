@@ -9,8 +9,8 @@ import hashlib
 
 from meshfold_mesh.log import Sections
 from meshfold_mesh.log.entry import unpack
-from meshfold_mesh.log.reading.mirrored import MirroredBatch
-from meshfold_mesh.sites.messages import Bundle, encode
+from meshfold_mesh.log.reading.mirrored import MIRRORED_BATCH, MIRRORED_PAYLOADS, MirroredBatch
+from meshfold_mesh.sites.messages import Bundle
 from meshfold_security.frame import HEADER_BYTES, SIGNATURE_BYTES, Header
 
 __all__ = ("split_frame", "wrap")
@@ -36,4 +36,9 @@ def wrap(number: int, bundle: Bundle, *, payloads: bool, after_gap: bool = False
     """
     parts = [split_frame(frame) if payloads else (frame, b"") for frame in unpack(bundle.frames)]
     meta = MirroredBatch(bundle.voucher, [frame for frame, _ in parts], after_gap)
-    return Sections(number, 1, encode(meta), encode([payload for _, payload in parts if payloads]))
+    return Sections(
+        number,
+        1,
+        MIRRORED_BATCH.encode(meta),
+        MIRRORED_PAYLOADS.encode([payload for _, payload in parts if payloads]),
+    )

@@ -9,9 +9,10 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from meshfold_mesh.sites.messages import Number, decoder_of
+from meshfold_core.record_codec import Codec
+from meshfold_mesh.sites.messages import Number
 
-__all__ = ("SPAN_MAX", "Acknowledgement", "Packet", "Ping", "Segment", "decode_packet")
+__all__ = ("PACKET", "SPAN_MAX", "Acknowledgement", "Packet", "Ping", "Segment")
 
 #: The maximum distance from the first missing segment to the last segment that may be sent.
 SPAN_MAX: Final = 1024
@@ -53,4 +54,4 @@ class Packet(NamedTuple):
     content: Segment | Ping | None
 
 
-decode_packet: Final = decoder_of(msgspec.msgpack.Decoder(Packet))
+PACKET: Final = Codec("link.packet", Packet)

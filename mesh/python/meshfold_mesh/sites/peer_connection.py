@@ -9,14 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-import msgspec
-
 from meshfold_core.errors import FrameRejected
 from meshfold_mesh.sites.journal import LinkTotals
 from meshfold_mesh.sites.liveness import CALL_INTERVALS_MAX, Liveness
-from meshfold_mesh.sites.messages import BundleFragment, Message, RpcFragment, decode_messages, encode
+from meshfold_mesh.sites.messages import MESSAGES, BundleFragment, Message, RpcFragment
 from meshfold_mesh.sites.meter import BudgetMeter, Now
-from meshfold_mesh.sites.packets import Packet, Ping, Segment, decode_packet
+from meshfold_mesh.sites.packets import PACKET, Packet, Ping, Segment
 from meshfold_mesh.sites.peer_clock import PeerClock
 from meshfold_mesh.sites.stream import ACKNOWLEDGE_MS, InboundStream, OutboundStream
 from meshfold_security.tunnel import KNOCK, Tunnel, is_handshake
@@ -39,7 +37,7 @@ class _SegmentBuffer:
     """The messages of the next segment."""
 
     def __init__(self) -> None:
-        self.messages: list[msgspec.Raw] = []
+        self.messages: list[Message] = []
         self.size_bytes = 0
         self.deflate = True
 
@@ -132,7 +130,7 @@ class PeerConnection:
     def _take(self, message: bytes, now: Now) -> list[Message]:
         counter, body = self._tunnel.open(message)
         self._follow_conversation()
-        acknowledgement, lagging, content = decode_packet(body)
+        acknowledgement, lagging, content = PACKET.decode_untrusted(body)
         totals = self._totals
         totals.sender_lagging = lagging
         totals.received_bytes += len(message)
@@ -151,7 +149,7 @@ class PeerConnection:
         messages: list[Message] = []
         for segment in self._inbound.ready():
             try:
-                messages += decode_messages(self._inbound.body_of(segment))
+                messages += MESSAGES.decode_untrusted(self._inbound.body_of(segment))
             except FrameRejected as error:
                 totals.reject(error.reason)
         return messages
@@ -242,20 +240,20 @@ class PeerConnection:
     def send(self, message: Message, now: Now) -> None:
         """Add a message to the stream. Call it only while there is room."""
         buffer = self._buffer
-        encoded = encode(message)
-        buffer.messages.append(msgspec.Raw(encoded))
-        buffer.size_bytes += len(encoded)
+        size_bytes = len(MESSAGES.encode([message])) - 1  # without the header of the list
+        buffer.messages.append(message)
+        buffer.size_bytes += size_bytes
         # An RPC message can contain plaintext, which the length of a compressed segment would leak.
-        buffer.deflate &= len(encoded) <= DEFLATED_BYTES_MAX and not isinstance(message, RpcFragment)
+        buffer.deflate &= size_bytes <= DEFLATED_BYTES_MAX and not isinstance(message, RpcFragment)
         if not isinstance(message, BundleFragment | RpcFragment):
-            self._meter.count_control(len(encoded))
+            self._meter.count_control(size_bytes)
         if self._unfilled_bytes(now) < ROOM_BYTES_MIN:
             self._flush(now)
 
     def _flush(self, now: Now) -> None:
         buffer = self._buffer
         self._buffer = _SegmentBuffer()
-        segment = self._outbound.new_segment(encode(buffer.messages), deflate=buffer.deflate)
+        segment = self._outbound.new_segment(MESSAGES.encode(buffer.messages), deflate=buffer.deflate)
         self._send_segment(segment, now, control=False)
         self._liveness.active(now.mono_ms)
 
@@ -282,7 +280,7 @@ class PeerConnection:
 
     def _send_packet(self, content: Segment | Ping | None, *, control: bool) -> int:
         packet = Packet(self._inbound.acknowledge(), self.lagging, content)
-        return self._emit(self._tunnel.seal(encode(packet)), control=control)
+        return self._emit(self._tunnel.seal(PACKET.encode(packet)), control=control)
 
     def _emit(self, message: bytes, *, control: bool) -> int:
         self._out.append(message)

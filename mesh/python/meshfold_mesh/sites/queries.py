@@ -14,7 +14,6 @@ from collections.abc import Callable, Generator, Mapping
 from functools import partial
 from typing import Final
 
-import msgspec
 from msgspec import structs
 
 from meshfold_core.concurrency.tasks import Subtasks, all_of
@@ -22,6 +21,7 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_core.model.ids import event_id, parse_event_id
 from meshfold_core.model.registry import Action
+from meshfold_core.record_codec import FIRST_LEVEL
 from meshfold_mesh.member.authorization import require_action
 from meshfold_mesh.protocol.lineage import (
     SITE_WHY,
@@ -58,8 +58,7 @@ def _with_tag(event: str, tag: bytes) -> str:
     return event_id(producer, incarnation, tag, seq)
 
 
-def _document(answer: object) -> bytes:
-    document = msgspec.json.encode(answer)
+def _unless_too_large(document: bytes) -> bytes:
     return document if len(document) <= ANSWER_BYTES_MAX else b""
 
 
@@ -218,7 +217,7 @@ class SiteQueries:
                 forwarded = await self._causes(deeper, is_passed_on=True)
                 tree = forwarded if forwarded.route else tree
         shown = filter_causes(tree, partial(self._may_show, link))
-        return _document(shown) if shown.route else b""
+        return _unless_too_large(WHY.response_codec.encode(shown, FIRST_LEVEL)) if shown.route else b""
 
     async def _answer_trace(self, link: SiteLink, asked: TraceQuery, left_s: float) -> bytes:
         if asked.depth <= 0 or not (asked.trace or asked.event):
@@ -228,5 +227,7 @@ class SiteQueries:
             everyone = await self._node.admin.query_all(TRACE, deeper, timeout=NODE_S)
             traces = [trace for trace in everyone.answers.values() if trace.spans]
             if spans := [span for span in merge_spans(traces) if self._may_show(link, span.route)]:
-                return _document(structs.replace(traces[0], spans=spans))
+                return _unless_too_large(
+                    TRACE.response_codec.encode(structs.replace(traces[0], spans=spans), FIRST_LEVEL)
+                )
         return b""

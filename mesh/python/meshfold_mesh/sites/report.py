@@ -20,11 +20,11 @@ from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
 from meshfold_mesh.sites.journal import LinkJournal, LinkTotals, open_journal
 from meshfold_mesh.sites.liveness import SILENT_INTERVALS
 from meshfold_mesh.sites.messages import (
+    STATEMENT,
     Bundle,
     ChannelOffset,
     ChannelReceipt,
     Offer,
-    decode_statement,
     events_of,
 )
 from meshfold_security import Header
@@ -215,7 +215,7 @@ def _signed(settings: LinkSettings, statement: bytes) -> Offer | ChannelReceipt 
     with contextlib.suppress(FrameRejected):
         if statement:
             link = link_id(settings.ours, settings.theirs)
-            return decode_statement(check_statement(link, settings.theirs, statement))
+            return STATEMENT.decode_untrusted(check_statement(link, settings.theirs, statement))
     return None
 
 

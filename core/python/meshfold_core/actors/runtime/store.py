@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import threading
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
@@ -20,6 +20,7 @@ from meshfold_core.actors.runtime.installed import Host, InstalledActor, Saved
 from meshfold_core.actors.runtime.spool import Rows, Spool
 from meshfold_core.errors import MeshfoldError, StoreDamaged, WiringError
 from meshfold_core.formats import Format
+from meshfold_core.record_codec import Codec
 from meshfold_native import between_turns, is_closed
 
 if TYPE_CHECKING:
@@ -31,12 +32,16 @@ if TYPE_CHECKING:
 
 __all__ = ("Store",)
 
+T = TypeVar("T")
+
 #: An actor is stored in parts of this size, because a value of a keyspace is limited.
 _PART_BYTES: Final = 4 << 20
 #: How often to look for changes that nobody announces, such as those of native actors, in seconds.
 _POLL_S: Final = 0.5
 #: The same while events wait for room.
 _WAITING_S: Final = 0.02
+_ACTOR: Final = Codec("network.actor", tuple[str, list[bytes], bytes, int, bool])
+_EVENT: Final = Codec("network.waiting_event", tuple[str, str, bytes])
 
 
 class Store:
@@ -90,9 +95,7 @@ class Store:
                 return None
             data = b"".join(parts)
             self._parts[name] = len(parts)
-        form, stages, memory, waiting, queued = self._decode(
-            name, data, tuple[str, list[bytes], bytes, int, bool]
-        )
+        form, stages, memory, waiting, queued = self._decode(name, data, _ACTOR)
         try:
             return Saved(form, stages, member.memory.loaded(memory, name), waiting, queued)
         except WiringError as error:
@@ -105,7 +108,7 @@ class Store:
         """
         waiting: list[tuple[Slot, bytes, int]] = []
         for entry in self._keys.scan("backlog"):
-            name, own, data = self._decode("an event", entry.value, tuple[str, str, bytes])
+            name, own, data = self._decode("an event", entry.value, _EVENT)
             waiting.append(((members[name].key if name in members else None, own), data, int(entry.key[1])))
         return waiting
 
@@ -121,12 +124,12 @@ class Store:
             self._host.graph, source, sink, self._keys.prefix("spool", source.text, sink.text), self._bell.set
         )
 
-    def _decode(self, what: str, data: bytes, kind: Any) -> Any:
+    def _decode(self, what: str, data: bytes, codec: Codec[T]) -> T:
         Format.NETWORK_STORE.check(int.from_bytes(data[:1]), self._keys.path)
         if data[:1] != bytes([Format.NETWORK_STORE.version]):
             raise self._damaged(what, "the format is unknown")
         try:
-            return msgspec.msgpack.decode(data[1:], type=kind)
+            return codec.decode(data[1:])
         except (msgspec.MsgspecError, UnicodeError) as error:
             raise self._damaged(what, str(error)) from None
 
@@ -193,14 +196,16 @@ class Store:
             before = self._written.get(name)
             if before is None or saved.stages != before.stages or saved.memory is not before.memory:
                 memory = saved.memory.save(name)
-                self._put_actor(name, _encode(saved.form, saved.stages, memory, saved.waiting, saved.queued))
+                self._put_actor(
+                    name, _encode(_ACTOR, (saved.form, saved.stages, memory, saved.waiting, saved.queued))
+                )
                 self._written[name] = saved
             if actor.step is not None and (number := actor.step.gauges()["unconfirmed"]):
                 self._marks[actor.step] = number
         for number, entry in self._backlog.changes().items():
             backlog = None if entry is None else self._backlog.inputs.get(entry[0])
             self._rows[key(("backlog", number))] = (
-                _encode(backlog[0], entry[0][1], entry[1]) if entry and backlog else None
+                _encode(_EVENT, (backlog[0], entry[0][1], entry[1])) if entry and backlog else None
             )
         for spool in self._spools():
             self.take(spool)
@@ -252,5 +257,5 @@ class Store:
                     self._host.reports.add(NetworkEvent(kind="failed", error=failure))
 
 
-def _encode(*fields: object) -> bytes:
-    return bytes([Format.NETWORK_STORE.version]) + msgspec.msgpack.encode(fields)
+def _encode(codec: Codec[T], record: T) -> bytes:
+    return bytes([Format.NETWORK_STORE.version]) + codec.encode(record)

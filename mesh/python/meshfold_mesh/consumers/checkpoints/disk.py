@@ -16,9 +16,11 @@ from typing import Final
 import msgspec
 
 from meshfold_core.errors import MeshfoldError, StoreDamaged
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.outputs import Outputs
 from meshfold_mesh.consumers.checkpoints.records import (
+    CHANGELOG_RECORD,
     ChangelogRecord,
     ChangelogState,
     OutputBatch,
@@ -41,8 +43,6 @@ INPUT_BYTES: Final = 8 * 1024 * 1024
 #: Bytes that are loaded at once.
 LOAD_BYTES: Final = 4 * 1024 * 1024
 
-_RECORD: Final = msgspec.msgpack.Decoder(ChangelogRecord)
-
 
 class FailoverMarker(msgspec.Struct, array_like=True, frozen=True):
     """What a node knows locally about a consumer's checkpoints at the broker."""
@@ -52,6 +52,9 @@ class FailoverMarker(msgspec.Struct, array_like=True, frozen=True):
     has_failover: bool = False
     #: The token of the lease under which the checkpoint last moved to a disk, or 0 if it never did.
     token: int = 0
+
+
+_MARKER: Final = Codec("consumer.failover_marker", FailoverMarker)
 
 
 class DiskCheckpoints(Checkpoints):
@@ -90,7 +93,7 @@ class DiskCheckpoints(Checkpoints):
         await self._outputs.open()
         if self._state is None:
             if (marker := await self._committer.store.get(self._marker_key)) is not None:
-                self.marker = msgspec.msgpack.decode(marker, type=FailoverMarker)
+                self.marker = _MARKER.decode(marker)
             self._state = await self._load()
 
     async def _load(self) -> ChangelogState:
@@ -98,7 +101,7 @@ class DiskCheckpoints(Checkpoints):
         while rows := await self._committer.store.rows(self._key, state.number, LOAD_BYTES):
             for row in rows:
                 data = self._cipher.decrypt(row.frames)
-                if data is None or not state.apply(record := _RECORD.decode(data)):
+                if data is None or not state.apply(record := CHANGELOG_RECORD.decode(data)):
                     raise StoreDamaged(
                         f"the checkpoint of {self._task.consumer} is corrupt, or from another node",
                         fix="restore the node's folder, or give the consumer a new name to start with"
@@ -149,12 +152,12 @@ class DiskCheckpoints(Checkpoints):
         It waits while the disk fails.
         """
         record = self.state.snapshot(0, self.state.number + 1, parts, [])
-        values = {self._marker_key: msgspec.msgpack.encode(marker)}
+        values = {self._marker_key: _MARKER.encode(marker)}
         await self._write(record, [], values, partial(self._marked, marker))
 
     def set_marker(self, marker: FailoverMarker) -> asyncio.Event:
         """Start storing a marker. Return an event that is set once the marker is on disk."""
-        values = {self._marker_key: msgspec.msgpack.encode(marker)}
+        values = {self._marker_key: _MARKER.encode(marker)}
         return self._committer.write([], values, partial(self._marked, marker))
 
     def _marked(self, marker: FailoverMarker) -> None:
@@ -163,7 +166,7 @@ class DiskCheckpoints(Checkpoints):
     async def _write(
         self, record: ChangelogRecord, rows: list[Row], values: Mapping[str, bytes], then: Callable[[], None]
     ) -> None:
-        row = Row(self._key, record.number, 0, 0, self._cipher.encrypt(msgspec.msgpack.encode(record)))
+        row = Row(self._key, record.number, 0, 0, self._cipher.encrypt(CHANGELOG_RECORD.encode(record)))
 
         def written() -> None:
             self.state.apply(record)

@@ -12,8 +12,10 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 from meshfold_core.operators.state_changes import Increment
+from meshfold_core.record_codec import Codec
 
 __all__ = (
+    "CHANGELOG_RECORD",
     "FRAME_BYTES",
     "ChangelogRecord",
     "ChangelogState",
@@ -94,6 +96,9 @@ class ChangelogRecord(msgspec.Struct, array_like=True, frozen=True):
     #: For a change: the number of the previous commit, and the bytes to append to parts.
     after: int = 0
     increments: dict[str, bytes] = {}
+
+
+CHANGELOG_RECORD: Final = Codec("consumer.changelog", ChangelogRecord)
 
 
 @dataclass(slots=True)

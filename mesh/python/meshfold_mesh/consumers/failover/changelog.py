@@ -21,6 +21,7 @@ from meshfold_consensus import Lease
 from meshfold_core.errors import Fenced, StoreDamaged, StoreUnavailable, TooLarge
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.records import (
+    CHANGELOG_RECORD,
     FRAME_BYTES,
     ChangelogRecord,
     ChangelogState,
@@ -38,8 +39,6 @@ from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_security import Identity
 
 __all__ = ("LARGE_STATE_BYTES", "ChangelogReader", "ChangelogTrimmer", "TaskChangelog", "changelog_bytes")
-
-_RECORD: Final = msgspec.msgpack.Decoder(ChangelogRecord)
 
 
 class ChangelogReader:
@@ -63,7 +62,7 @@ class ChangelogReader:
         self.changes += 1
         self.changes_bytes += len(data) + FRAME_BYTES
         try:
-            record = _RECORD.decode(data)
+            record = CHANGELOG_RECORD.decode(data)
         except msgspec.MsgspecError:
             return False  # Every run rejects this record. If it was a commit, the next one is unreachable.
         counts = self.state.apply(record)
@@ -256,7 +255,7 @@ class TaskChangelog:
         Return its sequence number in the store, or 0 if it is not known to be valid.
         """
         self._lease.check()
-        data = msgspec.msgpack.encode(record)
+        data = CHANGELOG_RECORD.encode(record)
         self._written += 1
         self.written_bytes += len(data)
         self.last_sent = record.number

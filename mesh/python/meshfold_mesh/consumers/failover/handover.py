@@ -23,6 +23,7 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import TooLarge, WiringError
 from meshfold_core.logs import get_logger
 from meshfold_core.operators.state_changes import Increment
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.checkpoints.records import SavedParts
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
@@ -113,6 +114,9 @@ class _PendingParts(msgspec.Struct, array_like=True):
     keeps_rest: bool
 
 
+_PENDING_PARTS: Final = Codec("consumer.handover", _PendingParts)
+
+
 class ClaimedTask(NamedTuple):
     """A task whose lease this node holds."""
 
@@ -167,7 +171,7 @@ class Handover:
         plan = await (self._plan_move(saved, change) if change.moves_keys else self._plan_same(saved))
         try:
             await all_of(
-                self._tasks[name].write({PENDING: msgspec.msgpack.encode(pending)}, keeps_rest=True)
+                self._tasks[name].write({PENDING: _PENDING_PARTS.encode(pending)}, keeps_rest=True)
                 for name, pending in plan.items()
             )
         except TooLarge as error:
@@ -196,7 +200,7 @@ class Handover:
     async def _finish_pending(self) -> None:
         applied = {Assignment.of(task.saved).epoch for task in self._tasks.values()}
         pending = {
-            name: msgspec.msgpack.decode(task.saved[PENDING], type=_PendingParts)
+            name: _PENDING_PARTS.decode(task.saved[PENDING])
             for name, task in self._tasks.items()
             if PENDING in task.saved
         }

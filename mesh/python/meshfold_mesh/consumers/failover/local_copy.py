@@ -14,7 +14,7 @@ from meshfold_core.concurrency.tasks import cancel_and_wait
 from meshfold_core.errors import FrameRejected, GrantDenied
 from meshfold_core.logs import get_logger
 from meshfold_core.model.route import Route
-from meshfold_mesh.consumers.checkpoints.records import ChangelogRecord, ChangelogState
+from meshfold_mesh.consumers.checkpoints.records import CHANGELOG_RECORD, ChangelogRecord, ChangelogState
 from meshfold_mesh.log import DurableLog, Sections
 from meshfold_mesh.log.disk.local_store import LocalStore, OutboxTotals
 from meshfold_mesh.log.disk.write_ahead_log import Row
@@ -87,9 +87,7 @@ class LocalCopy:
             await self._log.opener.open_bound(route, route.addr, frame, writer)
             for frame in unpack(row.frames)
         ]
-        return msgspec.msgpack.decode(
-            b"".join(part.payload or b"" for part in parts if part), type=ChangelogRecord
-        )
+        return CHANGELOG_RECORD.decode(b"".join(part.payload or b"" for part in parts if part))
 
     async def add(self, record: ChangelogRecord, data: bytes, state: ChangelogState) -> None:
         """Write a valid commit, whose result is `state`.
@@ -107,7 +105,7 @@ class LocalCopy:
             record = ChangelogRecord(
                 "snapshot", record.token, record.number, dict(state.joined()), record.outputs
             )
-            data = msgspec.msgpack.encode(record)
+            data = CHANGELOG_RECORD.encode(record)
         self._waiting.append((record, data))
         self._last = record.number
         if self._writing is None or self._writing.done():

@@ -29,6 +29,7 @@ import msgspec
 from meshfold_core.concurrency.tasks import all_of, first_of
 from meshfold_core.errors import Fenced, MeshfoldError, NotLeader
 from meshfold_core.logs import get_logger
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints, FailoverMarker
 from meshfold_mesh.consumers.commands import input_counts
@@ -42,6 +43,7 @@ from meshfold_mesh.member.consumer_names import may_run
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_LIST,
     CONSUMER_MOVE,
+    TASK_PROGRESS,
     InputCount,
     ListedTask,
     ListTasks,
@@ -76,11 +78,14 @@ class _Fence(msgspec.Struct, array_like=True):
 
     @classmethod
     def of(cls, saved: Mapping[str, bytes]) -> _Fence | None:
-        return msgspec.msgpack.decode(saved[_FENCE], type=cls) if _FENCE in saved else None
+        return _FENCE_RECORD.decode(saved[_FENCE]) if _FENCE in saved else None
 
     @property
     def parts(self) -> dict[str, bytes]:
-        return {_FENCE: msgspec.msgpack.encode(self)}
+        return {_FENCE: _FENCE_RECORD.encode(self)}
+
+
+_FENCE_RECORD: Final = Codec("consumer.migration_fence", _Fence)
 
 
 def _has_content(saved: Mapping[str, bytes]) -> bool:
@@ -179,7 +184,7 @@ class _Migration(ABC):
     ) -> None:
         offset = (self._main.offset(parts) if parts else None) or ReaderOffset()
         progress = TaskProgress(input_counts(offset, self._main.inputs), missed=offset.missed)
-        task = RegisterTask(self._name, "main", self._main.kind, token, msgspec.msgpack.encode(progress))
+        task = RegisterTask(self._name, "main", self._main.kind, token, TASK_PROGRESS.encode(progress))
         await self._context.voters.ask(CONSUMER_MOVE, MoveTask(task, to))
 
 

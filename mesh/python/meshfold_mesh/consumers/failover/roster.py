@@ -14,7 +14,8 @@ from typing import Final
 
 import msgspec
 
-from meshfold_core.errors import TransportTimeout
+from meshfold_core.errors import FrameRejected, TransportTimeout
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.elections import CONSUMER_ROSTER, CandidateReport
 from meshfold_mesh.rpc.voter_client import VoterClient
@@ -75,6 +76,9 @@ class TaskReport(msgspec.Struct, array_like=True, frozen=True):
     key_checks: dict[str, int] = {}
 
 
+_REPORTS: Final = Codec("consumer.candidate_report", dict[str, TaskReport])
+
+
 def _active(reports: Mapping[str, Mapping[str, TaskReport]]) -> set[str]:
     return {node for node, report in reports.items() if not any(task.waits for task in report.values())}
 
@@ -107,7 +111,7 @@ class Roster:
 
         It raises the errors of `VoterClient.ask_once`.
         """
-        request = CandidateReport(self._tasks[0].consumer, int(ttl_s * 1000), msgspec.msgpack.encode(own))
+        request = CandidateReport(self._tasks[0].consumer, int(ttl_s * 1000), _REPORTS.encode(own))
         try:
             answer = await self._voters.ask_once(CONSUMER_ROSTER, request, self._ask_s)
         except TransportTimeout:
@@ -123,8 +127,8 @@ class Roster:
         self._strangers = {}
         for node, raw in answer.reports.items():
             # A candidate whose report is malformed is assigned no tasks by this node.
-            with contextlib.suppress(msgspec.MsgspecError):
-                report = msgspec.msgpack.decode(raw, type=dict[str, TaskReport])
+            with contextlib.suppress(FrameRejected):
+                report = _REPORTS.decode_untrusted(raw)
                 (reports if report.keys() == own.keys() else self._strangers)[node] = report
         self._rounds += 1
         if (active := _active(reports)) != _active(self._reports):

@@ -19,6 +19,7 @@ import msgspec
 from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.errors import NotLeader, StoreDamaged, WiringError
 from meshfold_core.model.route import Route
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import SavedParts
 from meshfold_mesh.consumers.commands import AppliedCommands
@@ -73,12 +74,12 @@ class HandlerHeader(msgspec.Struct, array_like=True):
                 fix="pass another name=",
                 item=name.consumer,
             )
-        return msgspec.msgpack.decode(saved[_HEAD], type=cls)
+        return _HEAD_RECORD.decode(saved[_HEAD])
 
     @property
     def parts(self) -> dict[str, bytes]:
         """Its contribution to a checkpoint."""
-        return {_HEAD: msgspec.msgpack.encode(self)}
+        return {_HEAD: _HEAD_RECORD.encode(self)}
 
     def offset_in(self, route: Route[Any], saved: ReaderOffset | None) -> ReaderOffset | None:
         """Return the offset from which to continue.
@@ -91,6 +92,9 @@ class HandlerHeader(msgspec.Struct, array_like=True):
             if saved and is_other_route
             else saved
         )
+
+
+_HEAD_RECORD: Final = Codec("handler.head", HandlerHeader)
 
 
 class HandlerState:

@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from meshfold_core.operators.state_changes import Increment
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.checkpoints.records import SavedParts, framed, unframed
 from meshfold_mesh.log import ReaderOffset
 
@@ -30,6 +31,9 @@ class _OffsetChange(msgspec.Struct, array_like=True):
     offset: ReaderOffset
     #: by table
     removed: dict[str, list[Any]] = {}
+
+
+_CHANGE: Final = Codec("handler.offset", _OffsetChange)
 
 
 class SavedOffset:
@@ -58,16 +62,16 @@ class SavedOffset:
             return {}
         saved = self.offset
         if whole or saved is None or self._whole_bytes < max(SMALL_BYTES, self._appended_bytes):
-            self._captured = True, msgspec.msgpack.encode(_OffsetChange(offset))
+            self._captured = True, _CHANGE.encode(_OffsetChange(offset))
             return {_PART: framed(self._captured[1])}
-        data = b"" if offset == saved else msgspec.msgpack.encode(_difference(saved, offset))
+        data = b"" if offset == saved else _CHANGE.encode(_difference(saved, offset))
         self._captured = False, data
         return {_PART: Increment(data and framed(data))}
 
     @staticmethod
     def parts_of(offset: ReaderOffset | None) -> dict[str, bytes]:
         """Return the part of a checkpoint that has an offset, without increments."""
-        return {} if offset is None else {_PART: framed(msgspec.msgpack.encode(_OffsetChange(offset)))}
+        return {} if offset is None else {_PART: framed(_CHANGE.encode(_OffsetChange(offset)))}
 
     def committed(self) -> None:
         """Record that the last capture was stored."""
@@ -78,7 +82,7 @@ class SavedOffset:
             self._apply(data)
 
     def _apply(self, data: bytes) -> None:
-        change = msgspec.msgpack.decode(data, type=_OffsetChange)
+        change = _CHANGE.decode(data)
         if self.offset is None:
             self.offset = change.offset
             self._whole_bytes = len(data)

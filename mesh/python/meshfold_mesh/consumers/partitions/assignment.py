@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from meshfold_core.model.event import Event
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log.offset import TIMES, ReaderOffset, SequenceRanges
 
@@ -165,9 +166,12 @@ class Assignment(msgspec.Struct, array_like=True):
     @classmethod
     def of(cls, saved: Mapping[str, bytes]) -> Assignment:
         """Read the assignment from the parts of a checkpoint."""
-        return msgspec.msgpack.decode(saved[ASSIGNMENT], type=cls) if ASSIGNMENT in saved else cls()
+        return _RECORD.decode(saved[ASSIGNMENT]) if ASSIGNMENT in saved else cls()
 
     @property
     def parts(self) -> dict[str, bytes]:
         """Its contribution to a checkpoint."""
-        return {ASSIGNMENT: msgspec.msgpack.encode(self)}
+        return {ASSIGNMENT: _RECORD.encode(self)}
+
+
+_RECORD: Final = Codec("consumer.assignment", Assignment)

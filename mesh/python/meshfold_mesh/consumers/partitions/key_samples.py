@@ -11,11 +11,10 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-import msgspec
-
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, KeyedEvents, Partitioner
 from meshfold_native import pack_events, unpack_events
@@ -45,6 +44,9 @@ class _Samples(NamedTuple):
     numbers: list[int | None]
     #: The address of the events, if the input has placeholders.
     address: str
+
+
+_SAMPLES: Final = Codec("consumer.key_samples", _Samples)
 
 
 class _Encoded(NamedTuple):
@@ -119,16 +121,14 @@ class KeySamples:
             del pairs[: len(pairs) // 2]
         keyed = self._partitioner.with_keys([event for event, _ in pairs], [key for _, key in pairs])
         address = source.address if route.placeholders else ""
-        return msgspec.msgpack.encode(
-            _Samples(route.schema.description, packed, _key_numbers(keyed), address)
-        )
+        return _SAMPLES.encode(_Samples(route.schema.description, packed, _key_numbers(keyed), address))
 
     async def differ(self, route: Route[Any], saved: Mapping[str, bytes]) -> bool:
         """Return whether one of the saved events of a partitioned input has another key now."""
         data = saved.get(_PART + route.address)
         if data is None or data == self._verified.get(route):
             return False
-        samples = msgspec.msgpack.decode(data, type=_Samples)
+        samples = _SAMPLES.decode(data)
         source = route.at(Address.parse(samples.address)) if samples.address else route
         for event, number in zip(unpack_events(source, samples.packed), samples.numbers, strict=True):
             item = converted_item(event, samples.description)

@@ -12,13 +12,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-import msgspec
-
 from meshfold_core.errors import DecodeError, SchemaMismatch, WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.logs import get_logger
 from meshfold_core.operators.graph_state import named_operators
 from meshfold_core.operators.state_changes import Increment, StateChanges
+from meshfold_core.record_codec import Codec
 from meshfold_native import wall_ns
 
 __all__ = ("SavedOperators",)
@@ -29,6 +28,7 @@ KEPT_NS: Final = 30 * 86_400 * 10**9
 _OPERATOR: Final = "operator "
 _PROGRAM: Final = "program"
 _EMPTY: Final = "empty actors"
+_EMPTY_ACTORS: Final = Codec("pipeline.empty_actors", list[str])
 
 
 class _Known(NamedTuple):
@@ -38,6 +38,9 @@ class _Known(NamedTuple):
     ends: tuple[str, str]
     #: since when no version has had it, in ns since 1970; 0 while one does
     absent_ns: int = 0
+
+
+_OPERATORS: Final = Codec("pipeline.operators", dict[str, _Known])
 
 
 class SavedOperators:
@@ -59,15 +62,15 @@ class SavedOperators:
             if info.inputs
         }
         self._absent: dict[str, bytes] = {}
-        self._empty = msgspec.msgpack.decode(saved[_EMPTY], type=set[str]) if _EMPTY in saved else set[str]()
-        earlier = msgspec.msgpack.decode(saved[_PROGRAM], type=dict[str, _Known]) if _PROGRAM in saved else {}
+        self._empty = set(_EMPTY_ACTORS.decode(saved[_EMPTY])) if _EMPTY in saved else set[str]()
+        earlier = _OPERATORS.decode(saved[_PROGRAM]) if _PROGRAM in saved else {}
         new = {known.ends: name for name, known in self._known.items() if name not in earlier}
         for part, data in saved.items():
             if part.startswith(_OPERATOR):
                 name = part.removeprefix(_OPERATOR)
                 if not self._restore(name, data) and name in earlier and name not in self._empty:
                     self._retain(name, data, earlier[name], new)
-        self._program = msgspec.msgpack.encode(self._known)
+        self._program = _OPERATORS.encode(self._known)
 
     def _restore(self, name: str, data: bytes) -> bool:
         """Return whether this version has the operator."""
@@ -116,5 +119,5 @@ class SavedOperators:
         states = self._changes.capture(whole=whole, meanwhile=meanwhile)
         parts = {_OPERATOR + name: data for name, data in states.items()}
         if self._changes.empty_actors:
-            parts[_EMPTY] = msgspec.msgpack.encode(self._changes.empty_actors)
+            parts[_EMPTY] = _EMPTY_ACTORS.encode(self._changes.empty_actors)
         return {**self._absent, **parts, _PROGRAM: self._program}

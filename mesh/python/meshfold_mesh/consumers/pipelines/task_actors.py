@@ -18,8 +18,6 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-import msgspec
-
 from meshfold_core.actors.runtime.initial import digest_of
 from meshfold_core.actors.runtime.installed import InstalledActor, installed_actors
 from meshfold_core.concurrency.scope import error_text
@@ -29,6 +27,7 @@ from meshfold_core.kernel.consumer_hooks import ConsumerHooks, FailedTick
 from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import DeadLetter, Retry, Skip
 from meshfold_core.model.route import Route, route
+from meshfold_core.record_codec import Codec
 from meshfold_core.schema import Schema
 from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_native import declare, isolate_tick, pack_events, push_events, unpack_events
@@ -38,7 +37,8 @@ __all__ = ("TaskActors",)
 _INITIAL: Final = "initial events"
 _OVERFLOWS: Final = ("overflow_oldest", "overflow_newest", "coalesced")
 #: For each input of a tick: the id of its schema, and its packed event.
-_JOINED: Final = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]])
+_JOINED: Final = Codec("pipeline.joined_inputs", list[tuple[bytes, bytes]])
+_INITIAL_DONE: Final = Codec("pipeline.initial_events", dict[str, tuple[bytes, int]])
 
 
 class TaskActors:
@@ -62,7 +62,7 @@ class TaskActors:
             declare(graph, joined)
         self._lock = threading.Lock()
         self._is_closed = False
-        done = msgspec.msgpack.decode(saved.get(_INITIAL, b"\x80"), type=dict[str, tuple[bytes, int]])
+        done = _INITIAL_DONE.decode(saved.get(_INITIAL, b"\x80"))
         #: by input: the digest of its initial events, and how many are done
         self._initial_done: dict[str, tuple[bytes, int]] = {}
         #: the initial events that are not done
@@ -170,7 +170,7 @@ class TaskActors:
 
     def save(self) -> dict[str, bytes]:
         """Return its part of a checkpoint. The operators have the rest."""
-        return {_INITIAL: msgspec.msgpack.encode(self._initial_done)} if self._initial_done else {}
+        return {_INITIAL: _INITIAL_DONE.encode(self._initial_done)} if self._initial_done else {}
 
     # Failures
 
@@ -209,7 +209,7 @@ class TaskActors:
         event = failed.events[0]
         if len(failed.events) > 1:
             parts = [(part.route.schema.id, pack_events([part])) for part in failed.events]
-            event = self._events(_joined_route(actor), [msgspec.msgpack.encode(parts)])[0]
+            event = self._events(_joined_route(actor), [_JOINED.encode(parts)])[0]
         dead.add(event, event.route.schema.description, reason, attempts=failed.attempts)
 
     def redelivery(self, event: Event[Any]) -> Callable[[], None] | None:

@@ -18,6 +18,7 @@ from meshfold_core.links.tap import Tap
 from meshfold_core.model.problems import Problems
 from meshfold_core.model.route import Route
 from meshfold_core.ports.clock import Clock
+from meshfold_core.record_codec import Codec
 from meshfold_core.schema import Schema
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
@@ -79,7 +80,7 @@ class TaskHeader(msgspec.Struct, array_like=True):
                 item=name,
             )
         try:
-            head = msgspec.msgpack.decode(saved[_HEAD], type=cls)
+            head = _HEAD_RECORD.decode(saved[_HEAD])
         except msgspec.MsgspecError as error:
             path = spec.name.changelog.text
             raise StoreDamaged(f"the state in {path} is not valid: {error}", path=path, offset=0) from None
@@ -94,7 +95,7 @@ class TaskHeader(msgspec.Struct, array_like=True):
     @property
     def parts(self) -> dict[str, bytes]:
         """Its contribution to a checkpoint."""
-        return {_HEAD: msgspec.msgpack.encode(self)}
+        return {_HEAD: _HEAD_RECORD.encode(self)}
 
     def offset_in(self, inputs: Sequence[Route[Any]], since_ns: int | None) -> ReaderOffset:
         """Return the offset from which to continue.
@@ -110,6 +111,9 @@ class TaskHeader(msgspec.Struct, array_like=True):
             offset.stream_offset = StreamOffset()
         self.inputs = addresses
         return offset
+
+
+_HEAD_RECORD: Final = Codec("pipeline.head", TaskHeader)
 
 
 class TaskGraph:

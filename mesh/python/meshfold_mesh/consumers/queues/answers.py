@@ -6,16 +6,18 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Final, TypeVar
 
-import msgspec
+from meshfold_core.record_codec import Codec
+from meshfold_mesh.protocol.queues import SettleResponse
 
 __all__ = ("ResponseCache",)
 
-Answer = TypeVar("Answer")
+Answer = TypeVar("Answer", bound=SettleResponse | int)
 
 #: The size limit of the cached responses, and the overhead that is counted for each name.
 ANSWERS_BYTES_MAX: Final = 1024 * 1024
 NAME_BYTES: Final = 512
 _PREFIX: Final = "answer "
+_CACHED: Final = Codec("queue.cached_response", tuple[int, SettleResponse | int])
 
 
 class ResponseCache:
@@ -28,13 +30,13 @@ class ResponseCache:
         """Return the cached response if the request was already executed."""
         if (data := self.parts.get(_PREFIX + asker)) is None:
             return None
-        last, answer = msgspec.msgpack.decode(data, type=tuple[int, msgspec.Raw])
-        return msgspec.msgpack.decode(answer, type=kind) if number <= last else None
+        last, answer = _CACHED.decode(data)
+        return answer if number <= last and isinstance(answer, kind) else None
 
     def remember(self, asker: str, number: int, answer: Answer) -> Answer:
         """Replace the requester's cached response, and return the new one."""
         self.forget(asker)
-        self.parts[_PREFIX + asker] = msgspec.msgpack.encode((number, answer))
+        self.parts[_PREFIX + asker] = _CACHED.encode((number, answer))
         while sum(map(len, self.parts.values())) + NAME_BYTES * len(self.parts) > ANSWERS_BYTES_MAX:
             self._evict()
         return answer

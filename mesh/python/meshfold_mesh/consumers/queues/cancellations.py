@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-import msgspec
-
 from meshfold_core.model.event import Event
+from meshfold_core.record_codec import Codec
 
 __all__ = ("Cancellations",)
 
 CANCELLATIONS_MAX: Final = 10_000
 _PART: Final = "cancelled"
+_IDS: Final = Codec("queue.cancellations", list[str])
 
 
 class Cancellations:
@@ -20,14 +20,12 @@ class Cancellations:
 
     def __init__(self, saved: Mapping[str, bytes]) -> None:
         self._encoded = saved.get(_PART, b"")
-        self._ids = dict.fromkeys(
-            msgspec.msgpack.decode(self._encoded, type=list[str]) if self._encoded else ()
-        )
+        self._ids = dict.fromkeys(_IDS.decode(self._encoded) if self._encoded else ())
 
     @property
     def parts(self) -> dict[str, bytes]:
         """The parts of the state."""
-        self._encoded = self._encoded or msgspec.msgpack.encode(list(self._ids))
+        self._encoded = self._encoded or _IDS.encode(list(self._ids))
         return {_PART: self._encoded}
 
     def add(self, ids: Iterable[str]) -> int:

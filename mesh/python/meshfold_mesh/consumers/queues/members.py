@@ -12,8 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-import msgspec
-
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.protocol.queues import SILENT_S
 from meshfold_native import JobTable
 
@@ -24,6 +23,7 @@ SILENT_NS: Final = int(SILENT_S * 1e9)
 #: A host whose commit takes longer is itself disconnected, and cannot tell who is silent.
 STALLED_NS: Final = 500_000_000
 _PART: Final = "started"
+_STARTED: Final = Codec("queue.started_jobs", list[int])
 
 
 class QueueMembers:
@@ -33,7 +33,7 @@ class QueueMembers:
         self._table = table
         #: The time of each consumer's last request.
         self._heard = {(row[0], member): now for row in table.groups() for member in row[1]}
-        self._started = set(msgspec.msgpack.decode(saved[_PART], type=list[int]) if saved else ())
+        self._started = set(_STARTED.decode(saved[_PART]) if saved else ())
         self._committing_since: int | None = None
 
     def __len__(self) -> int:
@@ -45,7 +45,7 @@ class QueueMembers:
     def save(self, now: int) -> dict[str, bytes]:
         """Return the parts of the state for a commit that begins now."""
         self._committing_since = now
-        return {_PART: msgspec.msgpack.encode(sorted(self._started))}
+        return {_PART: _STARTED.encode(sorted(self._started))}
 
     def committed(self, now: int) -> None:
         """Record the end of that commit. If it stalled, the timeouts of all consumers restart."""

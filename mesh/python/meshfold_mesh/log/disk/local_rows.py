@@ -15,6 +15,7 @@ import msgspec
 
 from meshfold_core.model.address import Address
 from meshfold_core.model.route import Route
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.disk.local_store import LocalStore, OutboxTotals
 from meshfold_mesh.log.disk.resealer import ROW_EPOCHS
 from meshfold_mesh.log.disk.write_ahead_log import Row
@@ -57,6 +58,9 @@ class _RowsMetadata(msgspec.Struct):
     descriptions: dict[bytes, bytes] = {}
     #: by key epochs and by schema id: the last row that needs them; 0 while further rows may
     needed_until: dict[bytes, int] = {}
+
+
+_METADATA: Final = Codec("outbox.metadata", _RowsMetadata)
 
 
 class LocalRows:
@@ -104,7 +108,7 @@ class LocalRows:
                 return
             await self.store.recover_open_row(self.name)
             saved = await self.store.get(self._metadata_key)
-            metadata = msgspec.msgpack.decode(saved, type=_RowsMetadata) if saved else _RowsMetadata()
+            metadata = _METADATA.decode(saved) if saved else _RowsMetadata()
             first = await self.store.rows(self.name, 0, 1)
             if first and first[0].number - 1 != metadata.evicted:
                 metadata.evicted = first[0].number - 1
@@ -208,7 +212,7 @@ class LocalRows:
     def _encode(self) -> bytes:
         if self.keys.needs_export:
             self._metadata.keys = self.keys.export()
-        return msgspec.msgpack.encode(self._metadata)
+        return _METADATA.encode(self._metadata)
 
     def _save_late(self) -> None:
         self._is_unsaved |= self.keys.needs_export

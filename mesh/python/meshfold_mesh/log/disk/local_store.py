@@ -19,11 +19,10 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, Final, NamedTuple, TypeVar
 
-import msgspec
-
 from meshfold_core.concurrency.tasks import settle
 from meshfold_core.errors import StoreDamaged, StoreUnavailable
 from meshfold_core.formats import Format
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.disk.segments import (
     INSERT_ROW,
     SEGMENTS_TABLE,
@@ -64,6 +63,7 @@ LATE_S: Final = 60.0
 #: Expired rows are deleted regardless of their size once the oldest is overdue by this many milliseconds.
 OVERDUE_MS: Final = 3_600_000
 _IF_DAMAGED: Final = "restore it, or remove it and lose the events and offsets in it"
+_ROW: Final = Codec("outbox.open_row", Row)
 
 
 class OutboxTotals(NamedTuple):
@@ -191,7 +191,7 @@ class LocalStore:
         for row in rows:
             if isinstance(row, OpenRow):
                 self._open_routes.add(row.route)
-                values[_OPEN_ROW + row.route] = msgspec.msgpack.encode(tuple(row))
+                values[_OPEN_ROW + row.route] = _ROW.encode(Row(*row))
             elif row.route in self._open_routes:
                 values[_OPEN_ROW + row.route] = REMOVED
         rows = [row for row in rows if not isinstance(row, OpenRow)]
@@ -217,7 +217,7 @@ class LocalStore:
     def _adopt_recovered(self, db: sqlite3.Connection) -> None:
         for key, value in self._recovered.items():
             if self._value(db, key) == value:
-                self._log.adopt([msgspec.msgpack.decode(value, type=Row)], {key: REMOVED})
+                self._log.adopt([_ROW.decode(value)], {key: REMOVED})
 
     def _value(self, db: sqlite3.Connection, key: str) -> bytes | None:
         return (self._log.values[key] or None) if key in self._log.values else _get(db, key)

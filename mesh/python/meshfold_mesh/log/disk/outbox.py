@@ -18,6 +18,7 @@ import msgspec
 
 from meshfold_core.errors import StoreUnavailable
 from meshfold_core.model.route import Route
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.disk.local_rows import LocalRows
 from meshfold_mesh.log.disk.local_store import OutboxTotals
 from meshfold_mesh.log.disk.write_ahead_log import OpenRow, Row
@@ -58,6 +59,9 @@ class _Progress(msgspec.Struct):
     stamp: int = 0
 
 
+_PROGRESS: Final = Codec("outbox.progress", _Progress)
+
+
 def longest_age_s(retention: Retention, declared: DeclareResponse | None) -> float | None:
     """Return how long the broker keeps a route.
 
@@ -70,7 +74,7 @@ async def load_rows(rows: LocalRows, retention: Retention) -> None:
     """Make an outbox readable before a writer has opened it. It raises the errors of `LocalStore`."""
     await rows.load()
     if (value := await rows.store.get(f"outbox/{rows.name}")) and not rows.confirmed:
-        progress = msgspec.msgpack.decode(value, type=_Progress)
+        progress = _PROGRESS.decode(value)
         rows.confirmed = progress.confirmed
         rows.sent = progress.receipts[-1].number if progress.receipts else progress.confirmed
         rows.age_s = longest_age_s(retention, progress.declared)
@@ -124,7 +128,7 @@ class Outbox:
         await self.rows.load()
         await self.rows.store.recover_open_row(self.rows.name)
         if value := await self.rows.store.get(f"outbox/{self.rows.name}"):
-            self._saved = self._pending_save = msgspec.msgpack.decode(value, type=_Progress)
+            self._saved = self._pending_save = _PROGRESS.decode(value)
         progress = self._saved
         self.declared = progress.declared
         self.confirmed = progress.confirmed
@@ -150,10 +154,10 @@ class Outbox:
         is_little = self.confirmed - self._pending_save.confirmed <= UNSAVED_ROWS_MAX
         if may_wait and is_little and self.size_bytes and self.declared == self._saved.declared:
             if progress != self._pending_save:
-                self.rows.store.put_lazily(key, msgspec.msgpack.encode(progress))
+                self.rows.store.put_lazily(key, _PROGRESS.encode(progress))
             await self.rows.store.write_overdue()
         elif progress != self._saved or progress != self._pending_save:
-            await self.rows.store.write((), {key: msgspec.msgpack.encode(progress)})
+            await self.rows.store.write((), {key: _PROGRESS.encode(progress)})
             self._saved = progress
         self._pending_save = progress
 

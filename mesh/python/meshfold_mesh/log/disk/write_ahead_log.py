@@ -17,9 +17,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import msgspec
-
 from meshfold_core.files import sync_path
+from meshfold_core.record_codec import Codec
 
 __all__ = ("SALT_BYTES", "OpenRow", "Row", "WriteAheadLog")
 
@@ -44,7 +43,7 @@ class Row(NamedTuple):
     frames: bytes
 
 
-_BODY: Final = msgspec.msgpack.Decoder(tuple[list[Row], dict[str, bytes]])
+_BODY: Final = Codec("outbox.write_ahead_record", tuple[list[Row], dict[str, bytes]])
 
 
 class OpenRow(Row):
@@ -162,7 +161,7 @@ class WriteAheadLog:
         size = sum(len(row.frames) for row in rows) + sum(map(len, values.values()))
         if self._salt is None or self._end >= FILE_BYTES or size > RECORD_BYTES_MAX:
             return False
-        body = msgspec.msgpack.encode((rows, values))
+        body = _BODY.encode((list(rows), dict(values)))
         record = _HEAD.pack(self._salt, len(body), zlib.crc32(self._salt + body)) + body
         record += bytes(-len(record) % BLOCK_BYTES)
         if not self._has_file:

@@ -19,12 +19,15 @@ import msgspec
 from msgspec.structs import replace
 
 from meshfold_core.errors import FrameRejected
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, Sections
 from meshfold_mesh.log.offset import SOURCES_MAX, ReaderOffset
 from meshfold_native import newest_in_batch
 
-__all__ = ("FENCE", "LatestTable", "SnapshotPart", "TaskTokens")
+__all__ = ("FENCE", "SNAPSHOT_PART", "LatestTable", "SnapshotPart", "TaskTokens")
+
+_PAYLOADS: Final = Codec("log.snapshot_payloads", list[bytes])
 
 
 class TaskTokens:
@@ -80,21 +83,21 @@ class SnapshotPart(msgspec.Struct, array_like=True):
 
         :raises FrameRejected: with reason `snapshot` if it is malformed
         """
-        try:
-            part = msgspec.msgpack.decode(batch.meta, type=cls)
-            if batch.payload is None:
-                return part, [None] * len(part.rows)
-            payloads = msgspec.msgpack.decode(batch.payload, type=list[bytes])
-        except (msgspec.MsgspecError, ValueError) as error:
-            raise FrameRejected("snapshot", str(error)) from None
+        part = SNAPSHOT_PART.decode_untrusted(batch.meta, "snapshot")
+        if batch.payload is None:
+            return part, [None] * len(part.rows)
+        payloads = _PAYLOADS.decode_untrusted(batch.payload, "snapshot")
         if len(payloads) != len(part.rows):
             raise FrameRejected("snapshot", "rows without payloads")
         return part, payloads
 
 
+SNAPSHOT_PART: Final = Codec("log.snapshot_part", SnapshotPart)
+
+
 #: A snapshot without parts. It has no values, and only shows the token of a new leader.
 FENCE: Final = Sections(
-    1, 1, msgspec.msgpack.encode(SnapshotPart(b"", 0, 0, ReaderOffset(), [])), msgspec.msgpack.encode([])
+    1, 1, SNAPSHOT_PART.encode(SnapshotPart(b"", 0, 0, ReaderOffset(), [])), _PAYLOADS.encode([])
 )
 
 
@@ -223,13 +226,12 @@ class LatestTable:
             schemas = {row.schema_id: described.get(row.schema_id, b"") for row in rows}
             return SnapshotPart(name, index, len(groups), self._offset, rows, schemas)
 
-        encode = msgspec.msgpack.encode
         return [
             Sections(
                 index + 1,
                 1,
-                encode(part_of(index, [row for row, _ in group])),
-                encode([payload for _, payload in group]),
+                SNAPSHOT_PART.encode(part_of(index, [row for row, _ in group])),
+                _PAYLOADS.encode([payload for _, payload in group]),
             )
             for index, group in enumerate(groups)
         ]

@@ -7,14 +7,13 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-import msgspec
-
-from meshfold_core.errors import FrameRejected
+from meshfold_core.record_codec import Codec
 from meshfold_security.frame import SIGNATURE_BYTES
 
-__all__ = ("MirroredBatch", "unwrap")
+__all__ = ("MIRRORED_BATCH", "MIRRORED_PAYLOADS", "MirroredBatch", "unwrap")
 
 DIGEST_BYTES: Final = 32
+MIRRORED_PAYLOADS: Final = Codec("log.mirrored_payloads", list[bytes])
 
 
 class MirroredBatch(NamedTuple):
@@ -26,6 +25,9 @@ class MirroredBatch(NamedTuple):
     after_gap: bool
 
 
+MIRRORED_BATCH: Final = Codec("log.mirrored_batch", MirroredBatch)
+
+
 def unwrap(meta: bytes, payload: bytes | None) -> MirroredBatch:
     """Return the frames of a batch.
 
@@ -33,13 +35,10 @@ def unwrap(meta: bytes, payload: bytes | None) -> MirroredBatch:
 
     :raises FrameRejected: with reason `decode` if it is malformed
     """
-    try:
-        mirrored = msgspec.msgpack.decode(meta, type=MirroredBatch)
-        if payload is None:
-            return mirrored
-        payloads = msgspec.msgpack.decode(payload, type=list[bytes])
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise FrameRejected("decode", str(error)) from None
+    mirrored = MIRRORED_BATCH.decode_untrusted(meta)
+    if payload is None:
+        return mirrored
+    payloads = MIRRORED_PAYLOADS.decode_untrusted(payload)
     frames = [
         frame[: -DIGEST_BYTES - SIGNATURE_BYTES] + own + frame[-SIGNATURE_BYTES:] if own else frame
         for frame, own in zip(mirrored.frames, payloads, strict=False)

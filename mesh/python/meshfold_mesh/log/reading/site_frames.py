@@ -18,7 +18,7 @@ from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log.client.vouchers import Vouchers
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader, is_for_reader
 from meshfold_mesh.log.reading.frames import Crossing, StoredFrame
-from meshfold_mesh.log.reading.latest_table import SnapshotPart
+from meshfold_mesh.log.reading.latest_table import SNAPSHOT_PART, SnapshotPart
 from meshfold_mesh.log.reading.mirrored import unwrap
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.sealing import Sealing
@@ -110,4 +110,4 @@ def _moved_snapshot(batch: Batch, home_tag: bytes) -> bytes:
     part.offset.sources = {batch.route.tag + source[8:]: seen for source, seen in part.offset.sources.items()}
     for row in part.rows:
         row.meta = _moved_events(row.meta, (home_tag, row.producer, row.incarnation), batch.route)
-    return msgspec.msgpack.encode(part)
+    return SNAPSHOT_PART.encode(part)

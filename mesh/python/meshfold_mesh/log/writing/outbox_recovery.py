@@ -22,6 +22,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_core.model.route import Route, Secrecy
+from meshfold_core.record_codec import Codec
 from meshfold_core.schema import Schema
 from meshfold_mesh.base.files import write_private
 from meshfold_mesh.base.polling import poll_until
@@ -57,6 +58,9 @@ class _SavedRoute(msgspec.Struct):
         return self.output or self.address
 
 
+_ROUTE: Final = Codec("outbox.route", _SavedRoute)
+
+
 class OutboxRecovery:
     """The recorded routes of one node."""
 
@@ -83,7 +87,7 @@ class OutboxRecovery:
     async def _load(self) -> None:
         store = self._committer.store
         outboxes = self._log.outboxes
-        routes = [msgspec.msgpack.decode(value, type=_SavedRoute) for value in await store.scan(_PREFIX)]
+        routes = [_ROUTE.decode(value) for value in await store.scan(_PREFIX)]
         for saved_route in (saved_route for saved_route in routes if saved_route.delivery != "latest"):
             rows = outboxes.get(store, saved_route.name, Address.parse(saved_route.address))
             await load_rows(rows, saved_route.retention)
@@ -194,7 +198,7 @@ class OutboxRecovery:
     async def _save(self, saved_route: _SavedRoute) -> None:
         store = self._committer.store
         key = _PREFIX + saved_route.name
-        value = msgspec.msgpack.encode(saved_route)
+        value = _ROUTE.encode(saved_route)
         if await store.get(key) != value:
             mark = self._me.store.restart_state.outboxes_path
             try:

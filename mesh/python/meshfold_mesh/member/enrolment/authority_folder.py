@@ -31,6 +31,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from meshfold_core.errors import ConfigError
 from meshfold_core.formats import Format
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.files import as_config_error, write_private
 from meshfold_mesh.member.enrolment.broker_keys import (
     BrokerKeys,
@@ -88,6 +89,8 @@ _COPIED: Final = (
     f"issuer/{BROKER_KEYS}",
     "root.sealed",
 )
+_KEYS: Final = Codec("authority.broker_keys", BrokerKeys)
+_ACCOUNTS: Final = Codec("authority.broker_accounts", dict[str, str], "json")
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,6 +130,9 @@ class _Revoked(msgspec.Struct, forbid_unknown_fields=True):
     #: login key of a retired node in hex -> when its last expiring login expires. All its logins are
     #: rejected.
     retired: dict[str, int] = {}
+
+
+_REVOKED: Final = Codec("authority.revoked_logins", _Revoked, "json")
 
 
 class AuthorityFolder:
@@ -192,9 +198,7 @@ class AuthorityFolder:
         write_private(path / BACKUP_KEY, backup_key_record(authority))
         issuer.save(path / "issuer")
         save_secret(path / "issuer" / OPERATOR_KEY, operator_signing)
-        write_private(
-            path / "issuer" / BROKER_KEYS, msgspec.msgpack.encode(BrokerKeys((KeyGeneration.of(first),)))
-        )
+        write_private(path / "issuer" / BROKER_KEYS, _KEYS.encode(BrokerKeys((KeyGeneration.of(first),))))
         folder = cls(path, issuer, accounts)
         folder._write_accounts()
         # Written last, because its presence marks the folder as complete.
@@ -213,7 +217,7 @@ class AuthorityFolder:
         Format.AUTHORITY_FOLDER.check_folder(path)
         issuer = Issuer.load(path / "issuer")
         try:
-            fields = msgspec.json.decode((path / "broker.json").read_bytes(), type=dict[str, str])
+            fields = _ACCOUNTS.decode((path / "broker.json").read_bytes())
             keys = {name: bytes.fromhex(fields[name]) for name in _HEX_FIELDS if name in fields}
             accounts = msgspec.convert(fields | keys, BrokerAccounts)
         except (OSError, ValueError, msgspec.MsgspecError) as error:
@@ -260,7 +264,7 @@ class AuthorityFolder:
 
     def dump_revoked(self) -> bytes:
         """The revoked logins, for the control log."""
-        return msgspec.json.encode(self._revoked)
+        return _REVOKED.encode(self._revoked)
 
     def load_revoked(self, raw: bytes) -> None:
         """Replace the revoked logins with those from the control log, and write accounts that reject them."""
@@ -273,7 +277,7 @@ class AuthorityFolder:
         path = self.path / "revoked.json"
         try:
             with self._revoked_lock:
-                self._revoked = msgspec.json.decode(path.read_bytes(), type=_Revoked)
+                self._revoked = _REVOKED.decode(path.read_bytes())
         except FileNotFoundError:
             pass
         except (OSError, msgspec.MsgspecError) as error:
@@ -376,7 +380,7 @@ class AuthorityFolder:
                 {key: until_s for key, until_s in until.items() if until_s > ended_s - 2 * LOGIN_S_MAX},
                 {key: ends_s for key, ends_s in gone.items() if ends_s >= ended_s or key in last_gone},
             )
-            write_private(self.path / "revoked.json", msgspec.json.encode(self._revoked))
+            write_private(self.path / "revoked.json", _REVOKED.encode(self._revoked))
         self._write_accounts()
 
     def _write_accounts(self) -> None:
@@ -407,14 +411,14 @@ class AuthorityFolder:
         """
         path = self.path / "issuer" / BROKER_KEYS
         try:
-            return msgspec.msgpack.decode(path.read_bytes(), type=BrokerKeys)
+            return _KEYS.decode(path.read_bytes())
         except (OSError, msgspec.MsgspecError) as error:
             raise ConfigError(f"{path} cannot be used: {error}", item=str(path)) from None
 
     def use_broker_keys(self, keys: BrokerKeys) -> None:
         """Save signing keys unless the folder has newer ones, and write the accounts that trust them."""
         if keys.version > self.broker_keys().version:
-            write_private(self.path / "issuer" / BROKER_KEYS, msgspec.msgpack.encode(keys))
+            write_private(self.path / "issuer" / BROKER_KEYS, _KEYS.encode(keys))
         self._read_revoked()
         self._write_accounts()
 
@@ -469,4 +473,4 @@ def _login(user: bytes) -> Login:
 
 def _write_broker(path: Path, accounts: BrokerAccounts) -> None:
     keys = {name: getattr(accounts, name).hex() for name in _HEX_FIELDS}
-    write_private(path / "broker.json", msgspec.json.encode(asdict(accounts) | keys))
+    write_private(path / "broker.json", _ACCOUNTS.encode(asdict(accounts) | keys))

@@ -15,6 +15,7 @@ import msgspec
 
 from meshfold_core.errors import ConfigError, FrameRejected
 from meshfold_core.formats import Format
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.member.enrolment.authority_folder import BACKUP_KEY, AuthorityFolder, RootLock
 from meshfold_security import Authority, unseal_secret
 from meshfold_security.backup import SealedBackup
@@ -44,6 +45,9 @@ class Backup(msgspec.Struct, frozen=True):
         return "Backup(REDACTED)"
 
 
+_BACKUP: Final = Codec("backup.content", Backup)
+
+
 def create_backup(folder: Path, now_ms: int) -> bytes:
     """Return a backup of the voter in a state directory. This call blocks.
 
@@ -62,7 +66,7 @@ def create_backup(folder: Path, now_ms: int) -> bytes:
     key_path = authority.path / BACKUP_KEY
     key_record = key_path.read_bytes()
     sealed_root = (authority.path / "root.sealed").read_bytes()
-    content = msgspec.msgpack.encode(Backup(now_ms, _read_files(folder)))
+    content = _BACKUP.encode(Backup(now_ms, _read_files(folder)))
     try:
         sealed = SealedBackup.seal(content, key_record, authority.issuer, sealed_root)
     except FrameRejected:
@@ -113,7 +117,7 @@ def open_backup(raw: bytes, lock: RootLock, source: str) -> Backup:
         sealed = SealedBackup.decode(raw[first_line.end() :])
         secret = unseal_secret(sealed.sealed_root, passphrase=lock.passphrase, key=lock.key)
         root = Authority.from_secret(IssuerCertificate.parse(sealed.certificate).cluster, secret)
-        backup = msgspec.msgpack.decode(sealed.open(root), type=Backup)
+        backup = _BACKUP.decode(sealed.open(root))
     except (FrameRejected, msgspec.MsgspecError) as error:
         raise ConfigError(
             f"{source} was changed, or no voter of its mesh has signed it: {error}", fix=fix, item="FILE"

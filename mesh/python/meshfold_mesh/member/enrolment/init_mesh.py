@@ -13,8 +13,6 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-import msgspec
-
 from meshfold_core.errors import ConfigError
 from meshfold_core.model.address import escape_token
 from meshfold_mesh.base.files import as_config_error, write_private
@@ -30,7 +28,7 @@ from meshfold_mesh.member.enrolment.local_enrolment import (
     narrow_login,
     sign_login,
 )
-from meshfold_mesh.member.enrolment.member_folder import MemberFile
+from meshfold_mesh.member.enrolment.member_folder import MEMBER_FILE, MemberFile
 from meshfold_mesh.member.enrolment.voter_state import VOTER_LIST_FILE, VoterState
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.transport import check_urls
@@ -211,7 +209,7 @@ def _write_voter_folder(folder: Path, authority: AuthorityFolder, context: Conte
     write_private(folder / "login.jwt", login.encode())
     write_private(folder / "narrow.jwt", narrow.encode())
     member = MemberFile.of(context.mesh, context.url, context.site, trust, context.voters)
-    write_private(folder / "member.json", msgspec.json.encode(member))
+    write_private(folder / "member.json", MEMBER_FILE.encode(member))
 
 
 def _write_conf(path: Path, conf: str) -> None:

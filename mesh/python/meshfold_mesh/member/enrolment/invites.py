@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 
 from meshfold_core.errors import ConfigError, FrameRejected
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.files import as_config_error, write_private
 from meshfold_mesh.member.enrolment.authority_folder import AuthorityFolder
 from meshfold_mesh.protocol.members import InviteRow, PutInvite
@@ -27,7 +28,7 @@ from meshfold_mesh.transport.broker.jwt import public_key
 from meshfold_security import Capability, IssuerCertificate
 from meshfold_security.join import SECRET_BYTES, JoinToken
 
-__all__ = ("Invite", "Invites")
+__all__ = ("INVITE_RECORD", "Invite", "Invites")
 
 INVITES_MAX: Final = 10_000
 #: An expired invite is retained for this long, because the clock that expired it may be wrong.
@@ -64,6 +65,9 @@ class Invite(msgspec.Struct, forbid_unknown_fields=True):
     def spent(self) -> bool:
         """Whether the token has no uses left."""
         return len(self.admissions) >= self.uses
+
+
+INVITE_RECORD: Final = Codec("join.invite", Invite)
 
 
 class Invites:
@@ -143,7 +147,7 @@ class Invites:
     @staticmethod
     def _read(path: Path) -> Invite | None:
         try:
-            return msgspec.msgpack.decode(path.read_bytes(), type=Invite)
+            return INVITE_RECORD.decode(path.read_bytes())
         except FileNotFoundError:
             return None
         except (OSError, msgspec.MsgspecError) as error:
@@ -156,7 +160,7 @@ class Invites:
         """
         path = self._folder / invite.token.id.hex()
         with as_config_error("write the invite"):
-            write_private(path, msgspec.msgpack.encode(invite))
+            write_private(path, INVITE_RECORD.encode(invite))
 
     def withdraw(self, beginning: str) -> Invite:
         """Delete the token with this id or id prefix. Nodes that joined with it remain members.
@@ -170,8 +174,15 @@ class Invites:
         return invite
 
     def offer(self, token_id: bytes) -> PutInvite:
-        """Return the request that gives a token to the other voters."""
-        encoded = msgspec.msgpack.encode(self.find(token_id))
+        """Return the request that gives a token to the other voters.
+
+        :raises ConfigError: if this folder has no such token
+        """
+        if (invite := self.find(token_id)) is None:
+            raise ConfigError(
+                f"there is no token {token_id.hex()}", fix="run `meshfold invite`", item="token"
+            )
+        encoded = INVITE_RECORD.encode(invite)
         return PutInvite(encoded, proof=self._authority.issuer.sign_with_certificate(PROOF_DOMAIN, encoded))
 
     def signer_of(self, request: PutInvite) -> bytes | None:

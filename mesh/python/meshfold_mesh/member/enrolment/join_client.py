@@ -16,11 +16,12 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshfold_core.errors import ClockSkew, ConfigError, FrameRejected, TransportClosed, TransportTimeout
 from meshfold_core.logs import get_logger
 from meshfold_core.ports.transport import Transport
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
 from meshfold_mesh.base.files import write_private
 from meshfold_mesh.base.folders import state_folder
 from meshfold_mesh.member.enrolment.grant_files import save_grants
-from meshfold_mesh.member.enrolment.member_folder import MemberFile, MemberFolder
+from meshfold_mesh.member.enrolment.member_folder import MEMBER_FILE, MemberFile, MemberFolder
 from meshfold_mesh.member.enrolment.restart_state import RestartState
 from meshfold_mesh.member.enrolment.voter_state import VOTER_LIST_FILE
 from meshfold_mesh.protocol.subjects import Subjects
@@ -30,7 +31,7 @@ from meshfold_security import CLOCK_MS_MAX, Grant, Identity, IssuerCertificate, 
 from meshfold_security.identity import utc
 from meshfold_security.join import JoinAttempt, JoinToken, check_response_signature, new_body
 
-__all__ = ("JoinDocument", "join", "join_over", "save_membership")
+__all__ = ("JOIN_DOCUMENT", "JoinDocument", "join", "join_over", "save_membership")
 
 _log = get_logger("meshfold.mesh")
 #: The first requests use a shorter timeout than `ASK_S`, because only the leading voter responds and an
@@ -51,6 +52,9 @@ class JoinDocument(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     narrow_jwt: str = ""
     #: an encoded `VoterState`
     voter_state: bytes = b""
+
+
+JOIN_DOCUMENT: Final = Codec("join.document", JoinDocument)
 
 
 async def join(
@@ -245,10 +249,7 @@ def _accept(
     asked_ms: int,
 ) -> MemberFolder:
     raw, signature = signed
-    try:
-        document = msgspec.msgpack.decode(raw, type=JoinDocument)
-    except msgspec.MsgspecError as error:
-        raise FrameRejected("decode", str(error)) from None
+    document = JOIN_DOCUMENT.decode_untrusted(raw)
     member = document.member
     trust = member.trust()
     now_ms = int(time.time() * 1000)
@@ -286,7 +287,7 @@ def save_membership(folder: Path, keys: NodeKeys, document: JoinDocument, url: s
     if url:
         member = msgspec.structs.replace(member, url=url)
     # Written last, because its presence marks the join as complete.
-    write_private(folder / "member.json", msgspec.json.encode(member))
+    write_private(folder / "member.json", MEMBER_FILE.encode(member))
     joined = MemberFolder(folder, keys, member, RestartState(folder))
     joined.context().save(link=False)
     return joined

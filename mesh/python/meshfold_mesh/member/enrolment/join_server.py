@@ -22,7 +22,7 @@ from meshfold_core.ports.transport import Message, Transport
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.enrolment.authority_folder import AuthorityFolder
 from meshfold_mesh.member.enrolment.invites import Admission, Invite
-from meshfold_mesh.member.enrolment.join_client import JoinDocument
+from meshfold_mesh.member.enrolment.join_client import JOIN_DOCUMENT, JoinDocument
 from meshfold_mesh.member.enrolment.local_enrolment import (
     GRANT_MS,
     IDENTITY_MS,
@@ -199,7 +199,7 @@ class JoinServer:
                 return request.reject("name", f"{error.what}; {error.fix}")
             admission = self._admit(invite, request)
             await self._registry.record(invite, admission)
-        document = msgspec.msgpack.decode(admission.document, type=JoinDocument)
+        document = JOIN_DOCUMENT.decode(admission.document)
         further = await self._registry.register(
             Identity.parse(document.identity), list(map(Grant.parse, document.grants))
         )
@@ -216,7 +216,7 @@ class JoinServer:
         certificates = dict.fromkeys((self._authority.issuer.certificate.raw, *document.member.certificates))
         member = msgspec.structs.replace(document.member, certificates=tuple(certificates))
         state = self._registry.voters()[1].encode()
-        return msgspec.msgpack.encode(msgspec.structs.replace(document, member=member, voter_state=state))
+        return JOIN_DOCUMENT.encode(msgspec.structs.replace(document, member=member, voter_state=state))
 
     def _capabilities(self, invite: Invite, name: str) -> list[Capability]:
         """The capabilities of the new node.
@@ -259,4 +259,4 @@ class JoinServer:
             login_jwt=login,
             narrow_jwt=narrow,
         )
-        return Admission(request.body, msgspec.msgpack.encode(document))
+        return Admission(request.body, JOIN_DOCUMENT.encode(document))

@@ -17,11 +17,13 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
 from meshfold_core.errors import ConfigError, FrameRejected
 from meshfold_core.formats import Format
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.files import write_private
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment.authority_folder import AuthorityFolder
@@ -40,7 +42,7 @@ from meshfold_mesh.transport import Login
 from meshfold_mesh.transport.login import check_login, jwt_issued_s
 from meshfold_security import Grant, Identity, NodeKeys, Trust
 
-__all__ = ("MemberFile", "MemberFolder")
+__all__ = ("MEMBER_FILE", "MemberFile", "MemberFolder")
 
 
 class MemberFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -63,6 +65,9 @@ class MemberFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     def trust(self) -> Trust:
         """The roots that the node pins."""
         return Trust(self.cluster, self.identity_root, self.grant_root, self.certificates)
+
+
+MEMBER_FILE: Final = Codec("node.member", MemberFile, "json")
 
 
 @dataclass(frozen=True)
@@ -88,7 +93,7 @@ class MemberFolder:
         """
         Format.STATE_FOLDER.check_folder(path)
         try:
-            file = msgspec.json.decode((path / "member.json").read_bytes(), type=MemberFile)
+            file = MEMBER_FILE.decode((path / "member.json").read_bytes())
         except FileNotFoundError:
             raise ConfigError(
                 f"no node has joined a mesh in {path}",
@@ -168,7 +173,7 @@ class MemberFolder:
         changed = save_grants(self.path, grants)
         if trust.certificates != self.file.certificates:
             fresh = msgspec.structs.replace(self.file, certificates=trust.certificates)
-            write_private(self.path / "member.json", msgspec.json.encode(fresh))
+            write_private(self.path / "member.json", MEMBER_FILE.encode(fresh))
         return changed
 
     def save_logins(self, login_jwt: str, narrow_jwt: str, grace_s: int, *, has_login: bool) -> bool:
@@ -199,7 +204,7 @@ class MemberFolder:
     def save_voters(self, voters: tuple[bytes, ...]) -> None:
         """Save renewed identities of the voters."""
         fresh = msgspec.structs.replace(MemberFolder.open(self.path).file, voters=voters)
-        write_private(self.path / "member.json", msgspec.json.encode(fresh))
+        write_private(self.path / "member.json", MEMBER_FILE.encode(fresh))
         MemberFolder(self.path, self.keys, fresh, self.restart_state).context().save(link=False)
 
     def remove(self, hashes: Iterable[bytes]) -> None:

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from meshfold_core.errors import FrameRejected
+from meshfold_core.record_codec import Codec
 from meshfold_security.issuer import CERTIFICATES_MAX
 from meshfold_security.voter_list import VOTERS_MAX
 
@@ -30,7 +30,7 @@ class VoterState(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
     def encode(self) -> bytes:
         """Return the state as bytes."""
-        return msgspec.msgpack.encode(self)
+        return _STATE.encode(self)
 
     @classmethod
     def decode(cls, raw: bytes) -> VoterState:
@@ -38,10 +38,10 @@ class VoterState(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
         :raises FrameRejected: with reason `decode` if it is malformed
         """
-        try:
-            return msgspec.msgpack.decode(raw, type=cls)
-        except (msgspec.MsgspecError, ValueError) as error:
-            raise FrameRejected("decode", str(error)) from None
+        return _STATE.decode_untrusted(raw)
+
+
+_STATE: Final = Codec("node.voter_state", VoterState)
 
 
 def saved_files(state_dir: Path) -> list[Path]:

@@ -28,6 +28,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.ports.control_log import Versioned
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.files import write_private
 from meshfold_mesh.member.enrolment.broker_keys import ACCOUNTS_CONF, BrokerKeys, KeyGeneration
 from meshfold_mesh.member.known_voters import KnownVoters
@@ -61,11 +62,14 @@ class _Rotation(msgspec.Struct, frozen=True):
     oldest: int = 0
 
 
+_ROTATION: Final = Codec("control.broker_key_rotation", _Rotation, "json")
+
+
 def with_generation(values: Mapping[str, Versioned], key_id: int) -> bytes:
     """Return the value for `ROTATION_KEY` that begins a rotation to the keys of an enrol key."""
     saved = values.get(ROTATION_KEY)
-    rotation = _Rotation() if saved is None else msgspec.json.decode(saved.value, type=_Rotation)
-    return msgspec.json.encode(structs.replace(rotation, key_ids=(*rotation.key_ids, key_id)))
+    rotation = _Rotation() if saved is None else _ROTATION.decode(saved.value)
+    return _ROTATION.encode(structs.replace(rotation, key_ids=(*rotation.key_ids, key_id)))
 
 
 class BrokerKeyRotation:
@@ -120,7 +124,7 @@ class BrokerKeyRotation:
         saved = self._control.log.state.values.get(ROTATION_KEY)
         if saved is None:
             return
-        rotation = msgspec.json.decode(saved.value, type=_Rotation)
+        rotation = _ROTATION.decode(saved.value)
         if saved.version != self._installed:
             await self._control.fetch_enrol_key()
             await asyncio.to_thread(self._install, rotation, saved.version)
@@ -163,7 +167,7 @@ class BrokerKeyRotation:
         return []
 
     async def _write(self, rotation: _Rotation, version: int) -> None:
-        await self._control.log.compare_and_set(ROTATION_KEY, msgspec.json.encode(rotation), version)
+        await self._control.log.compare_and_set(ROTATION_KEY, _ROTATION.encode(rotation), version)
 
     async def _has_keys(self, voter: Identity, version: int) -> bool:
         if self._me.is_ours(voter):

@@ -8,10 +8,10 @@ when it returns, because the voters recognise its old identity from the log.
 from __future__ import annotations
 
 import asyncio
-import json
 from typing import Final
 
 from meshfold_consensus.raft_log import RaftLog
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.enrolment.local_enrolment import operator_of
 from meshfold_mesh.member.known_voters import KnownVoters
@@ -30,6 +30,7 @@ COPIES: Final = "grant-copy/"
 SERVED_KEY: Final = "voters/handover"
 #: Seconds in which running nodes fetch new credentials.
 HANDOVER_S: Final = 60.0
+_SERVED: Final = Codec("control.former_issuers", dict[str, float], "json")
 
 
 def copies_of(log: RaftLog, hashes: set[bytes]) -> set[bytes]:
@@ -124,14 +125,14 @@ class FormerIssuers:
         log = self._control.log
         former = known.former_issuers()
         saved = log.state.values.get(SERVED_KEY)
-        logged: dict[str, float] = json.loads(saved.value) if saved is not None else {}
+        logged = _SERVED.decode(saved.value) if saved is not None else {}
         self._count_time(former, logged)
         if not self._control.leads:
             return
         if self._served_s != logged:
             # A new leader may not have applied the last value yet.
             version = saved.version if saved is not None else 0
-            await log.compare_and_set(SERVED_KEY, json.dumps(self._served_s).encode(), version)
+            await log.compare_and_set(SERVED_KEY, _SERVED.encode(self._served_s), version)
         over = {name for name, seconds in self._served_s.items() if seconds >= HANDOVER_S}
         due = [certificate for certificate in former if certificate.identity_pub.hex() in over]
         if not due:

@@ -16,6 +16,7 @@ import msgspec
 from msgspec import structs
 
 from meshfold_core.errors import ConfigError, VersionConflict
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.authorization import require_admin
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
@@ -50,6 +51,7 @@ PLANS_KEY: Final = "rules-planned"
 #: The maximum plans that are remembered, and temporary grants that a plan lists.
 PLANS_MAX: Final = 64
 TEMPORARY_MAX: Final = 1024
+_PLANS: Final = Codec("control.rule_plans", dict[str, str], "json")
 
 
 class RuleHandlers:
@@ -129,7 +131,7 @@ class RuleHandlers:
 
     def _planned(self) -> dict[str, str]:
         saved = self._log.state.values.get(PLANS_KEY)
-        return {} if saved is None else msgspec.json.decode(saved.value, type=dict[str, str])
+        return {} if saved is None else _PLANS.decode(saved.value)
 
     async def _remember(self, text: str, outcome: str | None) -> None:
         """Record the planned outcome for a text. None deletes the record."""
@@ -139,7 +141,7 @@ class RuleHandlers:
             plans = [plan for plan in known.items() if plan[0] != name]
             if outcome is not None:
                 plans.append((name, outcome))
-            await self._log.put(PLANS_KEY, msgspec.json.encode(dict(plans[-PLANS_MAX:])))
+            await self._log.put(PLANS_KEY, _PLANS.encode(dict(plans[-PLANS_MAX:])))
 
     async def _plan(self, sender: Identity, rules: MeshRules) -> RulesPlan:
         differences = await self._rule_grants.differences(rules)

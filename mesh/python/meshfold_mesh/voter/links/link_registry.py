@@ -17,6 +17,7 @@ import msgspec
 
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import VersionConflict
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.protocol.links import LinkedSite
 from meshfold_security import IssuerCertificate
 
@@ -28,6 +29,8 @@ PREFIX: Final = "link/"
 #: By a hash of producer and route: key epochs, each with the time in ns after which no voucher for an earlier
 #: epoch may be used.
 Revoked = dict[str, list[tuple[tuple[int, ...], int]]]
+_SITE: Final = Codec("control.linked_site", LinkedSite)
+_REVOKED: Final = Codec("control.link_revocations", Revoked)
 
 
 class IssuedToken(msgspec.Struct, frozen=True):
@@ -44,6 +47,9 @@ class IssuedToken(msgspec.Struct, frozen=True):
     key_id: int
     #: the sites that it has admitted
     sites: tuple[str, ...] = ()
+
+
+_TOKEN: Final = Codec("control.link_token", IssuedToken)
 
 
 class RemoteVoters(msgspec.Struct, frozen=True, array_like=True):
@@ -64,19 +70,22 @@ class RemoteVoters(msgspec.Struct, frozen=True, array_like=True):
         return issuer.identity_pub not in self.issuers and issuer.not_before_ms <= self.issued_ms
 
 
+_VOTERS: Final = Codec("control.remote_voters", list[RemoteVoters])
+
+
 class LinkRegistry:
     """Reads this voter's copy of the records. Changes raise the same errors as `ControlLog.put`."""
 
     def __init__(self, log: RaftLog) -> None:
         self._log = log
 
-    def _get(self, key: str, kind: type[T]) -> T | None:
+    def _get(self, key: str, codec: Codec[T]) -> T | None:
         saved = self._log.state.values.get(PREFIX + key)
-        return None if saved is None else msgspec.msgpack.decode(saved.value, type=kind)
+        return None if saved is None else codec.decode(saved.value)
 
-    def _all(self, prefix: str, kind: type[T]) -> dict[str, T]:
+    def _all(self, prefix: str, codec: Codec[T]) -> dict[str, T]:
         return {
-            key.removeprefix(PREFIX + prefix): msgspec.msgpack.decode(saved.value, type=kind)
+            key.removeprefix(PREFIX + prefix): codec.decode(saved.value)
             for key, saved in sorted(self._log.state.snapshot(PREFIX + prefix).items())
         }
 
@@ -94,23 +103,23 @@ class LinkRegistry:
 
     def site(self, name: str) -> LinkedSite | None:
         """Return a site, even if it was removed."""
-        return self._get(f"site/{name}", LinkedSite)
+        return self._get(f"site/{name}", _SITE)
 
     def sites(self) -> list[LinkedSite]:
         """Return all sites by name, including removed ones."""
-        return list(self._all("site/", LinkedSite).values())
+        return list(self._all("site/", _SITE).values())
 
     def tokens(self) -> dict[str, IssuedToken]:
         """Return the tokens by their ids in hex, including expired ones."""
-        return self._all("token/", IssuedToken)
+        return self._all("token/", _TOKEN)
 
     def revoked(self, site: str) -> Revoked:
         """What a site has revoked."""
-        return self._get(f"revoked/{site}", Revoked) or {}
+        return self._get(f"revoked/{site}", _REVOKED) or {}
 
     def voters(self, fingerprint: str) -> list[RemoteVoters]:
         """Return the known voter lists of another mesh, oldest first."""
-        return self._get(f"voters/{fingerprint}", list[RemoteVoters]) or []
+        return self._get(f"voters/{fingerprint}", _VOTERS) or []
 
     def voters_pub(self, site: LinkedSite) -> bytes:
         """Return the newest key for which vouchers to a site are encrypted."""
@@ -124,7 +133,7 @@ class LinkRegistry:
 
     async def put_voters(self, fingerprint: str, lists: list[RemoteVoters]) -> None:
         """Save the voter lists of another mesh."""
-        await self._log.put(f"{PREFIX}voters/{fingerprint}", msgspec.msgpack.encode(lists))
+        await self._log.put(f"{PREFIX}voters/{fingerprint}", _VOTERS.encode(lists))
 
     async def put_site(self, site: LinkedSite, before: LinkedSite | None) -> None:
         """Save a site whose record was `before`.
@@ -134,7 +143,7 @@ class LinkRegistry:
         key = f"{PREFIX}site/{site.name}"
         saved = self._log.state.values.get(key)
         version = 0 if saved is None else saved.version
-        value = msgspec.msgpack.encode(site)
+        value = _SITE.encode(site)
         if self.site(site.name) != before or await self._log.compare_and_set(key, value, version) is None:
             raise VersionConflict(
                 f"the record of the site {site.name} was changed meanwhile", fix="try again"
@@ -142,7 +151,7 @@ class LinkRegistry:
 
     async def put_token(self, token_id: str, token: IssuedToken) -> None:
         """Save a token."""
-        await self._log.put(f"{PREFIX}token/{token_id}", msgspec.msgpack.encode(token))
+        await self._log.put(f"{PREFIX}token/{token_id}", _TOKEN.encode(token))
 
     async def remove_token(self, token_id: str) -> None:
         """Remove a token."""
@@ -150,4 +159,4 @@ class LinkRegistry:
 
     async def put_revoked(self, site: str, revoked: Revoked) -> None:
         """Save what a site has revoked."""
-        await self._log.put(f"{PREFIX}revoked/{site}", msgspec.msgpack.encode(revoked))
+        await self._log.put(f"{PREFIX}revoked/{site}", _REVOKED.encode(revoked))

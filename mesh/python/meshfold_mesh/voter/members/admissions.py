@@ -11,7 +11,15 @@ import msgspec
 from meshfold_core.errors import ConfigError
 from meshfold_mesh.member.authorization import require_admin
 from meshfold_mesh.member.connection import BrokerConnection
-from meshfold_mesh.member.enrolment.invites import KEPT_MS, Admission, Invite, Invites, describe, named
+from meshfold_mesh.member.enrolment.invites import (
+    INVITE_RECORD,
+    KEPT_MS,
+    Admission,
+    Invite,
+    Invites,
+    describe,
+    named,
+)
 from meshfold_mesh.member.enrolment.join_server import JoinServer
 from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.member.refusals import Refusals
@@ -89,7 +97,7 @@ class Admissions:
         if invite is not None and invite.token.expires_ms + KEPT_MS >= self._me.clock.now_ms():
             if withdrawn is not None:
                 invite.admissions.clear()
-            request = PutInvite(msgspec.msgpack.encode(invite), withdrawn=withdrawn is not None)
+            request = PutInvite(INVITE_RECORD.encode(invite), withdrawn=withdrawn is not None)
             await self._voter_client.ask(INVITE_PUT, request, ASK_S)
 
     async def find(self, token_id: bytes) -> Invite | None:
@@ -149,7 +157,7 @@ class Admissions:
         """Handle `invite_put`: record a token that was created or withdrawn in a voter's folder."""
         if sender.tag not in self._trust.known_voters.replicas:
             require_admin(self._trust.book, sender, "invite nodes")
-        invite = msgspec.msgpack.decode(request.invite, type=Invite)
+        invite = INVITE_RECORD.decode(request.invite)
         if request.withdrawn:
             await self.invites.withdraw(invite)
         else:

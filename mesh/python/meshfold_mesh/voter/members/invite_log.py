@@ -16,7 +16,8 @@ import msgspec
 
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import NoQuorum
-from meshfold_mesh.member.enrolment.invites import KEPT_MS, Admission, Invite
+from meshfold_core.record_codec import Codec
+from meshfold_mesh.member.enrolment.invites import INVITE_RECORD, KEPT_MS, Admission, Invite
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.voter.policy.enrol_keys import EnrolKeys
 from meshfold_security import seal_secret, unseal_secret
@@ -25,6 +26,7 @@ __all__ = ("InviteLog",)
 
 INVITES: Final = "invite/"
 USES: Final = "invite-use/"
+_ADMISSION: Final = Codec("control.admission", Admission)
 
 
 class InviteLog:
@@ -50,9 +52,9 @@ class InviteLog:
         if saved is None or not saved.value[8:]:
             return None
         key = self._key(int.from_bytes(saved.value[8:16]))
-        invite = msgspec.msgpack.decode(unseal_secret(saved.value[16:], key=key), type=Invite)
+        invite = INVITE_RECORD.decode(unseal_secret(saved.value[16:], key=key))
         while (use := values.get(_next_use(invite))) is not None:
-            invite.admissions.append(msgspec.msgpack.decode(use.value, type=Admission))
+            invite.admissions.append(_ADMISSION.decode(use.value))
         return invite
 
     def fleets_until_ms(self, now_ms: int) -> int | None:
@@ -88,10 +90,10 @@ class InviteLog:
         """Add an invite and the uses that it names, unless the log knows the token."""
         unused = msgspec.structs.replace(invite, admissions=[])
         key_id = self._enrol_keys.current_id
-        sealed = seal_secret(msgspec.msgpack.encode(unused), key=self._key(key_id))
+        sealed = seal_secret(INVITE_RECORD.encode(unused), key=self._key(key_id))
         value = _expiry(invite) + key_id.to_bytes(8) + sealed
         for admission in invite.admissions:
-            await self._log.compare_and_set(_next_use(unused), msgspec.msgpack.encode(admission), 0)
+            await self._log.compare_and_set(_next_use(unused), _ADMISSION.encode(admission), 0)
             unused.admissions.append(admission)
         await self._log.compare_and_set(INVITES + invite.token.id.hex(), value, 0)
 
@@ -104,7 +106,7 @@ class InviteLog:
 
         :raises NoQuorum: if another request was recorded in its place
         """
-        if await self._log.compare_and_set(_next_use(invite), msgspec.msgpack.encode(admission), 0) is None:
+        if await self._log.compare_and_set(_next_use(invite), _ADMISSION.encode(admission), 0) is None:
             raise NoQuorum("another request used the token at the same time", fix="try again", group=GROUP)
 
     async def prune(self, now_ms: int) -> None:

@@ -9,7 +9,7 @@ import msgspec
 
 from meshfold_core.errors import ConfigError, GrantDenied
 from meshfold_core.model.address import escape_token
-from meshfold_mesh.member.enrolment.join_client import JoinDocument
+from meshfold_mesh.member.enrolment.join_client import JOIN_DOCUMENT, JoinDocument
 from meshfold_mesh.member.enrolment.local_enrolment import IDENTITY_MS, narrow_login, sign_login
 from meshfold_mesh.member.enrolment.member_folder import MemberFile
 from meshfold_mesh.member.this_node import ThisNode
@@ -70,7 +70,7 @@ class ReplicaHandlers:
         await self._grants.copy_to_replica(replica)
         grace_ms = control.policy_store.record.grace_ms
         await self._grants.record_renewable(control.renewal.missing_by_rules(replica, grace_ms))
-        return AdmittedReplica(msgspec.msgpack.encode(self._document(replica, grace_ms)))
+        return AdmittedReplica(JOIN_DOCUMENT.encode(self._document(replica, grace_ms)))
 
     def _require_plain_member(self, sender: Identity) -> None:
         holder = self._control.members.by_name(sender.name)

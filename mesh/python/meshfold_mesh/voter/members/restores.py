@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-import msgspec
-
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -27,6 +26,7 @@ __all__ = ("RestoreDetector",)
 SETTLE_MS: Final = 3_000
 #: `status` shows a restore for this time.
 SHOWN_MS: Final = 7 * 86_400_000
+_INCARNATIONS: Final = Codec("control.incarnations", list[bytes])
 
 
 class RestoreDetector:
@@ -67,7 +67,7 @@ class RestoreDetector:
     async def _record(self, member: Identity, start: StartRecord) -> None:
         log = self._control.log
         saved = log.state.values.get(LIVES + member.tag.hex())
-        lives = [] if saved is None else msgspec.msgpack.decode(saved.value, type=list[bytes])
+        lives = [] if saved is None else _INCARNATIONS.decode(saved.value)
         if start.incarnation not in lives:
             if start.predecessor in lives[:-1]:
                 if not self._has_settled(start):
@@ -78,7 +78,7 @@ class RestoreDetector:
             # Treat the predecessor as recent, so that an image that is restored often is not evicted.
             earlier = [life for life in lives if life != start.predecessor]
             lives = [*earlier, start.predecessor, start.incarnation][-INCARNATIONS_EACH_MAX:]
-            await log.put(LIVES + member.tag.hex(), msgspec.msgpack.encode(lives))
+            await log.put(LIVES + member.tag.hex(), _INCARNATIONS.encode(lives))
         self._recorded[member.tag] = start.incarnation
         self._suspects.pop(member.tag, None)
 

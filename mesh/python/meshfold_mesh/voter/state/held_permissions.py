@@ -10,9 +10,8 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final
 
-import msgspec
-
 from meshfold_consensus.raft_log import RaftLog
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant, logged_grants
 from meshfold_security import Capability, Grant
@@ -23,6 +22,7 @@ __all__ = ("HeldPermissions",)
 
 #: Prefix of the log keys, before the public key of a node in hex.
 HELD_SINCE: Final = "held-since/"
+_HELD: Final = Codec("control.held_permissions", list[HeldPermission])
 
 
 class HeldPermissions:
@@ -53,7 +53,7 @@ class HeldPermissions:
     def of(self, node_pub: bytes) -> list[HeldPermission]:
         """Return a node's permissions. Some may have expired, so check its grants as well."""
         saved = self._log.state.values.get(HELD_SINCE + node_pub.hex())
-        return [] if saved is None else msgspec.msgpack.decode(saved.value, type=list[HeldPermission])
+        return [] if saved is None else _HELD.decode(saved.value)
 
     async def record(self, grant: Grant) -> None:
         """Record the permissions of a grant.
@@ -128,8 +128,4 @@ class HeldPermissions:
         key = HELD_SINCE + node_pub.hex()
         permissions = self._changed(node_pub, standing, added)
         if permissions != self.of(node_pub):
-            await (
-                self._log.put(key, msgspec.msgpack.encode(permissions))
-                if permissions
-                else self._log.delete(key)
-            )
+            await (self._log.put(key, _HELD.encode(permissions)) if permissions else self._log.delete(key))

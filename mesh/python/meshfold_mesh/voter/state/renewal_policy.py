@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from meshfold_consensus.raft_log import RaftLog
+from meshfold_core.record_codec import Codec
 from meshfold_security import Grant
 
 __all__ = ("FOR_EVER", "RENEWABLE", "RenewalPolicy", "logged_renewal_policy")
@@ -38,7 +39,10 @@ class RenewalPolicy(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def encode(self) -> bytes:
         """The value in the log."""
-        return msgspec.json.encode(self)
+        return _POLICY.encode(self)
+
+
+_POLICY: Final = Codec("control.renewal_policy", RenewalPolicy, "json")
 
 
 #: The renewal policy of what an invitation gives.
@@ -48,4 +52,4 @@ FOR_EVER: Final = RenewalPolicy()
 def logged_renewal_policy(log: RaftLog, grant: Grant) -> RenewalPolicy | None:
     """The renewal policy of a grant, as far as this voter has applied the log. None if it has none."""
     saved = log.state.values.get(RENEWABLE + grant.hash.hex())
-    return None if saved is None else msgspec.json.decode(saved.value, type=RenewalPolicy)
+    return None if saved is None else _POLICY.decode(saved.value)

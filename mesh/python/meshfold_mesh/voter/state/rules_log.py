@@ -5,10 +5,9 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple
 
-import msgspec
-
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import VersionConflict
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.consumer_names import allow_running
 from meshfold_mesh.protocol.rules import EARLIER_MAX, Revision
@@ -26,6 +25,7 @@ EARLIER: Final = "rules-earlier/"
 NAMES_MAX: Final = 16_384
 #: A node without a role may use this fraction of the store.
 SMALL_SHARE_PARTS: Final = 64
+_REVISION: Final = Codec("control.rules", Revision, "json")
 
 
 class _Share(NamedTuple):
@@ -63,7 +63,7 @@ class RulesLog:
     def _read(self) -> None:
         saved = self._log.state.values.get(RULES_KEY)
         if saved is not None and saved.version != self._version:
-            revision = msgspec.json.decode(saved.value, type=Revision)
+            revision = _REVISION.decode(saved.value)
             self._rules = parse_rules(revision.text, f"revision {revision.revision} of the rules")
             self._revision = revision
             self._version = saved.version
@@ -91,7 +91,7 @@ class RulesLog:
         if number == self.revision.revision:
             return self.revision
         saved = self._log.state.values.get(_earlier_key(number))
-        earlier = Revision() if saved is None else msgspec.json.decode(saved.value, type=Revision)
+        earlier = Revision() if saved is None else _REVISION.decode(saved.value)
         return earlier if earlier.revision == number else None
 
     async def write(self, revision: Revision) -> None:
@@ -104,8 +104,8 @@ class RulesLog:
         follows = before.revision + 1 == revision.revision
         if follows and before.revision:
             # Save the old revision first, so that a failure between the two writes cannot lose it.
-            await self._log.put(_earlier_key(before.revision), msgspec.json.encode(before))
-        value = msgspec.json.encode(revision)
+            await self._log.put(_earlier_key(before.revision), _REVISION.encode(before))
+        value = _REVISION.encode(revision)
         if not follows or await self._log.compare_and_set(RULES_KEY, value, version) is None:
             raise VersionConflict(
                 "other rules were applied at the same time", fix="run `meshfold plan` again"

@@ -19,6 +19,7 @@ from typing import Final, Literal, TypeVar
 import msgspec
 
 from meshfold_consensus.raft_log import RaftLog
+from meshfold_core.record_codec import Codec, VersionedCodec
 from meshfold_mesh.base.address_index import AddressIndex
 from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
 from meshfold_mesh.protocol.consumers import ConsumerKind, TaskProgress
@@ -34,6 +35,9 @@ from meshfold_security.grant_store import Policy
 
 __all__ = (
     "PREFIX",
+    "ROUTE_RECORD",
+    "TASK_RECORD",
+    "WRITER_RECORD",
     "RouteRecord",
     "StoreCatalog",
     "StreamHead",
@@ -46,6 +50,13 @@ __all__ = (
 T = TypeVar("T")
 
 PREFIX: Final = "durable/"
+WRITER_RECORD: Final = Codec("control.writer", Writer)
+_USAGE: Final = Codec("control.route_usage", RouteUsage)
+_CAPACITY: Final = Codec("control.capacity", int)
+_QUOTAS: Final = Codec("control.quotas", dict[str, int])
+_SIGNER: Final = Codec("control.signer", bytes)
+_REVOKED_MS: Final = Codec("control.revocation_time", int)
+_DESCRIPTOR: Final = Codec("control.schema_descriptor", dict[str, object], "json")
 
 
 class StreamHead(msgspec.Struct, frozen=True):
@@ -60,6 +71,9 @@ class StreamHead(msgspec.Struct, frozen=True):
     after_ms: int = 0
     #: earlier generations have removed the foreign messages up to this time, by the broker's clock
     cleaned_ns: int = 0
+
+
+_HEAD: Final = Codec("control.stream_head", StreamHead)
 
 
 class RouteRecord(msgspec.Struct, frozen=True):
@@ -85,7 +99,10 @@ class RouteRecord(msgspec.Struct, frozen=True):
 
     def listed_schema(self) -> dict[str, object]:
         """Return the descriptor of the latest schema, or its outline."""
-        return msgspec.json.decode(self.outline or self.schemas[-1], type=dict[str, object])
+        return _DESCRIPTOR.decode(self.outline or self.schemas[-1])
+
+
+ROUTE_RECORD: Final = Codec("control.route", RouteRecord)
 
 
 class TaskRecord(msgspec.Struct, frozen=True):
@@ -109,6 +126,9 @@ class TaskRecord(msgspec.Struct, frozen=True):
     def routes(self) -> list[str]:
         """The addresses of its consumer's inputs."""
         return [count.route for count in self.progress.inputs]
+
+
+TASK_RECORD: Final = Codec("control.task", TaskRecord)
 
 
 def task_key(name: str, node: str, task: str) -> str:
@@ -149,19 +169,18 @@ class StoreCatalog:
         self._log.state.observe(f"{PREFIX}route/", update)
         return index
 
-    def _get(self, key: str, kind: type[T]) -> T | None:
+    def _get(self, key: str, codec: VersionedCodec[T]) -> T | None:
         saved = self._log.state.values.get(PREFIX + key)
-        return None if saved is None else msgspec.msgpack.decode(saved.value, type=kind)
+        return None if saved is None else codec.decode(saved.value)
 
-    def _all(self, prefix: str, kind: type[T]) -> dict[str, T]:
+    def _all(self, prefix: str, codec: VersionedCodec[T]) -> dict[str, T]:
         return {
-            key.removeprefix(PREFIX + prefix): msgspec.msgpack.decode(saved.value, type=kind)
+            key.removeprefix(PREFIX + prefix): codec.decode(saved.value)
             for key, saved in self._log.state.snapshot(PREFIX + prefix).items()
         }
 
-    async def _put(self, key: str, record: object) -> None:
+    async def _put(self, key: str, value: bytes) -> None:
         known = self._log.state.values.get(PREFIX + key)
-        value = msgspec.msgpack.encode(record)
         if known is None or known.value != value:
             await self._log.put(PREFIX + key, value)
 
@@ -177,15 +196,15 @@ class StoreCatalog:
 
     def head(self) -> StreamHead | None:
         """The stream; None if the mesh never had one."""
-        return self._get("head", StreamHead)
+        return self._get("head", _HEAD)
 
     def route(self, address: str) -> RouteRecord | None:
         """A route, if it is durable."""
-        return self._get(f"route/{address}", RouteRecord)
+        return self._get(f"route/{address}", ROUTE_RECORD)
 
     def routes(self) -> dict[str, RouteRecord]:
         """All routes by address."""
-        return self._all("route/", RouteRecord)
+        return self._all("route/", ROUTE_RECORD)
 
     def addresses(self, prefix: str) -> list[str]:
         """The addresses of the routes that begin with `prefix`."""
@@ -194,36 +213,36 @@ class StoreCatalog:
 
     def usage(self, address: str, generation: str) -> RouteUsage:
         """The usage of a route as it was saved last."""
-        usage = self._get(f"usage/{address}", RouteUsage) or RouteUsage(generation)
+        usage = self._get(f"usage/{address}", _USAGE) or RouteUsage(generation)
         return usage if usage.generation == generation else RouteUsage(generation, mark=usage.mark)
 
     def writer(self, address: str, tag: bytes) -> Writer | None:
         """A writer of a route."""
-        return self._get(f"writer/{address}/{tag.hex()}", Writer)
+        return self._get(f"writer/{address}/{tag.hex()}", WRITER_RECORD)
 
     def writers(self, address: str) -> dict[str, Writer]:
         """The writers of a route, by hex tag."""
-        return self._all(f"writer/{address}/", Writer)
+        return self._all(f"writer/{address}/", WRITER_RECORD)
 
     def capacity_bytes(self) -> int:
         """What the broker could hold when that was measured last; 0 if it never was."""
-        return self._get("capacity", int) or 0
+        return self._get("capacity", _CAPACITY) or 0
 
     def fixed_quotas(self) -> dict[str, int]:
         """The quotas that an operator has set, in bytes by node."""
-        return self._get("quotas", dict[str, int]) or {}
+        return self._get("quotas", _QUOTAS) or {}
 
     def signers(self) -> set[bytes]:
         """The public keys of all voters that have signed attestations, also of former ones."""
-        return set(self._all("signer/", bytes).values())
+        return set(self._all("signer/", _SIGNER).values())
 
     def revoked_ms(self, item: bytes) -> int | None:
         """When a link or a key was revoked, if that was saved."""
-        return self._get(f"revoked/{item.hex()}", int)
+        return self._get(f"revoked/{item.hex()}", _REVOKED_MS)
 
     def dated_revocations(self) -> set[bytes]:
         """The links and keys for which that was saved."""
-        return set(map(bytes.fromhex, self._all("revoked/", int)))
+        return set(map(bytes.fromhex, self._all("revoked/", _REVOKED_MS)))
 
     def policy(self) -> Policy | None:
         """The revocations in the control log."""
@@ -238,7 +257,7 @@ class StoreCatalog:
 
     async def put_revoked_ms(self, item: bytes, at_ms: int) -> None:
         """Save when a link or a key was revoked."""
-        await self._put(f"revoked/{item.hex()}", at_ms)
+        await self._put(f"revoked/{item.hex()}", _REVOKED_MS.encode(at_ms))
 
     async def remove_revoked_ms(self, item: bytes) -> None:
         """Remove that time."""
@@ -246,11 +265,11 @@ class StoreCatalog:
 
     async def put_head(self, head: StreamHead) -> None:
         """Save the head."""
-        await self._put("head", head)
+        await self._put("head", _HEAD.encode(head))
 
     async def put_route(self, address: str, record: RouteRecord) -> None:
         """Save a route."""
-        await self._put(f"route/{address}", record)
+        await self._put(f"route/{address}", ROUTE_RECORD.encode(record))
 
     def sent_patterns(self) -> dict[str, tuple[str, ...]]:
         """Return the patterns of the routes that the rules send to each linked site."""
@@ -262,23 +281,23 @@ class StoreCatalog:
 
     async def put_usage(self, address: str, usage: RouteUsage) -> None:
         """Save the usage of a route."""
-        await self._put(f"usage/{address}", usage)
+        await self._put(f"usage/{address}", _USAGE.encode(usage))
 
     async def put_writer(self, address: str, tag: bytes, writer: Writer) -> None:
         """Save a writer of a route."""
-        await self._put(f"writer/{address}/{tag.hex()}", writer)
+        await self._put(f"writer/{address}/{tag.hex()}", WRITER_RECORD.encode(writer))
 
     async def put_capacity(self, size_bytes: int) -> None:
         """Save what the broker can hold."""
-        await self._put("capacity", size_bytes)
+        await self._put("capacity", _CAPACITY.encode(size_bytes))
 
     async def put_fixed_quotas(self, quotas: dict[str, int]) -> None:
         """Save the quotas that an operator has set."""
-        await self._put("quotas", quotas)
+        await self._put("quotas", _QUOTAS.encode(quotas))
 
     async def put_signer(self, node_pub: bytes) -> None:
         """Save that a voter signs attestations."""
-        await self._put(f"signer/{node_pub.hex()}", node_pub)
+        await self._put(f"signer/{node_pub.hex()}", _SIGNER.encode(node_pub))
 
     async def remove(self, address: str) -> None:
         """Remove all records of a route. Removing a changelog also removes its task's record."""

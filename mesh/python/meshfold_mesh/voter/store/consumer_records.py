@@ -19,6 +19,7 @@ from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import GrantDenied, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
+from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.entry import Origin
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.authorization import administers, require_action
@@ -40,6 +41,7 @@ from meshfold_mesh.protocol.consumers import (
     CONSUMER_REGISTER,
     CONSUMER_TASKS,
     CONSUMER_UNREGISTER,
+    TASK_PROGRESS,
     ConsumerCommand,
     ConsumerKind,
     ConsumerName,
@@ -54,14 +56,13 @@ from meshfold_mesh.protocol.consumers import (
     SetTasks,
     SubmitCommand,
     TaskPage,
-    TaskProgress,
 )
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold_mesh.protocol.store import RouteState
 from meshfold_mesh.rpc.request_work import RequestWork
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.state.rules_log import RulesLog
-from meshfold_mesh.voter.store.catalog import PREFIX, TaskRecord, task_key
+from meshfold_mesh.voter.store.catalog import PREFIX, TASK_RECORD, TaskRecord, task_key
 from meshfold_mesh.voter.store.listing import StoredRoutes
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas
 from meshfold_security import GrantStore, Identity
@@ -76,10 +77,11 @@ PAGE_BYTES: Final = 96 * 1024
 INPUT_WORK: Final = 20
 #: The work units for checking whether a member may list a task.
 SCAN_WORK: Final = 5
+_COMMAND: Final = Codec("control.consumer_command", ConsumerCommand)
 
 
 def _decode(value: bytes) -> TaskRecord:
-    return msgspec.msgpack.decode(value, type=TaskRecord)
+    return TASK_RECORD.decode(value)
 
 
 def _has_moved(value: bytes) -> bool:
@@ -130,7 +132,7 @@ class ConsumerRecords:
 
     def _command(self, key: str) -> ConsumerCommand | None:
         saved = self._log.state.values.get(COMMANDS + key)
-        return None if saved is None else msgspec.msgpack.decode(saved.value, type=ConsumerCommand)
+        return None if saved is None else _COMMAND.decode(saved.value)
 
     async def _values(self, prefix: str) -> dict[str, bytes]:
         """Return the records whose keys begin with `prefix`, in key order."""
@@ -143,7 +145,7 @@ class ConsumerRecords:
         name = TaskName(query.name, query.task)
         consumer_pattern(name.consumer)
         try:
-            progress = msgspec.msgpack.decode(query.progress, type=TaskProgress)
+            progress = TASK_PROGRESS.decode(query.progress)
         except msgspec.MsgspecError as error:
             raise WiringError(f"the progress of {name.text} is not valid: {error}", item="progress") from None
         self._request_work.add(sender, INPUT_WORK * len(progress.inputs))
@@ -172,9 +174,9 @@ class ConsumerRecords:
         if known is not None and _decode(known.value).token > record.token:
             # Another node has taken over.
             return PendingCommand(None)
-        value = msgspec.msgpack.encode(record)
+        value = TASK_RECORD.encode(record)
         if known is None or known.value != value:
-            with self._quotas.reserved((f"consumer/{key}", record)):
+            with self._quotas.reserved((f"consumer/{key}", value)):
                 await self._log.put(TASKS + key, value)
         async with self._changing_commands:
             command = self._command(key)
@@ -188,7 +190,7 @@ class ConsumerRecords:
         values = await self._values(task_key(query.name, "", ""))
         async with self._changing_commands:
             if (waiting := next(filter(self._command, values), None)) is not None:
-                command = msgspec.msgpack.encode(self._command(waiting))
+                command = self._log.state.values[COMMANDS + waiting].value
                 keys = {task_key(query.name, "", task): task for task in query.tasks}
                 await self._add_placeholders(sender, _decode(values[waiting]), keys)
                 for key in keys:
@@ -219,14 +221,16 @@ class ConsumerRecords:
             for key, task in tasks.items()
             if TASKS + key not in self._log.state.values
         }
-        with self._quotas.reserved(*((f"consumer/{key}", record) for key, record in records.items())):
+        with self._quotas.reserved(
+            *((f"consumer/{key}", TASK_RECORD.encode(record)) for key, record in records.items())
+        ):
             for key, record in records.items():
-                await self._log.put(TASKS + key, msgspec.msgpack.encode(record))
+                await self._log.put(TASKS + key, TASK_RECORD.encode(record))
 
     async def _remove(self, key: str, record: TaskRecord, token: int) -> None:
         if not record.is_removed:
             removed = msgspec.structs.replace(record, token=token, is_removed=True)
-            await self._log.put(TASKS + key, msgspec.msgpack.encode(removed))
+            await self._log.put(TASKS + key, TASK_RECORD.encode(removed))
         if self._command(key) is not None:
             await self._log.delete(COMMANDS + key)
 
@@ -245,10 +249,10 @@ class ConsumerRecords:
                     # Another node has taken over, so the changelog rejects the sender.
                     return NOTHING
                 key = task_key(name, sender.name if to_disk else "", record.task)
-                with self._quotas.reserved((f"consumer/{key}", record)):
-                    await self._log.put(TASKS + key, msgspec.msgpack.encode(record))
+                with self._quotas.reserved((f"consumer/{key}", TASK_RECORD.encode(record))):
+                    await self._log.put(TASKS + key, TASK_RECORD.encode(record))
                 if (command := next(filter(None, map(self._command, earlier)), None)) is not None:
-                    await self._log.put(COMMANDS + key, msgspec.msgpack.encode(command))
+                    await self._log.put(COMMANDS + key, _COMMAND.encode(command))
             for key, value in earlier.items():
                 await self._remove(key, _decode(value), token if to_disk else 0)
         return NOTHING
@@ -377,7 +381,7 @@ class ConsumerRecords:
             # Nothing is awaited, so all partitions get the same end of the inputs.
             commands = {key: self._resolved(query, record) for key, record in readers.items()}
             for key, command in commands.items():
-                await self._log.put(COMMANDS + key, msgspec.msgpack.encode(command))
+                await self._log.put(COMMANDS + key, _COMMAND.encode(command))
         return NOTHING
 
     def _resolved(self, query: SubmitCommand, record: TaskRecord) -> ConsumerCommand:

@@ -78,7 +78,13 @@ from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.capacity_probe import CapacityProbe
-from meshfold_mesh.voter.store.catalog import RouteRecord, StoreCatalog, is_compacted
+from meshfold_mesh.voter.store.catalog import (
+    ROUTE_RECORD,
+    WRITER_RECORD,
+    RouteRecord,
+    StoreCatalog,
+    is_compacted,
+)
 from meshfold_mesh.voter.store.consumer_check import ConsumerCheck
 from meshfold_mesh.voter.store.consumer_quotas import ConsumerQuotas
 from meshfold_mesh.voter.store.consumer_records import ConsumerRecords
@@ -237,7 +243,8 @@ class StoreHandlers:
             record = self._record(sender, query, known)
             writer = self._writer(sender, address)
             with self._quotas.reserved(
-                (f"route/{text}", record), (f"writer/{text}/{sender.tag.hex()}", writer)
+                (f"route/{text}", ROUTE_RECORD.encode(record)),
+                (f"writer/{text}/{sender.tag.hex()}", WRITER_RECORD.encode(writer)),
             ):
                 await self._catalog.put_route(text, record)
                 ledger.routes[text] = record

@@ -15,16 +15,18 @@ from collections import Counter
 from collections.abc import Generator
 from typing import Final, NamedTuple
 
-import msgspec
-
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.protocol.limits import CONSUMERS, NO_ROLE_RECORD_BYTES, RECORD_BYTES, ROUTES
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import account_of
-from meshfold_mesh.protocol.store import Writer
 from meshfold_mesh.voter.state.rules_log import RulesLog
-from meshfold_mesh.voter.store.catalog import PREFIX, RouteRecord, TaskRecord
+from meshfold_mesh.voter.store.catalog import (
+    PREFIX,
+    ROUTE_RECORD,
+    TASK_RECORD,
+    WRITER_RECORD,
+)
 from meshfold_security import Identity
 
 __all__ = ("RecordQuotas", "account_for")
@@ -55,17 +57,17 @@ def _charges(key: str, value: bytes) -> list[_Charge]:
     """Return what a record below `PREFIX` costs."""
     kind, _, name = key.removeprefix(PREFIX).partition("/")
     if kind == "route":
-        route = msgspec.msgpack.decode(value, type=RouteRecord)
+        route = ROUTE_RECORD.decode(value)
         schemas_bytes = sum(map(len, (*route.schemas, route.outline)))
         return [
             _Charge(route.founder, "routes", 1),
             _Charge(route.payer, "bytes", ROUTE_BYTES + schemas_bytes),
         ]
     if kind == "writer":
-        writer = Identity.parse(msgspec.msgpack.decode(value, type=Writer).identity)
+        writer = Identity.parse(WRITER_RECORD.decode(value).identity)
         return [_Charge(account_for(name.rpartition("/")[0], writer.name), "bytes", len(key) + len(value))]
     if kind == "consumer":
-        task = msgspec.msgpack.decode(value, type=TaskRecord)
+        task = TASK_RECORD.decode(value)
         member = member_of(task.node)
         size_bytes = READER_BYTES + sum(INPUT_BYTES + len(route) for route in task.routes)
         return [_Charge(member, "readers", 1), _Charge(member, "bytes", size_bytes)]
@@ -92,18 +94,17 @@ class RecordQuotas:
             self._budgets[resource].add(account, times * amount)
 
     @contextlib.contextmanager
-    def reserved(self, *records: tuple[str, object]) -> Generator[None]:
+    def reserved(self, *records: tuple[str, bytes]) -> Generator[None]:
         """Reserve space for records until they are written, for all of them or for none.
 
-        :param records: each with its key below `PREFIX`
+        :param records: each encoded, with its key below `PREFIX`
         :raises TooLarge: if an account would exceed its quota
         """
         growth: Counter[tuple[str, str]] = Counter()
-        for name, record in records:
+        for name, value in records:
             key = PREFIX + name
-            value = msgspec.msgpack.encode(record)
             known = self._log.state.values.get(key)
-            if known is not None and isinstance(record, Writer) and len(value) <= WRITER_BYTES:
+            if known is not None and name.startswith("writer/") and len(value) <= WRITER_BYTES:
                 continue
             for account, resource, amount in _charges(key, value):
                 growth[account, resource] += amount
