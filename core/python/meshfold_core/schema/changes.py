@@ -22,7 +22,7 @@ __all__ = ("Changes", "StepBudget", "compare")
 #: The work of one comparison. A field or a value of an enum takes one step,
 #: and a pair of JSON types takes `PAIR_STEPS`.
 STEPS_MAX: Final = 200_000
-PAIR_STEPS: Final = 10
+PAIR_STEPS: Final = 15
 #: The maximum number of differences of each kind that are listed.
 LISTED_MAX: Final = 8
 #: The numbers of protobuf's types: written, and read with the same bytes.

@@ -107,11 +107,11 @@ class HostileMember(Neighbour):
         return await self._send(node, DURABLE_DECLARE, request)
 
     async def _compare_schemas(self, nodes: list[mf.Node]) -> None:
-        """Replace a schema with ever larger ones, whose alternatives have to be compared in pairs."""
-        for count in (300, 1000):
-            shape = {"anyOf": [{"enum": [number]} for number in reversed(range(count))]}
+        """Replace a schema with a larger one, whose alternatives have to be compared in pairs."""
+        for count in (200, 300):
+            shape = {"anyOf": [{"type": "array", "items": {"enum": [number]}} for number in range(count)]}
             is_declared = await self._declare(nodes[0], "changing", shape)
-            assert is_declared or count > 300
+            assert is_declared or count > 200
 
     async def _declare_routes(self, nodes: list[mf.Node]) -> None:
         """Declare routes with large schemas until one is rejected."""
