@@ -218,7 +218,7 @@ class StoreDamaged(CoreError):
 
 
 class NewerFormat(CoreError):
-    """A file or folder was written by a newer version of Meshfold.
+    """A file, a folder or a record was written by a newer version of Meshfold.
 
     The data was left unchanged. Fields: `path`, `version`, `supported`.
     """

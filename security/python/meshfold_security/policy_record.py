@@ -4,7 +4,7 @@ A record is valid only if a majority of the voters has signed it. Its layout, wi
 
     record: head | body_len 4 | body | n_signatures 1
             | n x (voter tag 8, signature 64 over "MF1 policy" NUL head)
-    head:   magic 'PR' | version 1 | suite 1 | cluster 16 | voters_hash 32 | log_index 8 | policy_epoch 4
+    head:   magic 'PR' | level 1 | suite 1 | cluster 16 | voters_hash 32 | log_index 8 | policy_epoch 4
             | digest 32 (SHA-256 of body)
     body:   n_revoked 4 | n x 32 | n_rotations 2 | rotations (`KeyRotation`) | n_decided 2
             | n x (tag 8, incarnation 8) | grace_ms 4 | n_budgets 2
@@ -12,7 +12,8 @@ A record is valid only if a majority of the voters has signed it. Its layout, wi
 
 Revocations, decided clones and budgets are sorted and unique, so a policy has exactly one encoding.
 `voters_hash` identifies the voters whose majority is required, and a record from a former set of voters is
-rejected.
+rejected. `level` is the mesh's format level. Every release must be able to parse the record, to learn that it
+is too old for its mesh.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from meshfold_core.errors import FrameRejected
+from meshfold_core.record_codec import FIRST_LEVEL
 from meshfold_security.codec import Reader
 from meshfold_security.epochs import Epochs, KeyRotation
 from meshfold_security.frame import SUITES
@@ -85,6 +87,8 @@ class PolicyRecord:
     #: how long routes keep working without a voter
     grace_ms: int = GRACE_MS
     budgets: tuple[RaisedBudget, ...] = ()
+    #: the level at which all nodes write; see `meshfold_core.record_codec`
+    format_level: int = FIRST_LEVEL
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -110,7 +114,7 @@ class PolicyRecord:
         """Return the part of the record that the voters sign."""
         return _HEAD.pack(
             b"PR",
-            1,
+            self.format_level,
             self.suite,
             self.cluster,
             self.voters,
@@ -156,8 +160,8 @@ class PolicyRecord:
                 "size", f"a policy record of {len(raw)} bytes; the maximum is {RECORD_BYTES_MAX}"
             )
         reader = Reader(raw)
-        magic, version, suite, cluster, voters, index, epoch, digest = reader.unpack(_HEAD.format)
-        if magic != b"PR" or version != 1:
+        magic, level, suite, cluster, voters, index, epoch, digest = reader.unpack(_HEAD.format)
+        if magic != b"PR" or level < FIRST_LEVEL:
             raise FrameRejected("magic" if magic != b"PR" else "version", "not a policy record")
         if suite not in SUITES:
             raise FrameRejected("suite", f"unknown cipher suite {suite}")
@@ -170,7 +174,8 @@ class PolicyRecord:
         reader.end()
         if hashlib.sha256(body).digest() != digest:
             raise FrameRejected("format", "the body of the policy record does not match its head")
-        return _with_body(cls(cluster, voters, index, epoch, suite=suite, signatures=signatures), body)
+        head = cls(cluster, voters, index, epoch, suite=suite, signatures=signatures, format_level=level)
+        return _with_body(head, body)
 
     def verify(self, cluster: bytes, voters: Mapping[bytes, Identity]) -> None:
         """Check the mesh, the set of voters, and that a majority of them signed the record.

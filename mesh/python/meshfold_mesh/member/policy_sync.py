@@ -15,9 +15,10 @@ from pathlib import Path
 from typing import Final
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import ConfigError, FrameRejected, KeyMissing, NoQuorum
+from meshfold_core.errors import ConfigError, FrameRejected, KeyMissing, NewerFormat, NoQuorum
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.transport import Message, Subscribed
+from meshfold_core.record_codec import check_level
 from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.diagnostics import Diagnostics
@@ -112,6 +113,7 @@ class PolicySync:
         :param persistent: False for a node that only sends queries: it changes nothing on disk, so another
             process may run as it
         :raises ConfigError: if another process runs as this node, or its state is damaged or another node's
+        :raises NewerFormat: if the mesh has a format level that this release does not support
         """
         me = self._me
         state = self._me.store.restart_state
@@ -146,6 +148,7 @@ class PolicySync:
                     " reach a voter",
                     item="policy",
                 ) from None
+            self._follow_level()
             self._apply(self._trust.policy.record)
 
     def _on_file_done(self, path: Path, error: OSError | None) -> None:
@@ -240,9 +243,19 @@ class PolicySync:
         self.saved_keys.confirmed()
         self._wake_waiting()
         if newer:
+            try:
+                self._follow_level()
+            except NewerFormat as error:
+                # If this node continued, it would miss whatever it cannot read.
+                self._scope.fail("following the mesh", error)
             self._apply(policy.record)
         elif was_stalled:
             self._notify(policy.record)
+
+    def _follow_level(self) -> None:
+        level = self._trust.policy.record.format_level
+        check_level(level, f"the mesh {self._me.context.mesh}")
+        self._me.format_level = level
 
     def _apply(self, record: PolicyRecord) -> None:
         sealing = self._sealing

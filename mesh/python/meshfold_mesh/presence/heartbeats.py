@@ -24,6 +24,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import KeyMissing, TransportClosed
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.transport import TransportEvent
+from meshfold_core.record_codec import NEWEST_LEVEL
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.directory import HEARTBEAT_S, IDLE_HEARTBEAT_S
@@ -203,6 +204,7 @@ class Heartbeats:
             wrap=me.wrap_record,
             idle=self._is_idle(),
             closing=closing,
+            newest_level=NEWEST_LEVEL,
         )
 
     def _send(self, short: Heartbeat | bytes, subjects: tuple[str, ...]) -> None:

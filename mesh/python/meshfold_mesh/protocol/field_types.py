@@ -14,6 +14,7 @@ __all__ = (
     "TEXT_CHARS_MAX",
     "Counts",
     "ElectionName",
+    "FormatLevel",
     "Int64",
     "Measure",
     "Name",
@@ -28,6 +29,8 @@ TEXT_CHARS_MAX: Final = 4096
 
 #: An integer. It may be negative, because some values are differences between the counts of two nodes.
 Int64 = Annotated[int, msgspec.Meta(ge=-INT64_MAX - 1, le=INT64_MAX)]
+#: See `meshfold_core.record_codec`.
+FormatLevel = Annotated[int, msgspec.Meta(ge=1, le=255)]
 #: A rate or a duration.
 Measure = Annotated[float, msgspec.Meta(ge=0, le=1e18)]
 #: The name of a node, a route, a task or a reason.

@@ -11,10 +11,11 @@ from typing import Annotated, Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from meshfold_core.errors import FrameRejected, MeshfoldError
-from meshfold_core.record_codec import Codec, VersionedCodec
+from meshfold_core.record_codec import FIRST_LEVEL, Codec, VersionedCodec
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold_mesh.protocol.call import Count
 from meshfold_mesh.protocol.elections import GroupRow
+from meshfold_mesh.protocol.field_types import FormatLevel
 from meshfold_mesh.protocol.paging import Page, RouteName
 from meshfold_mesh.protocol.remote_errors import ErrorRecord
 
@@ -118,6 +119,8 @@ class Heartbeat(msgspec.Struct, frozen=True, omit_defaults=True):
     more: bool = False
     #: in the last heartbeat of a failed node: why it stopped. Only the voters receive this
     failure: Annotated[str, msgspec.Meta(max_length=FAILURE_CHARS_MAX)] = ""
+    #: the newest format level that the sender can read. A delta omits it
+    newest_level: FormatLevel = FIRST_LEVEL
 
 
 class HeartbeatDelta(NamedTuple):

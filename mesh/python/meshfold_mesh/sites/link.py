@@ -16,6 +16,7 @@ from meshfold_core.logs import get_logger
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
+from meshfold_core.record_codec import FIRST_LEVEL
 from meshfold_core.schema import Schema
 from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.enrolment.link_grants import carried, carries, selects
@@ -86,6 +87,8 @@ class SiteLink:
         self.name = site.name
         #: the name that the remote site uses for this site
         self.our_name = site.our_name
+        #: the newest format level that the remote site has announced in this run
+        self.their_level: int = FIRST_LEVEL
         self.table = link.table
         self.settings = LinkSettings.of(link, site)
         self.journal = journal
@@ -144,6 +147,11 @@ class SiteLink:
         ]
         # Omit the problems, because they can name routes that the sender may not see.
         return structs.replace(report, routes=routes, problems={}, their_problems={})
+
+    @property
+    def format_level(self) -> int:
+        """The format level of the records for the remote site."""
+        return min(self._parts.me.format_level, self.their_level)
 
     @property
     def silent_s(self) -> float:

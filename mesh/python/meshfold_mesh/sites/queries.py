@@ -21,7 +21,6 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_core.model.ids import event_id, parse_event_id
 from meshfold_core.model.registry import Action
-from meshfold_core.record_codec import FIRST_LEVEL
 from meshfold_mesh.member.authorization import require_action
 from meshfold_mesh.protocol.lineage import (
     SITE_WHY,
@@ -217,7 +216,7 @@ class SiteQueries:
                 forwarded = await self._causes(deeper, is_passed_on=True)
                 tree = forwarded if forwarded.route else tree
         shown = filter_causes(tree, partial(self._may_show, link))
-        return _unless_too_large(WHY.response_codec.encode(shown, FIRST_LEVEL)) if shown.route else b""
+        return _unless_too_large(WHY.response_codec.encode(shown, link.format_level)) if shown.route else b""
 
     async def _answer_trace(self, link: SiteLink, asked: TraceQuery, left_s: float) -> bytes:
         if asked.depth <= 0 or not (asked.trace or asked.event):
@@ -228,6 +227,6 @@ class SiteQueries:
             traces = [trace for trace in everyone.answers.values() if trace.spans]
             if spans := [span for span in merge_spans(traces) if self._may_show(link, span.route)]:
                 return _unless_too_large(
-                    TRACE.response_codec.encode(structs.replace(traces[0], spans=spans), FIRST_LEVEL)
+                    TRACE.response_codec.encode(structs.replace(traces[0], spans=spans), link.format_level)
                 )
         return b""

@@ -22,6 +22,7 @@ from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.sites.crossing_calls import CrossingCalls
 from meshfold_mesh.sites.crossing_spans import CrossingSpans
 from meshfold_mesh.sites.fleet import LinkFleet
+from meshfold_mesh.sites.format_levels import SiteLevels
 from meshfold_mesh.sites.link import RETRY_S, SiteLink
 from meshfold_mesh.sites.parts import LinkNode, LinkParts
 from meshfold_mesh.sites.queries import SiteQueries
@@ -74,6 +75,7 @@ class LinkServer:
         self._calls = CrossingCalls(parts, links)
         self._spans = CrossingSpans(parts, node, scope.child("spans"), links)
         self._queries = SiteQueries(parts, node, links, self._spans.of_trace)
+        self._levels = SiteLevels(parts)
         self._revocations = CrossingRevocations(parts)
         parts.responder.serve(LINK_SHOW, self._show)
         parts.show_links(self._summaries)
@@ -91,6 +93,7 @@ class LinkServer:
         self._calls.serve(link)
         self._queries.serve(link)
         self._revocations.serve(link)
+        self._levels.serve(link)
 
     async def _lead(self) -> None:
         self._lease = await self._election.campaign(lease=LEASE_S)

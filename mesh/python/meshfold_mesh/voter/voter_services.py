@@ -59,6 +59,7 @@ class VoterServices:
 
     def __init__(self, parts: VoterParts, scope: Scope, control: Control) -> None:
         from meshfold_mesh.voter.store import StoreHandlers
+        from meshfold_mesh.voter.upgrade_handlers import UpgradeHandlers
 
         me = parts.me
         trust = parts.trust
@@ -116,6 +117,7 @@ class VoterServices:
         self._rule_grants = RuleGrants(me.clock, trust.directory, control, grants)
         RuleHandlers(me.clock, trust.book, leader, control, grants, self._rule_grants)
         self._serve_links(leader)
+        self._upgrades = UpgradeHandlers(me, trust, leader, control)
         self.keys = KeyHandlers(
             me=me,
             trust=trust,
@@ -187,6 +189,7 @@ class VoterServices:
         ).start()
         scope.every("former issuers", FOLDER_S, self._issuers.revoke_due, quiet=TRANSIENT)
         scope.every("restored members", EXPECTED_S, self.restores.record, quiet=TRANSIENT)
+        scope.every("format levels", EXPECTED_S, self._upgrades.record, quiet=TRANSIENT)
         scope.every("expected members", EXPECTED_S, self.expected.record, quiet=TRANSIENT)
 
     async def start(self) -> None:

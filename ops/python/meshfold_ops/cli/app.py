@@ -44,6 +44,7 @@ from meshfold_ops.cli import (
     trace,
     ui,
     up,
+    upgrade,
     voter_commands,
     why,
 )
@@ -88,6 +89,7 @@ app.add_typer(links.app, name="link")
 app.add_typer(audit, name="audit")
 app.add_typer(control.app, name="control")
 app.add_typer(voter_commands.app, name="voter")
+app.add_typer(upgrade.app, name="upgrade")
 app.add_typer(networks.app, name="network")
 app.add_typer(packs.app, name="pack")
 app.add_typer(members.app)

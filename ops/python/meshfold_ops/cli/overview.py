@@ -15,7 +15,7 @@ TASKS: Final = {
     "Monitoring": ("status", "top", "route", "query"),
     "Troubleshooting": ("doctor", "exceptions", "why", "effects", "trace", "audit"),
     "Consumers and storage": ("consumer", "queue", "store", "leader", "control"),
-    "Nodes and sites": ("init", "invite", "join", "node", "voter", "service", "link"),
+    "Nodes and sites": ("init", "invite", "join", "node", "voter", "service", "link", "upgrade"),
     "Access control": ("plan", "apply", "export", "grant", "key", "expiry"),
     "Backup and recovery": ("backup", "restore", "recover"),
     "Other commands": ("version", "schema", "completion"),

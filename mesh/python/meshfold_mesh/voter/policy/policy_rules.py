@@ -10,6 +10,7 @@ from typing import Final
 
 from meshfold_core.model.registry import Action
 from meshfold_core.ports.control_log import Versioned
+from meshfold_core.record_codec import NEWEST_LEVEL
 from meshfold_mesh.member.enrolment.link_grants import carried, carries
 from meshfold_mesh.rules import GrantedPermissions
 from meshfold_security import Epochs, Grant, Identity, PolicyRecord
@@ -35,8 +36,13 @@ Path = tuple[str, ...]
 
 
 def follows(old: PolicyRecord, new: PolicyRecord, ended: frozenset[bytes] = frozenset()) -> bool:
-    """Return whether `new` may replace `old`: it keeps every unexpired revocation, and lowers no epoch."""
+    """Return whether `new` may replace `old`: it keeps every unexpired revocation, and lowers no epoch.
+
+    The format level may only rise, and only to a level that this voter supports.
+    """
     if new.rank <= old.rank or not old.revoked <= new.revoked | ended or new.suite != old.suite:
+        return False
+    if not old.format_level <= new.format_level <= NEWEST_LEVEL:
         return False
     paths = {rotation.path for rotation in old.epochs.rotations}
     return all(

@@ -27,6 +27,7 @@ from meshfold_core.logs import get_logger
 from meshfold_core.model.address import Address, unescape_token
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.control_log import Versioned
+from meshfold_core.record_codec import NEWEST_LEVEL
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.member.policy_sync import PolicySync
@@ -120,7 +121,9 @@ class PolicyStore:
         #: the term in which this voter verified that it has every key
         self._verified_term = 0
         self._version = self._voters_version = 0
-        self.record = PolicyRecord(me.context.cluster, voters_hash(trust.voters), 0, 0, grace_ms=grace_ms)
+        self.record = PolicyRecord(
+            me.context.cluster, voters_hash(trust.voters), 0, 0, grace_ms=grace_ms, format_level=NEWEST_LEVEL
+        )
         self.plan = RotationPlan()
         self._past: list[KeyRotation] = []
         #: by tag: the addresses that each member has last named in a query for keys

@@ -15,7 +15,7 @@ from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_security import Identity
 
-__all__ = ("LIVES", "PREFIX", "RESTORED", "RETIRED", "SEEN", "MemberRegistry")
+__all__ = ("LEVELS", "LIVES", "PREFIX", "RESTORED", "RETIRED", "SEEN", "MemberRegistry")
 
 PREFIX: Final = "member/"
 #: The prefix of the log keys that mark retired nodes that the policy no longer lists. It is followed by the
@@ -27,6 +27,8 @@ LIVES: Final = "lives/"
 RESTORED: Final = "restored/"
 #: The same for the time when it was last online.
 SEEN: Final = "seen/"
+#: The same for the newest format level that it can read, unless that is the first level.
+LEVELS: Final = "level/"
 
 
 class MemberRegistry:
@@ -113,7 +115,7 @@ class MemberRegistry:
 
     async def forget(self, member: Identity) -> None:
         """Delete what the log has of a retired member. Raises the control log's errors."""
-        for prefix in (LIVES, RESTORED, SEEN, PREFIX):
+        for prefix in (LIVES, RESTORED, SEEN, LEVELS, PREFIX):
             await self._log.delete(prefix + member.tag.hex())
 
     def check_free(self, name: str, node_pub: bytes) -> None:
