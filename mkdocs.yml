@@ -154,6 +154,7 @@ nav:
   - For contributors:
       - contributing/architecture.md
       - contributing/engine.md
+      - contributing/formats.md
       - contributing/releasing.md
       - contributing/decisions/index.md
       - contributing/parity.md

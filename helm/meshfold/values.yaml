@@ -202,7 +202,7 @@ workerDefaults:
   # -- Resource requests and limits of each worker.
   resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 512Mi}}
   autoscaling:
-    # -- Scale the workers by CPU usage, with a HorizontalPodAutoscaler.
+    # -- Scale the workers with a HorizontalPodAutoscaler.
     enabled: false
     # -- Smallest number of workers.
     minReplicas: 2
@@ -210,6 +210,8 @@ workerDefaults:
     maxReplicas: 10
     # -- Target CPU usage, in percent of the request.
     targetCPUUtilizationPercentage: 75
+    # -- Metrics of the HorizontalPodAutoscaler that replace the CPU target, such as the lag of a consumer.
+    metrics: []
   # -- Node selector of the workers.
   nodeSelector: {}
   # -- Tolerations of the workers.

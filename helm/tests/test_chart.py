@@ -13,6 +13,7 @@ from typing import Any
 
 import kubernetes_validate  # type: ignore[import-untyped] # it ships no types
 import pytest
+import yaml
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
@@ -166,6 +167,13 @@ def test_workers_keep_their_folders_or_know_that_they_are_temporary(chart: Chart
     stateless = objects["Deployment", f"{RELEASE}-meshfold-web"]["spec"]
     assert {"name": "state", "emptyDir": {}} in stateless["template"]["spec"]["volumes"]
     assert is_temporary(stateless)
+
+
+def test_workers_scale_by_lag_as_the_manual_shows(chart: Chart) -> None:
+    page = (Path(__file__).parents[2] / "docs/operate/alerts.md").read_text()
+    values = yaml.safe_load(page.rpartition("```yaml")[2].partition("```")[0])
+    autoscaler = chart.render(merged(BASE, values))["HorizontalPodAutoscaler", f"{RELEASE}-meshfold-billing"]
+    assert autoscaler["spec"]["metrics"] == values["workers"][0]["autoscaling"]["metrics"]
 
 
 def test_a_gateway_is_one_pod_with_a_volume_and_a_change_of_its_file_keeps_the_pod(chart: Chart) -> None:

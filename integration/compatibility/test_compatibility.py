@@ -10,6 +10,7 @@ import pytest
 
 import meshfold as mf
 from integration.compatibility import plant
+from integration.compatibility.next_release import changed_modules
 from integration.compatibility.plant import Panel, Weight, weights_of
 from integration.compatibility.recording import BODIES, PACKETS, Sent, Wire, load, understood
 from integration.compatibility.saved_mesh import ARCHIVE, SavedMesh, reopen
@@ -158,3 +159,8 @@ def test_no_field_of_a_message_is_refused_or_lost(release: Path) -> None:
         for body in group:
             old, new = understood(kind, body)
             assert contains(new, old), f"{kind}: {old} is understood as {new}"
+
+
+def test_the_patch_of_the_upgrade_rehearsal_still_applies() -> None:
+    for module, source in changed_modules().items():
+        compile(source, module, "exec")

@@ -17,13 +17,35 @@ groups:
         annotations:
           summary: "{{ $labels.group }} has no leader"
           description: Granted routes continue for the grace period. Grants, keys and elections cannot change. Check that a majority of the voters runs.
+      # A node and the leading voter export the same problem, and the leader can change.
       - alert: MeshfoldProblem
-        expr: meshfold_problems{severity="error"} > 0
+        expr: max without (instance, pod) (meshfold_problems{severity="error"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} reports {{ $value }} problems that need attention ({{ $labels.kind }})"
+          summary: '{{ or $labels.node "the mesh" }} has {{ $value }} problems that need attention ({{ $labels.kind }})'
           description: "`meshfold status` lists them."
+      - alert: MeshfoldWarning
+        expr: max without (instance, pod) (meshfold_problems{severity="warning"}) > 0
+        for: 15m
+        labels: {severity: info}
+        annotations:
+          summary: '{{ or $labels.node "the mesh" }} has {{ $value }} warnings ({{ $labels.kind }})'
+          description: "`meshfold status` lists them."
+      - alert: MeshfoldConsumerLag
+        expr: max without (instance, pod, task) (meshfold_consumer_lag_seconds) > 300
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the consumer {{ $labels.consumer }} is {{ $value | humanizeDuration }} behind"
+          description: It is stopped or too slow. `meshfold consumer ls` shows which.
+      - alert: MeshfoldBackupOverdue
+        expr: meshfold_backup_age_seconds > 26 * 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "the voter {{ $labels.node }} has no backup of the last day"
+          description: "`meshfold status` shows why it cannot write one."
       - alert: MeshfoldBridgeFailed
         expr: meshfold_bridge_state{state="failed"} == 1
         labels: {severity: warning}

@@ -84,11 +84,15 @@ spec:
   scaleTargetRef: {apiVersion: apps/v1, kind: {{ $kind }}, name: "{{ include "meshfold.fullname" $ }}-{{ .name }}"}
   minReplicas: {{ .autoscaling.minReplicas }}
   maxReplicas: {{ .autoscaling.maxReplicas }}
+  {{- if .autoscaling.metrics }}
+  metrics: {{ toJson .autoscaling.metrics }}
+  {{- else }}
   metrics:
     - type: Resource
       resource:
         name: cpu
         target: {type: Utilization, averageUtilization: {{ .autoscaling.targetCPUUtilizationPercentage }}}
+  {{- end }}
 {{- end }}
 {{- if .service.ports }}
 ---

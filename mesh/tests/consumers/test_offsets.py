@@ -14,12 +14,12 @@ from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.pipelines import live_inputs
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold_mesh.protocol import consumer_findings
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_REGISTER,
     RegisterTask,
     TaskProgress,
 )
-from meshfold_ops.lookup import consumer_warnings
 
 NUMBERS = mf.route("feed/line/numbers", int, retention="1d")
 OWN = mf.route("worker/line/numbers", int, retention="1d")
@@ -289,7 +289,7 @@ async def test_a_command_for_a_node_that_is_cut_off_is_applied_when_it_returns_u
     await mesh.until(lambda: sums == [100, 100], 15)
 
     await mesh.advance(6)
-    monkeypatch.setattr(consumer_warnings, "OVERDUE_MS", -1)
+    monkeypatch.setattr(consumer_findings, "OVERDUE_MS", -1)
     monkeypatch.setattr(GraphRunner, "seek", lambda *_: asyncio.Event().wait())
     await mesh.command("consumer reset sums --yes")
     assert "its command reset has been pending" in str((await mesh.status()).warnings)

@@ -7,14 +7,18 @@ import os
 import re
 import shutil
 import subprocess
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
+from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
-from mesh.tests.support.healthy_node import WELL
+from mesh.tests.support.healthy_node import CONTROL, WELL
+from meshfold_mesh.protocol.problem import Problem, ProblemKind, Severity
+from meshfold_mesh.protocol.report import ConsumerLag, MeshHealth, Report, VoterReport
 from meshfold_mesh.telemetry.metrics import render
 
 FOLDER = Path(__file__).parents[3] / "helm/meshfold/monitoring"
@@ -24,8 +28,17 @@ ALERTS: list[dict[str, Any]] = [
     for rule in group["rules"]
 ]
 DASHBOARD: dict[str, Any] = json.loads((FOLDER / "dashboard.json").read_text())
+
+
+def leader_with(*problems: Problem) -> Report:
+    lag = ConsumerLag(
+        consumer="save", task="main", kind="handler", node="edge", running=True, events=0, seconds=0
+    )
+    return replace(WELL, voter=VoterReport([CONTROL], health=MeshHealth(list(problems), [lag])))
+
+
 LABELS: dict[str, set[str]] = {}
-for family in text_string_to_metric_families(render([WELL]).decode()):
+for family in text_string_to_metric_families(render([leader_with()]).decode()):
     for sample in family.samples:
         LABELS.setdefault(sample.name, set()).update(sample.labels)
 
@@ -99,6 +112,9 @@ FIRES = [
     # The only voter dies.
     ("NoLeader", 'meshfold_consensus_is_leader{group="control"}', "1x15 stale"),
     ("Problem", 'meshfold_problems{severity="error",kind="app"}', "0x9 1x15"),
+    ("Warning", 'meshfold_problems{severity="warning",kind="load"}', "0x3 1x20"),
+    ("ConsumerLag", "meshfold_consumer_lag_seconds", "0+60x25"),
+    ("BackupOverdue", "meshfold_backup_age_seconds", "93500+60x25"),
     ("BridgeFailed", 'meshfold_bridge_state{state="failed"}', "_x15 1x9"),
     ("BridgeStalled", "meshfold_route_stalled_seconds", "0x9 60+60x15"),
     ("LosesEvents", "meshfold_route_dropped_total", "0x15 1x9"),
@@ -131,8 +147,6 @@ def test_every_alert_has_a_test_and_an_entry_in_the_handbook() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("alert", "series", "values"), FIRES)
 def test_an_alert_fires_in_prometheus(tmp_path: Path, alert: str, series: str, values: str) -> None:
-    if shutil.which("promtool") is None and not os.environ.get("CI"):
-        pytest.skip("promtool was not found: install Prometheus")
     firing = f'count(ALERTS{{alertname="Meshfold{alert}",alertstate="firing"}})'
     case = {
         "interval": "1m",
@@ -142,6 +156,30 @@ def test_an_alert_fires_in_prometheus(tmp_path: Path, alert: str, series: str, v
             {"expr": firing, "eval_time": "20m", "exp_samples": [{"labels": "{}", "value": 1}]},
         ],
     }
+    run_promtool(tmp_path, case)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("severity", "alert"), [("error", "Problem"), ("warning", "Warning")])
+def test_every_kind_of_problem_reaches_one_alert(tmp_path: Path, severity: Severity, alert: str) -> None:
+    """The series are those of a leader's page. The leader changes while the alerts are pending."""
+    page = render([leader_with(*(Problem(kind, "", "", "text", "", severity) for kind in ProblemKind))])
+    series = [
+        {"series": f'meshfold_problems{{instance="{voter}",{labels}}}', "values": values.format(count)}
+        for labels, count in re.findall(r"meshfold_problems\{(.*)\} (.*)", page.decode())
+        for voter, values in (("a", "{}x17 stale"), ("b", "_x17 {}x5"))
+    ]
+    firing = {
+        "expr": f'count by (kind) (ALERTS{{alertname="Meshfold{alert}",alertstate="firing"}})',
+        "eval_time": "20m",
+        "exp_samples": [{"labels": f'{{kind="{kind}"}}', "value": 1} for kind in ProblemKind],
+    }
+    run_promtool(tmp_path, {"interval": "1m", "input_series": series, "promql_expr_test": [firing]})
+
+
+def run_promtool(tmp_path: Path, case: Mapping[str, object]) -> None:
+    if shutil.which("promtool") is None and not os.environ.get("CI"):
+        pytest.skip("promtool was not found: install Prometheus")
     (tmp_path / "test.yaml").write_text(
         json.dumps({"rule_files": [str(FOLDER / "alerts.yaml")], "tests": [case]})
     )

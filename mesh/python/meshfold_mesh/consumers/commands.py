@@ -47,8 +47,9 @@ _APPLIED: Final = Codec("consumer.applied_commands", AppliedCommands)
 def input_counts(offset: ReaderOffset, routes: Sequence[Route[Any]]) -> list[InputCount]:
     """Return how many events of each route an offset has passed."""
     counts = ((route.address, offset.finished(route)) for route in routes)
+    at = offset.stream_offset.seq, max(offset.stream_offset.time_ns, offset.since_ns or 0)
     return [
-        InputCount(address) if passed is None else InputCount(address, passed.generation, passed.events)
+        InputCount(address) if passed is None else InputCount(address, passed.generation, passed.events, *at)
         for address, passed in counts
     ]
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections.abc import Sequence
 from typing import Final
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import all_of
-from meshfold_core.errors import WiringError
+from meshfold_core.errors import NotLeader, WiringError
 from meshfold_mesh.consumers.admin import ConsumerAdmin
 from meshfold_mesh.consumers.failover.failover_consumer import FailoverConsumer
 from meshfold_mesh.consumers.local_consumer import LocalConsumer
@@ -93,9 +94,9 @@ class ConsumerRegistry:
             runner for consumer in consumers for runner in map(consumer.runner, consumer.running) if runner
         ]
 
-    def task_rows(self) -> list[TaskRow]:
+    def task_rows(self, *, with_progress: bool) -> list[TaskRow]:
         """Return a row for each of them."""
-        return [_row(runner) for runner in self.runners()]
+        return [_row(runner, with_progress=with_progress) for runner in self.runners()]
 
     async def close_handlers(self) -> None:
         """Close the handlers and the sinks. Their last calls may still use the other parts of the node."""
@@ -107,9 +108,13 @@ class ConsumerRegistry:
         await all_of([consumer.close() for consumer in list(self._consumers.values())])
 
 
-def _row(runner: TaskRunner) -> TaskRow:
+def _row(runner: TaskRunner, *, with_progress: bool) -> TaskRow:
     task = runner.definition
     counters = runner.totals.counters(runner.counters)
+    queue = None
+    # The run may be ending.
+    with contextlib.suppress(NotLeader):
+        queue = runner.queue_details() if with_progress else None
     return TaskRow(
         route=(task.inputs[0] if task.inputs and runner.checkpoints.is_local else task.name.changelog).text,
         consumer=task.name.consumer,
@@ -118,4 +123,6 @@ def _row(runner: TaskRunner) -> TaskRow:
         failover=not runner.checkpoints.is_local,
         counters={what: counters.get(what, 0) for what in COUNTERS},
         gauges=runner.gauges() | {"dead_letters": runner.dead_events()},
+        progress=runner.progress(runner.offset()) if with_progress else None,
+        oldest_job_s=0.0 if queue is None else max(0.0, queue.oldest_age),
     )

@@ -8,11 +8,22 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
 from meshfold_core.concurrency.tasks import first_of
-from meshfold_core.errors import Fenced, GrantDenied, MeshfoldError, NotLeader, StoreDamaged, TooLarge
+from meshfold_core.errors import (
+    Fenced,
+    GrantDenied,
+    MeshfoldError,
+    NewerFormat,
+    NotLeader,
+    StoreDamaged,
+    TooLarge,
+)
 from meshfold_core.logs import get_logger
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.registration import Registration
+from meshfold_mesh.consumers.repair import discard_if_requested, is_repairable
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
 
 __all__ = ("TaskSupervisor", "is_transient")
@@ -62,13 +73,39 @@ class TaskSupervisor(ABC):
         self._problem_until = 0.0
         #: Whether the task is paused before an event that only another version of the program can read.
         self._is_outdated = False
+        #: Whether the last attempt could not restore the checkpoint, and a command can discard it.
+        self._awaits_repair = False
 
     @abstractmethod
     async def _attempt(self) -> None:
         """Get the checkpoints of the task, and call `_run_from`."""
 
+    async def _open(self, stack: contextlib.AsyncExitStack, checkpoints: Checkpoints) -> TaskRunner:
+        try:
+            return await stack.enter_async_context(self.definition.open(self._context, checkpoints))
+        except msgspec.DecodeError as error:
+            name = self.definition.name.text
+            raise StoreDamaged(
+                f"the checkpoint of {name} is not valid: {error}", path=name, offset=0
+            ) from error
+
+    async def _open_or_repair(self, stack: contextlib.AsyncExitStack, checkpoints: Checkpoints) -> TaskRunner:
+        try:
+            return await self._open(stack, checkpoints)
+        except MeshfoldError as error:
+            if not is_repairable(self.definition, checkpoints, error):
+                raise
+            command = await discard_if_requested(self._context, self.definition, checkpoints)
+            if command is None:
+                # With failover, a version that does not fit the checkpoint leaves the task to other nodes.
+                self._awaits_repair = checkpoints.is_local or isinstance(error, StoreDamaged)
+                raise
+        self.registration.command = command
+        return await self._open(stack, checkpoints)
+
     async def _run_from(self, checkpoints: Checkpoints) -> None:
-        async with self.definition.open(self._context, checkpoints) as runner:
+        async with contextlib.AsyncExitStack() as stack:
+            runner = await self._open_or_repair(stack, checkpoints)
             self.runner = runner
             started = asyncio.Event()
             try:
@@ -106,6 +143,7 @@ class TaskSupervisor(ABC):
         name = self.definition.name
         try:
             while True:
+                self._awaits_repair = False
                 try:
                     await self._attempt()
                 except (Fenced, NotLeader) as error:
@@ -114,10 +152,19 @@ class TaskSupervisor(ABC):
                 except MeshfoldError as error:
                     pause_s = self._backoff_after(error)
                     self._problem_until = self._scope.loop.time() + pause_s + RECOVERED_S
-                    self._scope.report(name.election, f"the consumer {name.text} cannot run: {error}")
+                    self._scope.report(name.election, self._problem_of(error))
                     await asyncio.sleep(pause_s)
         finally:
             self._scope.clear(name.election)
+
+    def _problem_of(self, error: MeshfoldError) -> str:
+        name = self.definition.name
+        text = f"the consumer {name.text} cannot run: {error}"
+        if self._awaits_repair and not isinstance(error, NewerFormat):
+            text += (
+                f"; to discard its offset, state and dead letters: `meshfold consumer reset {name.consumer}`"
+            )
+        return text
 
     def _backoff_after(self, error: MeshfoldError) -> float:
         """Return the seconds until the next attempt.
@@ -128,6 +175,9 @@ class TaskSupervisor(ABC):
             # The next run takes smaller steps, and makes a dead letter of an event that is too large on its
             # own.
             return RESTART_S
+        if self._awaits_repair:
+            self._start_failed(error)
+            return WAIT_S
         if is_transient(error):
             return RETRY_S
         if error.fields.get("because") == "start":
@@ -145,7 +195,7 @@ class TaskSupervisor(ABC):
         raise error
 
     def _start_failed(self, error: MeshfoldError) -> None:
-        """Called when an actor cannot start, or the first events may not be read. The task is retried."""
+        """Called when the task cannot be restored or started, or may not read its events. It is retried."""
         return
 
     def _clear_old_problem(self) -> None:

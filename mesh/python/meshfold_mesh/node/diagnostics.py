@@ -13,7 +13,7 @@ from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.protocol.event_search import Effect, FoundLineage
 from meshfold_mesh.protocol.flow_totals import FlowAudit
 from meshfold_mesh.protocol.lineage import Cause
-from meshfold_mesh.protocol.report import Report
+from meshfold_mesh.protocol.report import HEALTH, Report
 from meshfold_mesh.protocol.route_rows import SECTIONS
 
 __all__ = ("NodeDiagnostics",)
@@ -35,11 +35,12 @@ class NodeDiagnostics:
         The report is built locally, so it is also available while the node is offline.
 
         :param sections: the tables to include in `Report.rows`: any of `routes`, `flow`, `queues`, `bridges`
-            and `outboxes`
+            and `outboxes`. On the leading voter, `health` adds the problems and consumers of the whole mesh
+            as `voter.health`, and waits up to four seconds for the other nodes
         :raises WiringError: if a section is unknown
         """
         for section in sections:
-            check_choice("section", section, SECTIONS)
+            check_choice("section", section, (*SECTIONS, HEALTH))
         return self._lifecycle.reply(self._lifecycle.running().reporter.own(sections))
 
     def members(self) -> list[Member]:

@@ -424,6 +424,8 @@ class Session:
             clock_check=self.presence.clock_check,
             voter=self.voter,
             consumer_runtime=self.consumer_runtime,
+            requester=self.requester,
+            scope=self._stages.services,
         )
         responder.serve(REPORT, self.reporter.report)
         responder.serve(ROWS, tables.page)

@@ -12,6 +12,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from meshfold_core.flow.mailbox import GroupSnapshot
+from meshfold_core.model.address import Address
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.field_types import Counts, ElectionName, Name, Text
@@ -23,6 +24,7 @@ __all__ = (
     "CONSUMER_LETTERS",
     "CONSUMER_LIST",
     "CONSUMER_MOVE",
+    "CONSUMER_PENDING",
     "CONSUMER_PRODUCER",
     "CONSUMER_REGISTER",
     "CONSUMER_SHOW",
@@ -46,6 +48,7 @@ __all__ = (
     "ListedTask",
     "MoveTask",
     "PendingCommand",
+    "PendingQuery",
     "ProducingTask",
     "QueueDetails",
     "RegisterTask",
@@ -80,13 +83,16 @@ def task_label(name: str, task: str) -> str:
     return name if task in ("main", "queue") else f"{name}/{task}"
 
 
-class InputCount(Record, frozen=True):
+class InputCount(Record, frozen=True, array_like=True):
     """A number of events since the start of a route, as the voters count them in one stream generation."""
 
     route: Name
     generation: _Id = ""
     #: None if it is not known
     events: Count | None = None
+    #: for a task: the number of the last entry that it has read, and the time before which it reads nothing
+    seq: Count = 0
+    time_ns: Count = 0
 
 
 _Inputs = Annotated[list[InputCount], msgspec.Meta(max_length=INPUTS_MAX)]
@@ -181,6 +187,14 @@ class MoveTask(ChangeRequest, frozen=True):
     to: Literal["broker", "disk", "nowhere"]
 
 
+class PendingQuery(Record, frozen=True):
+    """The query `consumer_pending`, for a task of the sender that has no progress to register."""
+
+    name: ElectionName
+    task: _Task
+    failover: bool
+
+
 class PendingCommand(Record, frozen=True):
     """The command that a task has not applied yet."""
 
@@ -214,6 +228,19 @@ class ListedTask(Record, frozen=True):
     stored: _Inputs
     #: whether its node may run it with failover, and so could move its checkpoint to the broker
     may_fail_over: bool = False
+
+    def lag(self, progress: TaskProgress) -> int | None:
+        """Return the number of stored events that are not processed at `progress`, or None if unknown."""
+        stored = {count.route: count for count in self.stored}
+        lag = progress.queued
+        for passed in progress.inputs:
+            total = stored.get(passed.route)
+            if total is None and Address.parse(passed.route).site is None:
+                continue
+            if total is None or passed.events is None or passed.generation not in ("", total.generation):
+                return progress.queued if progress.caught_up else None
+            lag += max(0, (total.events or 0) - passed.events)
+        return lag
 
 
 class TaskPage(Record, frozen=True):
@@ -363,6 +390,15 @@ CONSUMER_REGISTER: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+)
+CONSUMER_PENDING: Final = Call(
+    "consumer_pending",
+    PendingQuery,
+    PendingCommand,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
 )
 CONSUMER_TASKS: Final = Call(
     "consumer_tasks",

@@ -1,6 +1,6 @@
 """Derives problems from the reports of nodes.
 
-This module is the only place that decides what counts as a problem.
+Only this module and `consumer_findings` decide what counts as a problem.
 """
 
 from __future__ import annotations
@@ -100,6 +100,7 @@ def findings(
     if voters is not None:
         problems += _of_voters(reports, voters)
         problems += _of_versions(reports)
+        problems += _of_format_level(reports, voters)
         problems += _of_elections(reports, voters, all_answered=all_answered)
     return sorted(_distinct(problems), key=lambda problem: (problem.severity != "error", problem.line))
 
@@ -277,6 +278,14 @@ def _of_versions(reports: Mapping[str, Report]) -> Iterator[Problem]:
             places = (f"{version or 'unknown'} at {_some(names)}" for version, names in versions.items())
             text = f"nodes run different versions of {program}: {'; '.join(places)}"[:TEXT_CHARS_MAX]
             yield Problem(ProblemKind.VERSIONS, "", program, text, "finish the upgrade", "warning")
+
+
+def _of_format_level(reports: Mapping[str, Report], voters: Collection[str]) -> Iterator[Problem]:
+    level = max((report.format_level for name, report in reports.items() if name in voters), default=None)
+    if level is not None and all(report.newest_level > level for report in reports.values()):
+        text = f"the running nodes are upgraded, but the mesh still writes format level {level}"
+        fix = "when you no longer need a rollback, run `meshfold upgrade finish`"
+        yield Problem(ProblemKind.VERSIONS, "", "format level", text, fix, "warning")
 
 
 def _some(names: list[str]) -> str:

@@ -9,30 +9,53 @@ not read.
 
 from __future__ import annotations
 
+from itertools import accumulate
 from typing import Annotated, Final, Literal
 
 import msgspec
 
+from meshfold_core.record_codec import FIRST_LEVEL
 from meshfold_mesh.protocol.call import Call, Record
-from meshfold_mesh.protocol.consumers import ConsumerKind
+from meshfold_mesh.protocol.consumers import ConsumerKind, TaskProgress
 from meshfold_mesh.protocol.elections import GroupRow
-from meshfold_mesh.protocol.field_types import Counts, ElectionName, Int64, Measure, Name, VersionText
+from meshfold_mesh.protocol.field_types import (
+    TEXT_CHARS_MAX,
+    Counts,
+    ElectionName,
+    FormatLevel,
+    Int64,
+    Measure,
+    Name,
+    VersionText,
+)
 from meshfold_mesh.protocol.flow_totals import FlowTotals
 from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.protocol.problem import Problem
-from meshfold_mesh.protocol.route_rows import Rows
+from meshfold_mesh.protocol.route_rows import Rows, RowsQuery
 
 __all__ = (
+    "HEALTH",
     "REPORT",
     "ConnectorRow",
+    "ConsumerLag",
     "DiskSpace",
     "MemberRow",
+    "MeshHealth",
     "Report",
     "ReportQuery",
     "SavedTask",
     "TaskRow",
     "VoterReport",
+    "queries_for",
 )
+
+#: The limits of `MeshHealth` in a response: the size of its problems, and the number of its tasks.
+HEALTH_BYTES_MAX: Final = 192 * 1024
+LAGS_MAX: Final = 256
+#: The name for `VoterReport.health` among the sections of a node's own report,
+#: and the seconds for which it is reused there.
+HEALTH: Final = "health"
+HEALTH_AGE_S: Final = 10.0
 
 
 class DiskSpace(Record, frozen=True):
@@ -62,6 +85,9 @@ class TaskRow(Record, frozen=True):
     gauges: Counts
     kind: ConsumerKind = "pipeline"
     failover: bool = True
+    #: only in an unfiltered report: its progress, and for a queue the age of its oldest job
+    progress: TaskProgress | None = None
+    oldest_job_s: Measure = 0.0
 
 
 class ConnectorRow(Record, frozen=True):
@@ -87,6 +113,38 @@ class SavedTask(Record, frozen=True):
     changelog: Name
 
 
+class ConsumerLag(Record, frozen=True, kw_only=True):
+    """The backlog of a task. That of a stopped task is measured from its last report to the voters."""
+
+    consumer: ElectionName
+    task: ElectionName
+    kind: ConsumerKind
+    #: empty for a consumer with failover
+    node: Name
+    running: bool
+    #: the stored events that it has not processed, and the age of the oldest; None if not known
+    events: Int64 | None
+    seconds: Measure | None
+
+
+class MeshHealth(Record, frozen=True):
+    """The state of the whole mesh, as the leading voter has computed it."""
+
+    #: errors first
+    problems: list[Problem]
+    lags: list[ConsumerLag]
+
+    def truncated(self) -> MeshHealth:
+        """Return as much as fits in a response."""
+        sizes = accumulate(len(f"{problem!r}".encode()) for problem in self.problems)
+        count = sum(size <= HEALTH_BYTES_MAX for size in sizes)
+        problems = [
+            msgspec.structs.replace(problem, text=problem.text[:TEXT_CHARS_MAX])
+            for problem in self.problems[:count]
+        ]
+        return MeshHealth(problems, self.lags[:LAGS_MAX])
+
+
 class VoterReport(Record, frozen=True):
     """The part of a report that only a voter can provide."""
 
@@ -96,6 +154,10 @@ class VoterReport(Record, frozen=True):
     has_elections: bool = False
     #: empty unless this voter leads
     saved_tasks: list[SavedTask] = []
+    #: when its newest scheduled backup was written; None if it has none
+    backup_ms: Int64 | None = None
+    #: None unless it was requested, and this voter leads
+    health: MeshHealth | None = None
 
 
 class Report(Record, frozen=True, kw_only=True):
@@ -115,6 +177,9 @@ class Report(Record, frozen=True, kw_only=True):
     version: VersionText = ""
     app: VersionText = ""
     app_version: VersionText = ""
+    #: the format level at which it writes, and the newest one that it can read
+    format_level: FormatLevel = FIRST_LEVEL
+    newest_level: FormatLevel = FIRST_LEVEL
 
     #: the name of its NATS server, and whether it is connected
     server: Name
@@ -178,6 +243,18 @@ class ReportQuery(Record, frozen=True):
     #: expensive because the voter must query the other voters
     elections: bool = True
     members: bool = False
+    #: requests `VoterReport.health` of at most this age in seconds. Only administrators get it
+    health_age_s: Measure | None = None
+    #: requests a report that is not filtered by grants. Only voters get it, because they have all keys anyway
+    unfiltered: bool = False
+
+
+def queries_for(sections: tuple[str, ...]) -> tuple[ReportQuery, RowsQuery]:
+    """Return the queries for the report of a health page, with these sections."""
+    asked = ReportQuery(
+        elections=False, members=True, health_age_s=HEALTH_AGE_S if HEALTH in sections else None
+    )
+    return asked, RowsQuery(tuple(section for section in sections if section != HEALTH))
 
 
 REPORT: Final = Call(

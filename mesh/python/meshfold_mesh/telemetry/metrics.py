@@ -6,6 +6,8 @@ Ids and subjects are never labels.
 
 from __future__ import annotations
 
+import heapq
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -21,7 +23,7 @@ from prometheus_client.samples import Exemplar
 from meshfold_core.model.registry import DROP_REASONS, REJECT_REASONS
 from meshfold_mesh.protocol.findings import findings
 from meshfold_mesh.protocol.problem import ProblemKind
-from meshfold_mesh.protocol.report import Report
+from meshfold_mesh.protocol.report import HEALTH, MeshHealth, Report
 from meshfold_mesh.protocol.route_rows import BridgeRow, Latencies, QueueRow
 
 __all__ = ("METRIC_SECTIONS", "content_type", "render")
@@ -29,10 +31,12 @@ __all__ = ("METRIC_SECTIONS", "content_type", "render")
 R = TypeVar("R")
 _Labels = tuple[str, ...]
 
-#: The row sections that a report needs for all metrics.
-METRIC_SECTIONS: Final = ("bridges", "queues", "outboxes")
+#: The sections that a report needs for all metrics.
+METRIC_SECTIONS: Final = ("bridges", "queues", "outboxes", HEALTH)
 #: Maximum number of routes or members of a node with series of their own.
 SERIES_MAX: Final = 500
+#: Maximum number of tasks whose lag is exported. Those with the longest lag come first.
+TASKS_MAX: Final = 10_000
 OTHER: Final = "other"
 
 
@@ -62,6 +66,7 @@ class _Collector:
         yield from _route_metrics(self._reports)
         yield from _outbox_metrics(self._reports)
         yield from _consumer_metrics(self._reports)
+        yield from _lag_metrics(self._reports)
         yield from _connector_metrics(self._reports)
         yield from _link_metrics(self._reports)
         yield from _mesh_metrics(self._reports)
@@ -199,16 +204,29 @@ def _node_metrics(reports: list[Report]) -> Iterator[Metric]:
     )
 
 
+def _health_in(reports: list[Report]) -> list[MeshHealth]:
+    """Return the result of the leading voter, if it is among the reports."""
+    return [report.voter.health for report in reports if report.voter and report.voter.health][:1]
+
+
 def _problem_metric(reports: list[Report]) -> Metric:
     counts = Counter[_Labels]()
     for report in reports:
         # Export a series even for a node without problems.
         counts[report.name, "error", ProblemKind.NODE.value] += 0
         for problem in findings({report.name: report}):
-            counts[report.name, problem.severity, str(problem.kind)] += problem.count
+            counts[problem.node or report.name, problem.severity, str(problem.kind)] += problem.count
+    for health in _health_in(reports):
+        labels = _labels_of(problem.node for problem in health.problems)
+        of_mesh = Counter[_Labels]()
+        for problem in health.problems:
+            of_mesh[labels[problem.node], problem.severity, str(problem.kind)] += problem.count
+        counts.update(of_mesh - counts)
     problems = _Table(("node", "severity", "kind"), list(counts.items()))
     return problems.gauge(
-        "meshfold_problems", lambda count: count, "Open problems, as `meshfold status` reports them."
+        "meshfold_problems",
+        lambda count: count,
+        "Open problems, as `meshfold status` reports them. The leading voter has those of the whole mesh.",
     )
 
 
@@ -310,6 +328,30 @@ def _consumer_metrics(reports: list[Report]) -> Iterator[Metric]:
             " and 1 if a dead-letter store is full."
         ),
         by="type",
+    )
+
+
+def _lag_metrics(reports: list[Report]) -> Iterator[Metric]:
+    lags = (lag for health in _health_in(reports) for lag in health.lags)
+    longest = heapq.nlargest(TASKS_MAX, lags, key=lambda lag: lag.seconds or 0)
+    tasks = _Table(
+        ("node", "kind", "consumer", "task"),
+        [((lag.node, lag.kind, lag.consumer, lag.task), lag) for lag in longest],
+    )
+    yield tasks.gauge(
+        "meshfold_consumer_lag_events",
+        lambda lag: lag.events,
+        "Stored events that a task has not processed, even if it is stopped. Only at the leading voter.",
+    )
+    yield tasks.gauge(
+        "meshfold_consumer_lag_seconds",
+        lambda lag: lag.seconds,
+        "Seconds since the oldest event in the backlog of a task was stored. Only at the leading voter.",
+    )
+    yield tasks.gauge(
+        "meshfold_consumer_running",
+        lambda lag: lag.running,
+        "Whether a node reports that it runs the task. Only at the leading voter.",
     )
 
 
@@ -425,6 +467,17 @@ def _mesh_metrics(reports: list[Report]) -> Iterator[Metric]:
         ],
     )
     yield nodes.gauge("meshfold_members", _member_states, "Members known to the node, by state.", by="state")
+    yield nodes.gauge(
+        "meshfold_backup_age_seconds",
+        _backup_age_s,
+        "Seconds since the newest scheduled backup of a voter. Infinite if it has none.",
+    )
+    yield nodes.gauge(
+        "meshfold_format_level",
+        lambda node: {"written": node.format_level, "newest": node.newest_level},
+        "The format level at which the node writes, and the newest one that it can read.",
+        by="type",
+    )
     yield ages_s.gauge(
         "meshfold_heartbeat_age_seconds", lambda age_s: age_s, "Seconds since the last heartbeat of a member."
     )
@@ -436,6 +489,12 @@ def _mesh_metrics(reports: list[Report]) -> Iterator[Metric]:
         lambda group: group[1],
         "Whether the node leads the control log or an election.",
     )
+
+
+def _backup_age_s(report: Report) -> float | None:
+    if report.voter is None:
+        return None
+    return math.inf if report.voter.backup_ms is None else (report.now_ms - report.voter.backup_ms) / 1000
 
 
 def _member_states(report: Report) -> dict[str, int]:

@@ -66,6 +66,11 @@ class BackupSchedule:
 
         scope.every("backups", BACKUP_CHECK_S, check, at_once=False)
 
+    def newest_ms(self) -> int | None:
+        """Return the Unix time of the newest backup in the folder, ignoring those dated in the future."""
+        now_ms = self._me.clock.now_ms()
+        return max((saved.created_ms for saved in self._saved() if saved.created_ms <= now_ms), default=None)
+
     async def _write_if_due(self) -> None:
         """Write a backup if one is due, and delete obsolete ones.
 

@@ -62,7 +62,7 @@ class UpgradeHandlers:
         handlers.serve(UPGRADE_SITE, self._take_site)
 
     async def record(self) -> None:
-        """Log the announcements that have changed, if this voter leads. A rollback lowers a member's level."""
+        """Log the announcements that have changed, if this voter leads. A rollback lowers a level."""
         directory = self._trust.directory
         state = self._control.log.status().term, directory.revision
         if self._control.leads and state != self._recorded:

@@ -89,6 +89,7 @@ class VoterServices:
             log=control.log,
             rules=control.rules,
         )
+        self.backups = BackupSchedule(me, trust)
         leader = LeaderHandlers(responder, control)
         self.expected = ExpectedMembers(me, trust, control)
         self.restores = RestoreDetector(me, trust, sealing.opener.starts, diagnostics.audit, control)
@@ -224,7 +225,7 @@ class VoterServices:
         scope.every("checking the links", LINKS_S, self._check_links, quiet=TRANSIENT, at_once=False)
         scope.every("new grants", EXPIRY_S, self._grants.notify_again)
         scope.every("consumers", EXPIRY_S, self.store.consumer_check.run_if_due, quiet=TRANSIENT)
-        BackupSchedule(self._parts.me, self._parts.trust).start(scope)
+        self.backups.start(scope)
         scope.every("join tokens", FOLDER_S, self._follow_folder, quiet=TRANSIENT)
 
     def _stop_answering_itself(self) -> None:

@@ -15,8 +15,7 @@ from meshfold_mesh.protocol.leaders import GroupState, control_of, groups_of
 from meshfold_mesh.protocol.problem import Problem, lines_of
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
-from meshfold_ops.lookup.consumer_warnings import consumer_warnings
-from meshfold_ops.lookup.problems import problem_lines, problems_of
+from meshfold_ops.lookup.problems import leader_problems, problem_lines, problems_of
 from meshfold_ops.lookup.responses import require_response
 
 if TYPE_CHECKING:
@@ -77,10 +76,8 @@ async def status_of(node: Node) -> Status:
     inspector = node.diagnostics.inspector
     responses, _ = await asyncio.gather(inspector.reports(), inspector.compare_clocks())
     reports = require_response(responses).answers
-    problems = problems_of(node, responses)
+    problems = problems_of(node, responses, await leader_problems(node, reports))
     groups = groups_of(reports, inspector.voters)
-    if control_of(groups).leader is not None:
-        problems += await consumer_warnings(node, {report.name for report in reports.values()})
     return Status(
         mesh=node.admin.context.mesh,
         nodes=[

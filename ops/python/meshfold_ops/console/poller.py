@@ -26,7 +26,7 @@ from meshfold_mesh.protocol.call import Responses
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING, backlogs_of, readings_of
 from meshfold_mesh.protocol.leaders import groups_of
 from meshfold_mesh.protocol.links import LINK_SHOW, SiteQuery
-from meshfold_mesh.protocol.problem import ProblemKind, lines_of
+from meshfold_mesh.protocol.problem import Problem, ProblemKind, lines_of
 from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
 from meshfold_mesh.protocol.route_rows import ONLY_MAX, RowsQuery
 from meshfold_ops.console.parts import (
@@ -41,13 +41,15 @@ from meshfold_ops.console.parts import (
     site_of,
 )
 from meshfold_ops.console.schedule import PERIODS_S, STEP_S, Part, Schedule, interval_after
-from meshfold_ops.lookup.problems import problems_of
+from meshfold_ops.lookup.problems import leader_problems, problems_of
 from meshfold_ops.lookup.routes import stored_routes
 
 __all__ = ("SLOW_S", "MeshPoller")
 
 #: Seconds between queries for the member list and the leaders.
 VOTERS_S: Final = 2.0
+#: Seconds between queries for the problems that the leading voter has computed.
+PROBLEMS_S: Final = 5.0
 #: How often the clock of this machine is compared with those of the voters.
 CLOCKS_S: Final = 30.0
 #: Seconds between queries for the durable routes.
@@ -91,7 +93,8 @@ class MeshPoller:
         self._jobs: dict[Part, asyncio.Task[None]] = {}
         self._errors: dict[Part, str] = {}
         self._silent: list[str] = []
-        self._stepped = self._listed = self._compared = float("-inf")
+        self._of_leader: list[Problem] = []
+        self._stepped = self._listed = self._compared = self._monitored = float("-inf")
         self._stored_due = float("-inf")
 
     def step(self) -> None:
@@ -102,6 +105,7 @@ class MeshPoller:
         if now - self._stepped > PAUSE_S:
             self._keep_members({})
             self.parts.clear()
+            self._of_leader = []
             self._stored_due = now
         self._stepped = now
         if now - self._listed >= VOTERS_S:
@@ -110,6 +114,9 @@ class MeshPoller:
         if now - self._compared >= CLOCKS_S:
             self._compared = now
             self._start(("clocks", ""), self._compare_clocks)
+        if now - self._monitored >= PROBLEMS_S and "mesh" in self.parts:
+            self._monitored = now
+            self._start(("problems", ""), self._ask_leader)
         if now >= self._stored_due:
             self._start(("stored", ""), self._list_stored)
         self._shown = {subject: at for subject, at in self._shown.items() if now - at < WATCH_S}
@@ -160,6 +167,10 @@ class MeshPoller:
 
     async def _compare_clocks(self) -> None:
         await self._node.diagnostics.inspector.compare_clocks()
+
+    async def _ask_leader(self) -> None:
+        self._of_leader = await leader_problems(self._node, self.reports(), PROBLEMS_S / 2)
+        self._summarize()
 
     async def _list_stored(self) -> None:
         self._stored_due = time.monotonic() + STORED_S
@@ -277,7 +288,7 @@ class MeshPoller:
         errors = {name: "its heartbeats have stopped" for name in self._silent if name not in self._members}
         errors |= {name: error for (_, name), error in self._errors.items()}
         silent = tuple(f"{name or 'the voters'}: {error}" for name, error in errors.items())
-        problems = problems_of(self._node, Responses(reports, silent))
+        problems = problems_of(self._node, Responses(reports, silent), self._of_leader)
         self.parts["mesh"] = MeshPart(
             name=self._node.admin.context.mesh,
             user=self._node.name,

@@ -25,7 +25,7 @@ from meshfold_mesh.protocol.leaders import control_of, groups_of
 from meshfold_mesh.protocol.lineage import WHY, Cause, LineageQuery
 from meshfold_mesh.protocol.node_queries import LATEST, LatestQuery
 from meshfold_mesh.protocol.problem import lines_of
-from meshfold_mesh.protocol.report import Report, ReportQuery
+from meshfold_mesh.protocol.report import HEALTH, REPORT, Report, ReportQuery, queries_for
 from meshfold_mesh.protocol.route_rows import RowsQuery
 from meshfold_mesh.protocol.traces import NO_TRACE, TRACE, Trace, TraceQuery, merge_spans
 from meshfold_mesh.telemetry import TelemetrySettings, require_exporter
@@ -147,8 +147,8 @@ class Supervisor:
         """
         if self._operator is None:
             return {}
-        request = ReportQuery(elections=False, members=True)
-        reports = (await _query_all(self._operator, request, RowsQuery(sections), REPORT_S)).answers
+        timeout_s = REPORT.timeout_s if HEALTH in sections else REPORT_S
+        reports = (await _query_all(self._operator, *queries_for(sections), timeout_s)).answers
         return {
             name: reports.get(name) if self._demo.children[name].alive else None
             for name in self._members.names

@@ -35,7 +35,6 @@ from meshfold_mesh.protocol.consumers import (
     ShowTasks,
     SubmitCommand,
     SyncTask,
-    TaskProgress,
 )
 
 if TYPE_CHECKING:
@@ -215,7 +214,7 @@ async def consumer_rows(
             routes=[Address.parse(count.route).short for count in task.progress.inputs],
             running=state is not None,
             reachable=state is not None or task.node not in silent,
-            lag=_lag(task, own),
+            lag=task.lag(own),
             dead=own.dead,
             missed=own.missed,
             pending=None if task.command is None else task.command.action,
@@ -225,19 +224,6 @@ async def consumer_rows(
         )
         for task, state, own in zip(tasks, states, progress, strict=True)
     ]
-
-
-def _lag(task: ListedTask, progress: TaskProgress) -> int | None:
-    stored = {count.route: count for count in task.stored}
-    lag = progress.queued
-    for passed in progress.inputs:
-        total = stored.get(passed.route)
-        if total is None and Address.parse(passed.route).site is None:
-            continue
-        if total is None or passed.events is None or passed.generation not in ("", total.generation):
-            return progress.queued if progress.caught_up else None
-        lag += max(0, (total.events or 0) - passed.events)
-    return lag
 
 
 async def change_letters(

@@ -2,25 +2,55 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import contextlib
+from collections.abc import Mapping, Sequence
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
 
+from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.protocol.call import Responses
 from meshfold_mesh.protocol.findings import findings
-from meshfold_mesh.protocol.problem import Problem
-from meshfold_mesh.protocol.report import Report
+from meshfold_mesh.protocol.leaders import control_of, groups_of
+from meshfold_mesh.protocol.problem import Problem, ProblemKind
+from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("problem_lines", "problems_of")
+__all__ = ("leader_problems", "problem_lines", "problems_of")
+
+_OWN_KINDS: Final = (ProblemKind.UNANSWERED, ProblemKind.VOTERS, ProblemKind.SILENT)
+_identity: Final = attrgetter("kind", "node", "subject", "severity")
 
 
-def problems_of(node: Node, responses: Responses[Report]) -> list[Problem]:
-    """Return the problems found in the reports, and any problems with the querying node's own clock."""
-    problems = findings(responses.answers, responses.silent, node.diagnostics.inspector.voters)
-    return problems + [
-        problem for problem in node.diagnostics.inspector.clock_problems() if problem not in problems
-    ]
+async def leader_problems(node: Node, reports: Mapping[str, Report], age_s: float = 0) -> list[Problem]:
+    """Return the problems that the leading voter has computed, at most `age_s` seconds ago.
+
+    The list is empty if no leader responds, or if this node is not an administrator.
+    """
+    inspector = node.diagnostics.inspector
+    leader = control_of(groups_of(reports, inspector.voters)).leader
+    if leader in reports and inspector.administers:
+        with contextlib.suppress(MeshfoldError):
+            report = await inspector.ask(leader, REPORT, ReportQuery(elections=False, health_age_s=age_s))
+            if report.voter is not None and report.voter.health is not None:
+                return report.voter.health.problems
+    return []
+
+
+def problems_of(node: Node, responses: Responses[Report], of_leader: Sequence[Problem] = ()) -> list[Problem]:
+    """Return the leader's problems, and those that only the querying node has found.
+
+    So a leader that is missing, cut off or compromised hides nothing. Which nodes respond is always this
+    node's own observation.
+    """
+    inspector = node.diagnostics.inspector
+    problems = [problem for problem in of_leader if problem.kind not in _OWN_KINDS]
+    known = set(map(_identity, problems))
+    own = findings(responses.answers, responses.silent, inspector.voters)
+    problems += (problem for problem in own if _identity(problem) not in known)
+    problems.sort(key=lambda problem: (problem.severity != "error", problem.line))
+    return problems + [problem for problem in inspector.clock_problems() if problem not in problems]
 
 
 def problem_lines(errors: list[str], warnings: list[str]) -> list[str]:

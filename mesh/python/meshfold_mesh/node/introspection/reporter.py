@@ -7,11 +7,14 @@ import shutil
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import structs
 
+from meshfold_core.concurrency.scope import Scope
 from meshfold_core.model.problems import Problems
+from meshfold_core.record_codec import NEWEST_LEVEL
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.connection import BrokerConnection
@@ -40,20 +43,24 @@ from meshfold_mesh.protocol.problem import (
 from meshfold_mesh.protocol.report import (
     DiskSpace,
     MemberRow,
+    MeshHealth,
     Report,
     ReportQuery,
     SavedTask,
     TaskRow,
     VoterReport,
+    queries_for,
 )
 from meshfold_mesh.protocol.route_rows import RowsQuery
 from meshfold_mesh.rpc.clock_check import ClockCheck
+from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.voter.voter_role import VoterRole
 from meshfold_native import VERSION
 from meshfold_security import Identity, Opener
 
 if TYPE_CHECKING:
     from meshfold_mesh.connectors.registry import ConnectorRegistry
+    from meshfold_mesh.node.introspection.mesh_monitor import MeshMonitor
 
 __all__ = ("Reporter",)
 
@@ -91,7 +98,11 @@ class Reporter:
         clock_check: ClockCheck,
         voter: VoterRole,
         consumer_runtime: ConsumerRuntime,
+        requester: Requester,
+        scope: Scope,
     ) -> None:
+        self._requester = requester
+        self._scope = scope
         self._me = me
         self._trust = trust
         self._opener = opener
@@ -118,11 +129,12 @@ class Reporter:
     async def own(self, sections: tuple[str, ...]) -> Report:
         """Return the whole report with some sections of rows, for this process.
 
-        It does not wait for other nodes.
+        Only the section `HEALTH` waits for other nodes.
         """
         identity = self._me.identity
-        rows = await self._tables.whole(GrantFilter(self._me, self._trust, identity), RowsQuery(sections))
-        report = await self.report(identity, ReportQuery(elections=False, members=True))
+        asked, tables = queries_for(sections)
+        rows = await self._tables.whole(GrantFilter(self._me, self._trust, identity), tables)
+        report = await self.report(identity, asked)
         return structs.replace(report, rows=rows)
 
     async def report(self, sender: Identity, asked: ReportQuery) -> Report:
@@ -133,10 +145,13 @@ class Reporter:
         me = self._me
         connection = self._connection
         diagnostics = self._diagnostics
-        authorizer = GrantFilter(me, self._trust, sender)
+        is_unfiltered = asked.unfiltered and sender.tag in self._trust.voters_by_tag
+        viewer = me.identity if is_unfiltered else sender
+        authorizer = GrantFilter(me, self._trust, viewer)
         authorizer.require_member()
-        sums = await self._sums_for(sender, authorizer)
-        voter = await self._voter_report(authorizer, elections=asked.elections)
+        sums = await self._sums_for(viewer, authorizer)
+        voter = await self._voter_report(sender, authorizer, asked)
+        sees_grants = is_unfiltered or administers(self._trust.book, sender)
         files = list(own_files(me.context))
         echo_age_s = self._receiver.echo_age_s()
         grant_ends = (link.not_after_ms for grant in me.grants.values() for link in grant.links)
@@ -152,6 +167,8 @@ class Reporter:
             started_ms=me.started_ms,
             now_ms=me.clock.now_ms(),
             version=VERSION,
+            format_level=me.format_level,
+            newest_level=NEWEST_LEVEL,
             app=as_version_text(me.context.app),
             app_version=as_version_text(me.context.app_version),
             server=str(connection.transport.server.get("server_name") or "")[:256],
@@ -164,7 +181,7 @@ class Reporter:
             expires_ms={"identity": me.identity.not_after_ms, **self._voter.expires_ms},
             connection_ends_ms=self._connection_ends_ms(files),
             problems=self._problems(
-                authorizer, [*sums.backlogs, *self._endings(sender, files), *_late_events(me)]
+                authorizer, [*sums.backlogs, *self._endings(files, of_others=sees_grants), *_late_events(me)]
             ),
             # Failures of consumers are reported as problems while they are retried, and then as dead letters.
             failures=me.graph.failures()[0],
@@ -177,18 +194,22 @@ class Reporter:
                 authorizer.may_read_address(bridge.route.addr) for bridge in self._bridges.outgoing.values()
             ),
             totals=sums.totals,
-            tasks=self._task_rows(sender, authorizer),
+            tasks=self._task_rows(sender, authorizer, with_progress=is_unfiltered),
             connectors=[row for row in connectors if authorizer.may_read(row.route)],
             declares=self._consumer_runtime.declared(),
             campaigns=self._consumer_runtime.electorate.campaigns(),
             leads=self._consumer_runtime.electorate.leads(),
             members=list(self._members()) if asked.members else [],
             voter=voter,
-            links=self._links(sender),
+            links=self._links(viewer),
         )
 
-    def _task_rows(self, sender: Identity, authorizer: GrantFilter) -> list[TaskRow]:
-        rows = [row for row in self._consumer_runtime.task_rows() if authorizer.may_read(row.route)]
+    def _task_rows(self, sender: Identity, authorizer: GrantFilter, *, with_progress: bool) -> list[TaskRow]:
+        rows = [
+            row
+            for row in self._consumer_runtime.task_rows(with_progress=with_progress)
+            if authorizer.may_read(row.route)
+        ]
         if len(rows) <= TASKS_MAX or self._me.is_ours(sender):
             return rows
         rows.sort(key=lambda row: (not row.gauges.get("dead_letters"), not row.counters.get("missed")))
@@ -216,16 +237,16 @@ class Reporter:
             ends_ms["login"] = expires_s * 1000
         return ends_ms
 
-    def _endings(self, sender: Identity, files: list[OwnFile]) -> Iterator[Problem]:
+    def _endings(self, files: list[OwnFile], *, of_others: bool) -> Iterator[Problem]:
         """Yield the problems about upcoming expiries.
 
-        Only administrators see those of other members' grants.
+        :param of_others: whether to include those of other members' grants
         """
         now_ms = self._me.clock.now_ms()
         for file in files:
             yield from file.problems(self._me.name, now_ms)
         control = self._voter.control
-        if control is not None and control.leads and administers(self._trust.book, sender):
+        if control is not None and control.leads and of_others:
             from meshfold_mesh.voter.grants.expiring_permissions import expiring_permissions
 
             yield from expiring_permissions(control, now_ms)
@@ -237,19 +258,44 @@ class Reporter:
             return None
         return DiskSpace(usage.free, usage.total)
 
-    async def _voter_report(self, authorizer: GrantFilter, *, elections: bool) -> VoterReport | None:
+    async def _voter_report(
+        self, sender: Identity, authorizer: GrantFilter, asked: ReportQuery
+    ) -> VoterReport | None:
         control = self._voter.control
         if control is None:
             return None
-        led = await control.elections() if elections else None
+        services = self._voter.services
+        backup_ms = None if services is None else services.backups.newest_ms()
+        health = None if asked.health_age_s is None else await self._health(sender, asked.health_age_s)
+        led = await control.elections() if asked.elections else None
         if led is None:
-            return VoterReport([control.status()])
+            return VoterReport([control.status()], backup_ms=backup_ms, health=health)
         saved = [
             SavedTask(task.text, task.election, changelog)
             for changelog in self._voter.changelogs()
             if (task := TaskName.of_changelog(changelog)) is not None and authorizer.may_read(changelog)
         ]
-        return VoterReport([control.status(), *led], True, saved)
+        return VoterReport([control.status(), *led], True, saved, backup_ms, health)
+
+    async def _health(self, sender: Identity, age_s: float) -> MeshHealth | None:
+        services = self._voter.services
+        is_own = self._me.is_ours(sender)
+        if (
+            services is None
+            or not services.control.leads
+            or not (is_own or administers(self._trust.book, sender))
+        ):
+            return None
+        health = await self._monitor.health(services.store, age_s)
+        return health if is_own or health is None else health.truncated()
+
+    @cached_property
+    def _monitor(self) -> MeshMonitor:
+        from meshfold_mesh.node.introspection.mesh_monitor import MeshMonitor
+
+        return MeshMonitor(
+            self._me, self._trust, self._scope, self._requester, partial(self.report, self._me.identity)
+        )
 
     def _members(self) -> Iterator[MemberRow]:
         trust = self._trust

@@ -181,6 +181,6 @@ class ConsumerRuntime:
             item="task",
         )
 
-    def task_rows(self) -> list[TaskRow]:
+    def task_rows(self, *, with_progress: bool) -> list[TaskRow]:
         """Return a row for each task that this node runs."""
-        return [] if self._consumers is None else self._consumers.task_rows()
+        return [] if self._consumers is None else self._consumers.task_rows(with_progress=with_progress)

@@ -37,6 +37,7 @@ from meshfold_mesh.protocol.consumers import (
     CONSUMER_COMMAND,
     CONSUMER_LIST,
     CONSUMER_MOVE,
+    CONSUMER_PENDING,
     CONSUMER_PRODUCER,
     CONSUMER_REGISTER,
     CONSUMER_TASKS,
@@ -51,6 +52,7 @@ from meshfold_mesh.protocol.consumers import (
     ListTasks,
     MoveTask,
     PendingCommand,
+    PendingQuery,
     ProducingTask,
     RegisterTask,
     SetTasks,
@@ -122,6 +124,7 @@ class ConsumerRecords:
         self._request_work = request_work
         self._changing_commands = asyncio.Lock()
         handlers.serve(CONSUMER_REGISTER, self._register)
+        handlers.serve(CONSUMER_PENDING, self._pending)
         handlers.serve(CONSUMER_TASKS, self._set_tasks)
         handlers.serve(CONSUMER_MOVE, self._move)
         handlers.serve(CONSUMER_LIST, self._list)
@@ -184,6 +187,13 @@ class ConsumerRecords:
                 await self._log.delete(COMMANDS + key)
                 return PendingCommand(None)
         return PendingCommand(command)
+
+    async def _pending(self, sender: Identity, query: PendingQuery) -> PendingCommand:
+        if query.failover:
+            require_consumer_grant(self._book, sender, query.name, Action.OWN)
+        key = task_key(query.name, "" if query.failover else sender.name, query.task)
+        await self._log.get(COMMANDS + key)
+        return PendingCommand(self._command(key))
 
     async def _set_tasks(self, sender: Identity, query: SetTasks) -> Empty:
         require_consumer_grant(self._book, sender, query.name, Action.OWN)
@@ -285,6 +295,16 @@ class ConsumerRecords:
                 if len(tasks) == PAGE_ROUTES_MAX or size_bytes >= PAGE_BYTES:
                     return TaskPage(tasks, key)
         return TaskPage(tasks, "")
+
+    async def all(self) -> list[ListedTask]:
+        """Return all tasks, for this voter itself. It raises the errors of `ControlLog.get`."""
+        tasks: list[ListedTask] = []
+        states: dict[str, RouteState | None] = {}
+        for key, value in (await self._values("")).items():
+            if not (record := _decode(value)).is_removed:
+                tasks.append(self._listed(key, record, await self._stored_counts(None, record, states)))
+                await asyncio.sleep(0)
+        return tasks
 
     async def _stored_counts(
         self, payer: Identity | None, record: TaskRecord, states: dict[str, RouteState | None]

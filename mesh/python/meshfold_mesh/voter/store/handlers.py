@@ -29,6 +29,7 @@ from meshfold_mesh.member.enrolment.link_grants import carried, carries
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import NOTHING, Empty
+from meshfold_mesh.protocol.consumers import ListedTask
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, account_of, is_mirror
 from meshfold_mesh.protocol.store import (
     DURABLE_CHECK,
@@ -77,6 +78,7 @@ from meshfold_mesh.protocol.store import (
 from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.state.rules_log import RulesLog
+from meshfold_mesh.voter.store.backlog_times import BacklogTimes
 from meshfold_mesh.voter.store.capacity_probe import CapacityProbe
 from meshfold_mesh.voter.store.catalog import (
     ROUTE_RECORD,
@@ -139,6 +141,7 @@ class StoreHandlers:
         self._declaring = FairSemaphore(DECLARING_MAX, slots_per_party=2)
         self._stored = StoredRoutes(self._catalog, self._usage, self._request_work)
         self._stream = StoreStream(me, connection)
+        self.backlog_times = BacklogTimes(self._catalog, self._stream)
         self._revocations = RevocationTimes(me.clock, trust.book, self._catalog)
         self._monitor = StreamMonitor(
             me=me,
@@ -178,6 +181,10 @@ class StoreHandlers:
             stored=self._stored,
             request_work=self._request_work,
         )
+
+    async def tasks(self) -> list[ListedTask]:
+        """See `ConsumerRecords.all`."""
+        return await self._tasks.all()
 
     def changelogs(self) -> list[str]:
         """Return the addresses of the changelogs of all tasks that consumers have.

@@ -1,0 +1,55 @@
+"""Applies `consumer reset` and `consumer seek --to first` to a task that cannot be restored.
+
+A running task applies commands itself. These two need nothing from the checkpoint, so they also repair a task
+whose checkpoint is corrupt, or incompatible with the program or with this release.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+from meshfold_core.errors import MeshfoldError, NewerFormat, SchemaMismatch, StoreDamaged, WiringError
+from meshfold_core.logs import get_logger
+from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.partitions.assignment import ASSIGNMENT, has_run
+from meshfold_mesh.consumers.runner import RunContext, TaskDefinition
+from meshfold_mesh.log import Origin
+from meshfold_mesh.protocol.consumers import CONSUMER_PENDING, ConsumerCommand, PendingQuery
+
+__all__ = ("discard_if_requested", "is_repairable")
+
+#: The timeout in seconds for the voters. The next attempt to restore the task asks again.
+ASK_S: Final = 1.0
+
+_log = get_logger("meshfold.mesh")
+
+
+def is_repairable(task: TaskDefinition, checkpoints: Checkpoints, error: MeshfoldError) -> bool:
+    """Return whether discarding the checkpoint can resolve an error of `TaskDefinition.open`."""
+    return (
+        task.kind != "queue"
+        and has_run(checkpoints.state.parts)
+        and isinstance(error, StoreDamaged | NewerFormat | SchemaMismatch | WiringError)
+        and error.fields.get("because") != "start"
+    )
+
+
+async def discard_if_requested(
+    context: RunContext, task: TaskDefinition, checkpoints: Checkpoints
+) -> ConsumerCommand | None:
+    """Discard the checkpoint if one of the two commands is pending, and return that command.
+
+    The next run completes the command. This function raises the errors of `Checkpoints.commit`.
+    """
+    query = PendingQuery(task.name.consumer, task.name.task, failover=not checkpoints.is_local)
+    try:
+        command = (await context.voters.ask_once(CONSUMER_PENDING, query, ASK_S)).command
+    except MeshfoldError:
+        return None
+    if command is None or command.is_forward or (command.action != "reset" and command.since_ns):
+        return None
+    kept = {name: part for name, part in checkpoints.state.parts.items() if name == ASSIGNMENT}
+    await checkpoints.commit(kept, [], Origin.logical(checkpoints.origin_name, os.urandom(8)), 0)
+    _log.warning("%s: the checkpoint and its dead letters were discarded by a command", task.name.text)
+    return command

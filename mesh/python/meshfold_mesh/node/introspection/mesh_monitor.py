@@ -1,0 +1,155 @@
+"""Computes the problems of the mesh and the lag of its consumers, on the leading voter.
+
+It queries the members only on demand, so a mesh that nobody monitors has no such traffic. `status`, the
+consoles and `/metrics` share the result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import all_of
+from meshfold_core.errors import MeshfoldError, NoQuorum, NotLeader
+from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.consumer_findings import consumer_findings
+from meshfold_mesh.protocol.consumers import ListedTask, TaskProgress
+from meshfold_mesh.protocol.field_types import clamp
+from meshfold_mesh.protocol.findings import findings
+from meshfold_mesh.protocol.report import REPORT, ConsumerLag, MeshHealth, Report, ReportQuery, TaskRow
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.voter.store import StoreHandlers
+from meshfold_security import Identity
+
+__all__ = ("MeshMonitor",)
+
+#: The number of members that are queried concurrently, and the timeout in seconds for each.
+CONCURRENT_QUERIES: Final = 64
+QUERY_S: Final = 3.0
+#: A result is reused for one second per this many members, which bounds the load on the leader.
+MEMBERS_PER_S: Final = 50
+#: The seconds that a request waits for a new result, before it gets the previous one.
+WAIT_S: Final = 4.0
+#: A result is not returned any more after this many seconds.
+EXPIRED_S: Final = 600.0
+_QUERY: Final = ReportQuery(unfiltered=True)
+
+
+class MeshMonitor:
+    """The health of the mesh as one voter sees it.
+
+    :param own_report: returns the report of this voter
+    """
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        scope: Scope,
+        requester: Requester,
+        own_report: Callable[[ReportQuery], Awaitable[Report]],
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._scope = scope
+        self._requester = requester
+        self._own_report = own_report
+        self._result: MeshHealth | None = None
+        self._computed_s = 0.0
+        self._job: asyncio.Task[object] | None = None
+
+    async def health(self, store: StoreHandlers, age_s: float) -> MeshHealth | None:
+        """Return the result, and first compute it again if it is older than `age_s`.
+
+        Return None if there is none yet, or if no majority confirms that this voter leads.
+        """
+        elapsed_s = self._scope.loop.time() - self._computed_s
+        if elapsed_s > EXPIRED_S:
+            self._result = None
+        if self._result is None or elapsed_s >= max(
+            age_s, len(self._trust.directory.tags()) // MEMBERS_PER_S
+        ):
+            if self._job is None or self._job.done():
+                self._job = self._scope.isolate("monitoring the mesh", self._compute(store))
+            await asyncio.wait([self._job], timeout=WAIT_S)
+        return self._result
+
+    async def _compute(self, store: StoreHandlers) -> None:
+        try:
+            # The stored events are counted first, so that those that arrive meanwhile are not taken for lag.
+            tasks = await store.tasks()
+        except (NotLeader, NoQuorum):
+            self._result = None
+            return
+        reports, silent = await self._reports()
+        rows = _rows_of(tasks, reports)
+        problems = findings(reports, silent, [voter.name for voter in self._trust.voters])
+        problems += consumer_findings([task for task, row in rows if row], self._me.clock.now_ms())
+        lags = [await self._lag(store, task, row) for task, row in rows]
+        store.backlog_times.end_round()
+        self._result = MeshHealth(problems, lags)
+        self._computed_s = self._scope.loop.time()
+
+    async def _reports(self) -> tuple[dict[str, Report], list[str]]:
+        """Query the members that are alive. This voter's own report names those that are silent."""
+        trust = self._trust
+        reports = {self._me.name: await self._own_report(_QUERY)}
+        silent: list[str] = []
+        slots = asyncio.Semaphore(CONCURRENT_QUERIES)
+
+        async def query(member: Identity) -> None:
+            try:
+                async with slots:
+                    reports[member.name] = await self._requester.ask(member, REPORT, _QUERY, QUERY_S)
+            except MeshfoldError as error:
+                silent.append(f"{member.name}: {error!s:.500}")
+
+        await all_of(
+            query(member)
+            for member in trust.directory.present()
+            if not (self._me.is_ours(member) or member.name.startswith(OPERATOR) or trust.is_retired(member))
+        )
+        return dict(sorted(reports.items())), silent
+
+    async def _lag(self, store: StoreHandlers, task: ListedTask, row: TaskRow | None) -> ConsumerLag:
+        progress = task.progress
+        # The voters have checked only the inputs that the task has registered.
+        if row is not None and row.progress is not None and _inputs_of(row.progress) == _inputs_of(progress):
+            progress = row.progress
+        events = task.lag(progress)
+        seconds = None if events is None else 0.0
+        if events:
+            oldest_ns = await store.backlog_times.oldest_ns(task, progress)
+            job_age_s = 0.0 if row is None else row.oldest_job_s
+            seconds = (
+                None if oldest_ns is None else max(job_age_s, self._me.clock.now_ms() / 1e3 - oldest_ns / 1e9)
+            )
+        return ConsumerLag(
+            consumer=task.name,
+            task=task.task,
+            kind=task.kind,
+            node="" if task.failover else task.node,
+            running=row is not None,
+            events=None if events is None else clamp(events),
+            seconds=seconds,
+        )
+
+
+def _inputs_of(progress: TaskProgress) -> list[str]:
+    return [count.route for count in progress.inputs]
+
+
+def _rows_of(
+    tasks: list[ListedTask], reports: Mapping[str, Report]
+) -> list[tuple[ListedTask, TaskRow | None]]:
+    """Pair each task with its row in the report of the node that registered it, if it is running."""
+    rows = {
+        (name, row.consumer, row.task, row.failover): row
+        for name, report in reports.items()
+        for row in report.tasks
+    }
+    return [(task, rows.get((task.node, task.name, task.task, task.failover))) for task in tasks]

@@ -1,0 +1,69 @@
+"""Finds out when the oldest event in the backlog of a task was stored.
+
+The time of the task's offset would not do: on a quiet route, the next event can be hours younger.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.model.address import Address
+from meshfold_mesh.protocol.consumers import InputCount, ListedTask, TaskProgress
+from meshfold_mesh.voter.store.catalog import StoreCatalog
+from meshfold_mesh.voter.store.stream import StoreStream
+
+__all__ = ("BacklogTimes",)
+
+#: The maximum entries that one round reads from the broker.
+LOOKUPS_MAX: Final = 256
+
+
+class BacklogTimes:
+    """Reads the entry after an offset, and caches its time for as long as a task stays at that offset."""
+
+    def __init__(self, catalog: StoreCatalog, stream: StoreStream) -> None:
+        self._catalog = catalog
+        self._stream = stream
+        self._lookups = 0
+        #: the times of this round and of the previous one
+        self._times: dict[InputCount, int] = {}
+        self._previous: dict[InputCount, int] = {}
+
+    def end_round(self) -> None:
+        """Forget the offsets that were not used since the last call."""
+        self._previous = self._times
+        self._times = {}
+        self._lookups = 0
+
+    async def oldest_ns(self, task: ListedTask, progress: TaskProgress) -> int | None:
+        """Return the time on the broker's clock, or None if it is not known."""
+        stored = {count.route: count.events or 0 for count in task.stored}
+        # Events that were read and are not finished, such as jobs, are at least as old as the offset.
+        times = [count.time_ns for count in progress.inputs if progress.queued]
+        times += [
+            await self._next_ns(count)
+            for count in progress.inputs
+            if stored.get(count.route, 0) > (count.events or 0)
+        ]
+        return min(filter(None, times), default=None)
+
+    async def _next_ns(self, offset: InputCount) -> int:
+        """Return the time of the next entry. If that cannot be read, the offset's own time is a bound."""
+        time_ns = self._times.get(offset) or self._previous.get(offset) or await self._look_up(offset)
+        self._times[offset] = time_ns
+        return max(time_ns, offset.time_ns)
+
+    async def _look_up(self, offset: InputCount) -> int:
+        head = self._catalog.head()
+        if head is None or self._lookups >= LOOKUPS_MAX:
+            return 0
+        self._lookups += 1
+        subject = self._stream.entries_subject(Address.parse(offset.route).pattern)
+        try:
+            entry = await self._stream.message(head.stream, seq=offset.seq + 1, next_by_subj=subject)
+        except MeshfoldError:
+            # The voter reports a failing store as a problem of its own.
+            self._lookups = LOOKUPS_MAX
+            return 0
+        return 0 if entry is None else entry.time_ns

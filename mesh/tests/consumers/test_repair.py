@@ -1,0 +1,69 @@
+"""Commands repair a consumer that cannot restore its checkpoint."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+import meshfold as mf
+from meshfold.testing import SimulatedMesh
+from meshfold_core.record_codec import Codec
+
+NUMBERS = mf.route("edge/line/numbers", int, retention="1d")
+COPIES = mf.route("worker/line/copies", int, retention="1d")
+
+
+@pytest.mark.parametrize(
+    ("record", "prefix", "options", "problem", "command"),
+    [
+        ("pipeline.operators", b"\x91", {"partitions": 2}, "consumer reset copy", "seek copy --to first"),
+        ("pipeline.operators", b"\xc1L\xff", {}, "has format level 255", "reset copy"),
+        ("handler.head", b"\x91", {"failover": True}, "consumer reset copy", "reset copy"),
+    ],
+)
+async def test_a_command_discards_a_checkpoint_that_another_release_has_written(
+    simulated_mesh: SimulatedMesh,
+    record: str,
+    prefix: bytes,
+    options: dict[str, Any],
+    problem: str,
+    command: str,
+) -> None:
+    mesh = simulated_mesh
+    seen: list[int] = []
+
+    def note(number: int) -> int:
+        seen.append(number)
+        return number
+
+    async def worker_app(node: mf.Node, stop: asyncio.Event) -> None:
+        if record.startswith("handler"):
+            node.on(NUMBERS, name="copy", **options)(note)
+        else:
+            node.pipe(NUMBERS).map(note).into(COPIES, name="copy", **options)
+
+    encode = Codec[Any].encode
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            Codec, "encode", lambda codec, *given: prefix * (codec.name == record) + encode(codec, *given)
+        )
+        edge, _ = await mesh.start("edge", worker_app)
+        for number in range(8):
+            await edge.publish(NUMBERS, number, key=str(number))
+        await mesh.until(lambda: len(seen) == 8)
+        await mesh.stop("worker")
+    seen.clear()
+    await mesh.start(worker_app)
+    await edge.publish(NUMBERS, 8, key="8")
+    # This command needs the checkpoint, so it must not discard it.
+    await mesh.command("consumer seek copy --to now --yes")
+    await mesh.advance("10s")
+    assert not seen and problem in "".join((await mesh.status()).problems)
+    await mesh.command("consumer cancel copy")
+
+    await mesh.command(f"consumer {command} --yes")
+    await mesh.advance("20s")
+    assert sorted(seen) == list(range(9))
+    assert not (await mesh.status()).problems
