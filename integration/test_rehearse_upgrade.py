@@ -126,6 +126,8 @@ class Deployment:
         self._clerk = self._join("clerk", self.office, *RUN, "--app", "upgrade_apps:clerk")
 
     def _add(self, service: Service) -> Service:
+        # As under systemd, each service has its own session, and so its own share of a busy processor.
+        service.machine.via = ("setsid",)
         self.services.append(service)
         service.restart(None)
         return service

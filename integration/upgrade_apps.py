@@ -21,7 +21,9 @@ sums = mf.route("shared/line/sums", int, retention="1d")
 
 async def worker(node: mf.Node, stop: asyncio.Event) -> None:
     """Sum up the numbers of each key, with checkpoints at the broker."""
-    node.pipe(numbers).scan(lambda total, number: total + number, 0).into(sums, name="sums", partitions=4)
+    node.pipe(numbers).scan(lambda total, number: total + number, 0).into(
+        sums, name="sums", partitions=4, lease="15s"
+    )
     await stop.wait()
 
 

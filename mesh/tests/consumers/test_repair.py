@@ -18,7 +18,13 @@ COPIES = mf.route("worker/line/copies", int, retention="1d")
 @pytest.mark.parametrize(
     ("record", "prefix", "options", "problem", "command"),
     [
-        ("pipeline.operators", b"\x91", {"partitions": 2}, "consumer reset copy", "seek copy --to first"),
+        (
+            "operator.state_shape",
+            b"\x91\x91",
+            {"partitions": 2},
+            "consumer reset copy",
+            "seek copy --to first",
+        ),
         ("pipeline.operators", b"\xc1L\xff", {}, "has format level 255", "reset copy"),
         ("handler.head", b"\x91", {"failover": True}, "consumer reset copy", "reset copy"),
     ],
@@ -42,7 +48,7 @@ async def test_a_command_discards_a_checkpoint_that_another_release_has_written(
         if record.startswith("handler"):
             node.on(NUMBERS, name="copy", **options)(note)
         else:
-            node.pipe(NUMBERS).map(note).into(COPIES, name="copy", **options)
+            node.pipe(NUMBERS).map(note).scan(mf.sum_()).into(COPIES, name="copy", **options)
 
     encode = Codec[Any].encode
     with pytest.MonkeyPatch.context() as patch:
@@ -55,6 +61,7 @@ async def test_a_command_discards_a_checkpoint_that_another_release_has_written(
         await mesh.until(lambda: len(seen) == 8)
         await mesh.stop("worker")
     seen.clear()
+    mesh.allow_failures("copy.* cannot run")
     await mesh.start(worker_app)
     await edge.publish(NUMBERS, 8, key="8")
     # This command needs the checkpoint, so it must not discard it.

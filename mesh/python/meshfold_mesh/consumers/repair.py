@@ -17,7 +17,7 @@ from meshfold_mesh.consumers.runner import RunContext, TaskDefinition
 from meshfold_mesh.log import Origin
 from meshfold_mesh.protocol.consumers import CONSUMER_PENDING, ConsumerCommand, PendingQuery
 
-__all__ = ("discard_if_requested", "is_repairable")
+__all__ = ("discard_if_requested", "is_repairable", "pending_repair")
 
 #: The timeout in seconds for the voters. The next attempt to restore the task asks again.
 ASK_S: Final = 1.0
@@ -35,6 +35,20 @@ def is_repairable(task: TaskDefinition, checkpoints: Checkpoints, error: Meshfol
     )
 
 
+async def pending_repair(
+    context: RunContext, task: TaskDefinition, *, failover: bool
+) -> ConsumerCommand | None:
+    """Return the pending command if it is one of the two, and the voters respond."""
+    query = PendingQuery(task.name.consumer, task.name.task, failover=failover)
+    try:
+        command = (await context.voters.ask_once(CONSUMER_PENDING, query, ASK_S)).command
+    except MeshfoldError:
+        return None
+    if command is None or command.is_forward or (command.action != "reset" and command.since_ns):
+        return None
+    return command
+
+
 async def discard_if_requested(
     context: RunContext, task: TaskDefinition, checkpoints: Checkpoints
 ) -> ConsumerCommand | None:
@@ -42,12 +56,7 @@ async def discard_if_requested(
 
     The next run completes the command. This function raises the errors of `Checkpoints.commit`.
     """
-    query = PendingQuery(task.name.consumer, task.name.task, failover=not checkpoints.is_local)
-    try:
-        command = (await context.voters.ask_once(CONSUMER_PENDING, query, ASK_S)).command
-    except MeshfoldError:
-        return None
-    if command is None or command.is_forward or (command.action != "reset" and command.since_ns):
+    if (command := await pending_repair(context, task, failover=not checkpoints.is_local)) is None:
         return None
     kept = {name: part for name, part in checkpoints.state.parts.items() if name == ASSIGNMENT}
     await checkpoints.commit(kept, [], Origin.logical(checkpoints.origin_name, os.urandom(8)), 0)

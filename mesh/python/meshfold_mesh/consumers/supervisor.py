@@ -26,7 +26,7 @@ from meshfold_mesh.consumers.registration import Registration
 from meshfold_mesh.consumers.repair import discard_if_requested, is_repairable
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
 
-__all__ = ("TaskSupervisor", "is_transient")
+__all__ = ("WAIT_S", "TaskSupervisor", "is_transient")
 
 _log = get_logger("meshfold.mesh")
 
@@ -74,7 +74,7 @@ class TaskSupervisor(ABC):
         #: Whether the task is paused before an event that only another version of the program can read.
         self._is_outdated = False
         #: Whether the last attempt could not restore the checkpoint, and a command can discard it.
-        self._awaits_repair = False
+        self.awaits_repair = False
 
     @abstractmethod
     async def _attempt(self) -> None:
@@ -97,8 +97,7 @@ class TaskSupervisor(ABC):
                 raise
             command = await discard_if_requested(self._context, self.definition, checkpoints)
             if command is None:
-                # With failover, a version that does not fit the checkpoint leaves the task to other nodes.
-                self._awaits_repair = checkpoints.is_local or isinstance(error, StoreDamaged)
+                self.awaits_repair = True
                 raise
         self.registration.command = command
         return await self._open(stack, checkpoints)
@@ -143,7 +142,7 @@ class TaskSupervisor(ABC):
         name = self.definition.name
         try:
             while True:
-                self._awaits_repair = False
+                self.awaits_repair = False
                 try:
                     await self._attempt()
                 except (Fenced, NotLeader) as error:
@@ -152,15 +151,16 @@ class TaskSupervisor(ABC):
                 except MeshfoldError as error:
                     pause_s = self._backoff_after(error)
                     self._problem_until = self._scope.loop.time() + pause_s + RECOVERED_S
-                    self._scope.report(name.election, self._problem_of(error))
+                    self._scope.report(name.election, self.problem_of(error))
                     await asyncio.sleep(pause_s)
         finally:
             self._scope.clear(name.election)
 
-    def _problem_of(self, error: MeshfoldError) -> str:
+    def problem_of(self, error: MeshfoldError) -> str:
+        """Describe the error of the last attempt."""
         name = self.definition.name
         text = f"the consumer {name.text} cannot run: {error}"
-        if self._awaits_repair and not isinstance(error, NewerFormat):
+        if self.awaits_repair and not isinstance(error, NewerFormat):
             text += (
                 f"; to discard its offset, state and dead letters: `meshfold consumer reset {name.consumer}`"
             )
@@ -175,8 +175,8 @@ class TaskSupervisor(ABC):
             # The next run takes smaller steps, and makes a dead letter of an event that is too large on its
             # own.
             return RESTART_S
-        if self._awaits_repair:
-            self._start_failed(error)
+        if self.awaits_repair:
+            self._restore_failed(error)
             return WAIT_S
         if is_transient(error):
             return RETRY_S
@@ -193,6 +193,10 @@ class TaskSupervisor(ABC):
         if isinstance(error, TooLarge) and not self._is_alone:
             return WAIT_S
         raise error
+
+    def _restore_failed(self, error: MeshfoldError) -> None:
+        """Called when the checkpoint cannot be restored. The task is retried unless this raises."""
+        self._start_failed(error)
 
     def _start_failed(self, error: MeshfoldError) -> None:
         """Called when the task cannot be restored or started, or may not read its events. It is retried."""

@@ -15,6 +15,7 @@ from meshfold_consensus import Candidate
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import cancel_and_wait, wait_for_event
 from meshfold_core.errors import MeshfoldError
+from meshfold_core.logs import get_logger
 from meshfold_core.model.registry import Action
 from meshfold_mesh.consumers.batch_decoder import incomplete_input
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints
@@ -25,8 +26,9 @@ from meshfold_mesh.consumers.failover.migration import MigrationToBroker
 from meshfold_mesh.consumers.failover.reassignment import Reassignment
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
+from meshfold_mesh.consumers.repair import pending_repair
 from meshfold_mesh.consumers.runner import TaskDefinition
-from meshfold_mesh.consumers.supervisor import is_transient
+from meshfold_mesh.consumers.supervisor import WAIT_S, is_transient
 from meshfold_mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
 from meshfold_mesh.member.consumer_names import TaskName, require_consumer_grant
 
@@ -36,6 +38,8 @@ __all__ = ("FailoverConsumer",)
 #: task.
 PLACE_S: Final = 0.25
 REPORT_S: Final = 1.0
+
+_log = get_logger("meshfold.mesh")
 
 
 class FailoverConsumer(TaskConsumer):
@@ -62,6 +66,8 @@ class FailoverConsumer(TaskConsumer):
         }
         claims.candidacies.update(self._candidacies)
         self._campaigns: dict[str, asyncio.Task[object]] = {}
+        #: a task whose checkpoint this node cannot restore, and why
+        self._unrestorable: tuple[FailoverSupervisor, MeshfoldError] | None = None
         self._context.scope.defer(self._withdraw)
         self._context.scope.spawn_threadsafe("following the roster", self._take_part)
 
@@ -119,6 +125,8 @@ class FailoverConsumer(TaskConsumer):
         scope = self._context.scope
         declared = False
         while True:
+            if self._unrestorable is not None:
+                await self._wait_for_repair(*self._unrestorable)
             self._wake.clear()
             try:
                 self._require_grants()
@@ -140,6 +148,31 @@ class FailoverConsumer(TaskConsumer):
                 if not error.retryable:
                     await cancel_and_wait(self._campaigns.values())
             await wait_for_event(self._wake, self._round_s)
+
+    async def _campaign(self, supervisor: FailoverSupervisor) -> None:
+        try:
+            await supervisor.run()
+        except MeshfoldError as error:
+            if not supervisor.awaits_repair:
+                raise
+            self._unrestorable = supervisor, error
+
+    async def _wait_for_repair(self, supervisor: FailoverSupervisor, error: MeshfoldError) -> None:
+        """Stay failed, and run no task, until a command allows discarding the checkpoint."""
+        scope = self._context.scope
+        problem = supervisor.problem_of(error)
+        _log.error("%s", problem)
+        scope.report("checkpoint", problem)
+        scope.record_exception(f"the consumer {self.name}", error)
+        self._fail(error)
+        await cancel_and_wait(self._campaigns.values())
+        self._campaigns.clear()
+        await self._withdraw()
+        while not await pending_repair(self._context, supervisor.definition, failover=True):  # noqa: ASYNC110 - it polls the voters
+            await asyncio.sleep(WAIT_S)
+        self._unrestorable = None
+        scope.clear("checkpoint")
+        self._recover()
 
     async def _declare_routes(self) -> None:
         for route in self._inputs:
@@ -182,7 +215,9 @@ class FailoverConsumer(TaskConsumer):
             job = self._campaigns.get(task)
             ours = not reassignment.waits and self._roster.is_ours(supervisor.definition.name)
             if ours and (job is None or job.cancelled()):
-                job = self._campaigns[task] = self._context.scope.spawn(f"task {task}", supervisor.run())
+                job = self._campaigns[task] = self._context.scope.spawn(
+                    f"task {task}", self._campaign(supervisor)
+                )
                 job.add_done_callback(lambda job: self._wake.set())
             elif not ours and job is not None and not job.cancelling() and may_stop:
                 supervisor.resign(job)

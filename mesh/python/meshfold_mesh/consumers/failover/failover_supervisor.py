@@ -14,7 +14,7 @@ from typing import Final
 from meshfold_consensus import Candidate, Lease
 from meshfold_consensus.timing import LEASE_S_MAX
 from meshfold_core.concurrency.tasks import first_of
-from meshfold_core.errors import StoreDamaged
+from meshfold_core.errors import MeshfoldError, StoreDamaged
 from meshfold_core.logs import get_logger
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.outputs import Outputs
@@ -212,6 +212,11 @@ class FailoverSupervisor(TaskSupervisor):
         finally:
             await lease.resign()
             await self._copy.stop()
+
+    def _restore_failed(self, error: MeshfoldError) -> None:
+        """End `run`, so that the consumer leaves its tasks to nodes that may be able to restore them."""
+        if not isinstance(error, StoreDamaged):
+            raise error
 
     def _run_started(self, runner: TaskRunner) -> None:
         self._standby.memory = runner.checkpoints.state
