@@ -205,6 +205,9 @@ async def test_records_are_a_table_and_lead_to_their_history(page: Page) -> None
     await page.get_by_label("to", exact=True).fill("2001-01-01T00:00")
     await page.get_by_role("button", name="Show", exact=True).click()
     await expect(counted).to_have_text("0 stored events")
+    await page.get_by_role("button", name="All", exact=True).click()
+    await page.locator(".chart svg").click(position={"x": 3, "y": 3})
+    await expect(page.locator(".tree code").first).to_contain_text("width_mm")
 
 
 async def test_the_rules_show_what_each_revision_has_changed(page: Page) -> None:

@@ -186,7 +186,7 @@ class Event(Generic[_T_co]):
         """The ids of the events that caused this one. Ranges are expanded."""
     @property
     def parent_ranges(self) -> list[tuple[bytes, bytes, bytes, int, int, int]]:
-        """The parents as (producer, incarnation, route tag, first number, last number)."""
+        """The parents as (producer, incarnation, route tag, first number, last number, step)."""
     @property
     def taints(self) -> list[str]:
         """The names of its taints."""
@@ -784,7 +784,11 @@ def batch_events(
     incarnation: bytes,
     taints: Iterable[str],
     key: str | None = None,
+    indices: Sequence[int] | None = None,
 ) -> list[Event[_T]]: ...
+def batch_times(meta: bytes) -> tuple[int, int, int, int]: ...
+def batch_keys(meta: bytes) -> tuple[list[str | None], list[int]]: ...
+def filter_batch(meta: bytes, since: int | None, until: int | None, key: str | None) -> list[int]: ...
 def placeholder_key(pattern: str, route: str) -> str | None: ...
 def move_batch(meta: bytes, source: tuple[bytes, bytes, bytes], to: bytes) -> bytes: ...
 def join_batches(

@@ -17,6 +17,7 @@ from benchmarks.workloads import (
     camera,
     catch_up,
     gateways,
+    history,
     large_state,
     nexmark,
     plant,
@@ -44,6 +45,7 @@ WORKLOADS: Final[dict[str, _Workload]] = {
     "startup": startup.measure,
     "large-state": large_state.measure,
     "catch-up": catch_up.measure,
+    "history": history.measure,
     "nexmark": nexmark.measure,
     "nexmark-failover": nexmark.measure_failover,
     "plant": plant.measure,
@@ -55,7 +57,7 @@ WORKLOADS: Final[dict[str, _Workload]] = {
 def _medians(name: str, runs: int, *, quick: bool) -> list[Comparison]:
     results: list[list[Comparison]] = []
     # These count bytes for minutes, and vary little.
-    for run in range(1 if quick or name in ("idle", "gateway-disk", "slow-sensor") else runs):
+    for run in range(1 if quick or name in ("idle", "gateway-disk", "slow-sensor", "history") else runs):
         sys.stderr.write(f"measuring {name}, run {run + 1}\n")
         results.append(WORKLOADS[name](quick=quick))
     return [

@@ -11,6 +11,8 @@ use crate::rows::Events;
 use crate::taint;
 use std::sync::Arc;
 
+pub mod scan;
+
 /// First byte of both sections.
 pub const VERSION: u8 = 1;
 /// Maximum number of events in a batch.
@@ -513,13 +515,15 @@ impl<'a> Reader<'a> {
     }
 
     fn text(&mut self) -> Result<Arc<str>, BatchError> {
+        self.borrowed_text().map(Arc::from)
+    }
+
+    fn borrowed_text(&mut self) -> Result<&'a str, BatchError> {
         let size = self.uint()? as usize;
         if size > TEXT_BYTES_MAX {
             return Err(BatchError("text too long"));
         }
-        let text =
-            std::str::from_utf8(self.take(size)?).map_err(|_| BatchError("text is not UTF-8"))?;
-        Ok(text.into())
+        std::str::from_utf8(self.take(size)?).map_err(|_| BatchError("text is not UTF-8"))
     }
 
     fn end(&self) -> Result<(), BatchError> {

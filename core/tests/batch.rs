@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use meshfold_core::batch::{Columns, columns, decode, encode};
+use meshfold_core::batch::{Columns, columns, decode, encode, scan};
 use meshfold_core::event::{Event, EventId, Extra, ParentRange};
 use meshfold_core::taint::{join, normalize};
 use proptest::prelude::*;
@@ -83,6 +83,17 @@ proptest! {
     }
 
     #[test]
+    fn a_scan_finds_the_same_events_as_decoding(events in batch(), mask in any::<u64>()) {
+        let (meta, payload) = encode(&events);
+        let mut rows = Vec::new();
+        scan::each(&meta, |row| rows.push((row.time, row.key))).expect("own encoding");
+        prop_assert_eq!(rows, events.iter().map(|e| (e.time, e.key.as_deref())).collect::<Vec<_>>());
+        let indices: Vec<_> = (0..events.len()).filter(|index| mask >> (index % 64) & 1 == 1).collect();
+        let selected = scan::decode_at(&meta, Some(&payload), (ROUTE, PRODUCER, LIFE), &indices);
+        prop_assert_eq!(selected, Ok(indices.iter().map(|index| (*events[*index]).clone()).collect()));
+    }
+
+    #[test]
     fn a_truncated_batch_is_refused(events in batch(), cut in any::<prop::sample::Index>()) {
         let (meta, payload) = encode(&events);
         let short = cut.index(meta.len());
@@ -137,6 +148,7 @@ proptest! {
         let _ = decode(&meta, Some(&payload), ROUTE, PRODUCER, LIFE);
         let _ = decode(&meta, None, ROUTE, PRODUCER, LIFE);
         let _ = columns(&meta, &payload);
+        let _ = scan::decode_at(&meta, Some(&payload), (ROUTE, PRODUCER, LIFE), &[0, 2]);
     }
 
     #[test]

@@ -126,7 +126,12 @@ def test_a_file_that_gives_no_events_says_so(tmp_path: Path) -> None:
 def test_other_formats_have_the_columns(tmp_path: Path) -> None:
     for ending in ("parquet", "csv", "jsonl"):
         trips().save(tmp_path / f"trips.{ending}")
-    assert polars.read_parquet(tmp_path / "trips.parquet").sort("time").equals(polars.DataFrame(trips()))
+    assert (
+        polars.read_parquet(tmp_path / "trips.parquet")
+        .drop("id")
+        .sort("time")
+        .equals(polars.DataFrame(trips()))
+    )
     first = next(csv.DictReader((tmp_path / "trips.csv").read_text().splitlines()))
     assert (first["time"], first["stops"]) == ("1970-01-01T00:00:02.000000000Z", '["a", "b"]')
     assert [json.loads(line)["km"] for line in (tmp_path / "trips.jsonl").read_text().splitlines()] == [

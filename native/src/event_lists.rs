@@ -30,7 +30,7 @@ use crate::turn::Full;
 /// Maximum number of guards of an event in a batch.
 const GUARDS_MAX: usize = 64;
 
-fn invalid(py: Python<'_>) -> PyErr {
+pub(crate) fn invalid(py: Python<'_>) -> PyErr {
     let what = "the bytes are not valid events of this route";
     error(py, "DecodeError", what, "", ("reason", "batch"))
 }
@@ -69,8 +69,10 @@ pub(crate) fn unpack_events(r: &Bound<'_, RouteBase>, mut data: &[u8]) -> PyResu
 }
 
 /// Decode a batch, and add taints to its events. If there is a `key`, they get it as on a route with placeholders.
+/// With `indices`, which are ascending, only those events are decoded.
 #[pyfunction]
-#[pyo3(signature = (r, meta, payload, producer, incarnation, taints, key = None))]
+#[allow(clippy::too_many_arguments, reason = "plain data for one batch")]
+#[pyo3(signature = (r, meta, payload, producer, incarnation, taints, key = None, indices = None))]
 pub(crate) fn batch_events(
     r: &Bound<'_, RouteBase>,
     meta: &[u8],
@@ -79,11 +81,18 @@ pub(crate) fn batch_events(
     incarnation: Tag,
     taints: &Bound<'_, PyAny>,
     key: Option<&str>,
+    indices: Option<Vec<usize>>,
 ) -> PyResult<Vec<Event>> {
     let key: Option<Arc<str>> = key.map(Arc::from);
     let keeps_own = site_of(&r.get().text).is_some();
     let bits = taint_bits(r.py(), taints)?;
-    let events = batch::decode(meta, payload, r.get().tag, producer, incarnation);
+    let route = r.get().tag;
+    let events = match &indices {
+        Some(indices) => {
+            batch::scan::decode_at(meta, payload, (route, producer, incarnation), indices)
+        }
+        None => batch::decode(meta, payload, route, producer, incarnation),
+    };
     let events = events.map_err(|_| invalid(r.py()))?.into_iter();
     let wrap = |mut event: Inner| {
         event.taints = meshfold_core::taint::join(event.taints, bits);

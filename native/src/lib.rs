@@ -2,6 +2,7 @@
 
 mod actors;
 mod alarm;
+mod batch_scan;
 mod buffer;
 mod call;
 mod callbacks;
@@ -65,6 +66,8 @@ mod meshfold_native {
     };
     #[pymodule_export]
     use crate::alarm::{Alarm, alarm_of, begin, now_ns, on_timed};
+    #[pymodule_export]
+    use crate::batch_scan::{batch_keys, batch_times, filter_batch};
     #[pymodule_export]
     use crate::buffer::{PayloadDraft, PayloadView};
     #[pymodule_export]

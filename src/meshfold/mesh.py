@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.node.admin import NodeAdmin as NodeAdmin
     from meshfold_mesh.node.diagnostics import NodeDiagnostics as NodeDiagnostics
     from meshfold_mesh.node.history import Exported as Exported
+    from meshfold_mesh.node.history import HistoryPage as HistoryPage
     from meshfold_mesh.node.local_mesh import LocalMesh
     from meshfold_mesh.node.placement import NodePlacement
     from meshfold_mesh.node.processing.handler import Handler as Handler
@@ -71,6 +72,7 @@ _HOMES = {
     "Effect": "meshfold_mesh.protocol.event_search",
     "Election": "meshfold_mesh.rpc.election",
     "Exported": "meshfold_mesh.node.history",
+    "HistoryPage": "meshfold_mesh.node.history",
     "FlowAudit": "meshfold_mesh.protocol.flow_totals",
     "FoundLineage": "meshfold_mesh.protocol.event_search",
     "Handler": "meshfold_mesh.node.processing.handler",

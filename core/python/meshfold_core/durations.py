@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from numbers import Integral, Real
 from typing import TYPE_CHECKING, Final, TypeAlias
@@ -20,6 +20,8 @@ __all__ = (
     "DurationField",
     "EventDuration",
     "Instant",
+    "TimeBound",
+    "bound_ns",
     "event_ns",
     "fields_to_seconds",
     "instant_ns",
@@ -40,6 +42,8 @@ else:
     DurationField = str | float
 #: A timezone-aware `datetime`, or integer nanoseconds since the Unix epoch.
 Instant: TypeAlias = datetime | int
+#: An `Instant`, a `date`, or one of them in ISO 8601, such as `"2026-03-02"`. A date means midnight UTC.
+TimeBound: TypeAlias = Instant | date | str
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _UNIT_NS: Final = {
@@ -116,6 +120,21 @@ def event_ns(duration: EventDuration, name: str) -> int:
     if ns is None or not 0 <= ns < 1 << 63:
         raise _refusal(duration, name, f'use a string with a unit, such as {name}="5s", or a timedelta')
     return ns
+
+
+def bound_ns(bound: TimeBound, name: str) -> int:
+    """Convert a bound of a time range to nanoseconds since the Unix epoch.
+
+    :raises WiringError: if it is neither a date nor a time with a zone
+    """
+    if isinstance(bound, str):
+        try:
+            bound = (date if len(bound) <= len("2026-03-02") else datetime).fromisoformat(bound)
+        except ValueError:
+            raise _refusal(bound, name, "write it as 2026-03-02 or 2026-03-02T08:00Z") from None
+    if isinstance(bound, datetime) or not isinstance(bound, date):
+        return instant_ns(bound, name)
+    return instant_ns(datetime(bound.year, bound.month, bound.day, tzinfo=UTC), name)
 
 
 def instant_ns(instant: Instant, name: str) -> int:

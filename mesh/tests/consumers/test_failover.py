@@ -41,7 +41,7 @@ from meshfold_mesh.protocol.node_queries import GRAPH, LATEST, GraphQueryRequest
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.telemetry import TelemetrySettings
-from meshfold_ops.cli.why import cause_lines, silent_in
+from meshfold_ops.cli.why import cause_lines
 
 NUMBERS = route("hub", "in", "numbers", schema=Schema.int(), retention="7d")
 TOTALS = route("line", "out", "totals", schema=Schema.int(), retention="7d")
@@ -410,7 +410,7 @@ async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes
 
 @pytest.mark.slow
 @pytest.mark.simulated
-async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_silent(
+async def test_a_silent_producer_shows_in_the_accounting_of_a_task_and_its_causes_are_stored(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     numbers = route("edge", "in", "numbers", schema=Schema.int(), retention="7d")
@@ -422,7 +422,7 @@ async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_
         )
         totals = collect(hub, TOTALS)
         tag = parts_of(edge).me.identity.tag
-        # The cause of the output is then retained nowhere.
+        # The cause of the output is then only in the store.
         edge.graph.publish_many(numbers, [1] + [0] * 20)
         await until(lambda: totals and a.read(numbers.with_options(retention=None)).counters["delivered"])
         await eventually(lambda: consumer.tasks()[0].counters.get("read") == 21)
@@ -433,7 +433,9 @@ async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_
                 row for row in (await a.admin.query(ROWS, RowsQuery(ACCOUNTING), node="a")).flow if row.task
             )
             assert row.ended and row.unknown_tail > 0
-            assert silent_in(await a.diagnostics.why(totals[0].id)) == {"edge: it fell silent"}
+            assert [
+                (cause.node, cause.stored) for cause in (await a.diagnostics.why(totals[0].id)).causes
+            ] == [("edge", True)]
 
 
 @pytest.mark.slow

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
+import re
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any
+from unittest.mock import ANY
 
 import pytest
 
@@ -107,11 +111,60 @@ async def test_stored_routes_are_listed_and_exported_while_their_owner_is_off(
     assert "3 events stored" in listed.out
     path = tmp_path / "trips.jsonl"
     result = await simulated_mesh.command(f"route export {TRIPS.text} {path} --since {day(1).isoformat()}")
-    assert "of the store read" in result.err
+    assert "% done" in result.err
     assert [json.loads(line) for line in path.read_text().splitlines()] == [
-        {"time": f"2029-12-{24 + number}T00:00:00.000000000Z", "key": "truck", "km": number}
+        {"time": f"2029-12-{24 + number}T00:00:00.000000000Z", "key": "truck", "km": number, "id": ANY}
         for number in (1, 2)
     ]
     whole = tmp_path / "all.csv"
     result = await simulated_mesh.command(f"route export {TRIPS.text} {whole} --json")
     assert result.json == {"path": str(whole), "events": 3, "gaps": []}
+
+
+@pytest.mark.parametrize("options", [{"retention": "1h"}, {"latest": True}])
+async def test_the_latest_value_of_each_key_survives_a_restart(
+    simulated_mesh: SimulatedMesh, options: dict[str, Any]
+) -> None:
+    doors = mf.route("truck/body/doors", int, **options)
+    truck, lab = await simulated_mesh.start("truck", "lab")
+    assert await lab.latest(doors) == {}
+    for value, key in enumerate(("left", "right", "left")):
+        await truck.publish(doors, value, key=key, until="broker")
+    truck = await simulated_mesh.restart(truck)
+    await truck.publish(doors, 3, key="right", until="broker")
+    assert {key: event.value for key, event in (await lab.latest(doors)).items()} == {"left": 2, "right": 3}
+    for command in ("latest", "watch --count 1"):
+        result = await simulated_mesh.command(f"route {command} {doors.text} --key left --json")
+        assert json.loads(result.out)["value"] == 2
+    with pytest.raises(WiringError, match="live route"):
+        await lab.latest(mf.route("truck/body/speed", int))
+
+
+async def test_an_export_takes_dates_and_a_key_and_has_event_ids(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    truck, van = await simulated_mesh.start("truck", "van")
+    for node in (truck, van):
+        await drive(node, 0, 1, 2)
+    (event,) = await truck.history(TRIPS, since="2029-12-25", until=day(2).date(), key="van")
+    path = tmp_path / "van.jsonl"
+    await simulated_mesh.command(
+        f"route export {TRIPS.text} {path} --since 2029-12-25 --until 2029-12-26 --key van"
+    )
+    assert (event.value, json.loads(path.read_text())["id"]) == (Trip(1), event.id)
+    with pytest.raises(WiringError, match="time zone"):
+        await truck.history(TRIPS, since="2029-12-25T08:00")
+
+
+async def test_status_warns_if_the_size_limit_shortens_the_retention(simulated_mesh: SimulatedMesh) -> None:
+    photos = mf.route("truck/log/photos", bytes, retention="1h", retention_bytes=2**20)
+    truck = await simulated_mesh.start("truck")
+    for _ in range(15):
+        await truck.publish(photos, os.urandom(100_000), until="broker")
+    await simulated_mesh.advance(15)
+    (warning,) = (await simulated_mesh.status()).warnings
+    fix = re.search(r"truck/log/photos holds only the last \d+ s.*`meshfold (.*)`", warning)
+    assert fix is not None
+    await simulated_mesh.command(fix[1])
+    await simulated_mesh.advance(15)
+    assert not (await simulated_mesh.status()).warnings

@@ -87,7 +87,6 @@ async def test_route_latest_looks_into_the_store(mesh: LocalMesh, monkeypatch: p
         stopped_ns = time.time_ns()
         async with mesh.node("edge") as edge, mesh.node("operator") as operator:
             await edge.share(COUNTS).ready(WAIT_S)
-            monkeypatch.setattr("meshfold_ops.lookup.routes.SEARCH_BYTES_MAX", -1)
             event = await routes._latest_event(operator, (await describe_route(operator, COUNTS.text))[0])
             assert event is not None and event.value == 7 and event.time < stopped_ns
 

@@ -52,7 +52,7 @@ def redrive(held: dict[str, Any], event: str | None = None) -> dict[str, Any]:
 def test_a_long_name_is_not_repeated_for_each_number_below_it() -> None:
     with Graph() as graph:
         value = {"x" * 8000: dict.fromkeys("abcdefghijklmnopqrstuvwx", 1)}
-        _, _, numbers = point_of(graph.publish(mf.route("a/b/c", dict[str, dict[str, int]]), value))
+        _, _, numbers, _ = point_of(graph.publish(mf.route("a/b/c", dict[str, dict[str, int]]), value))
     assert len(numbers) == 24 and sum(map(len, numbers)) < 10_000
 
 
@@ -82,7 +82,7 @@ async def test_a_history_has_the_newest_rows_and_the_extremes_of_its_time(mesh: 
                 assert list(await history(bool)) == ["error"]
     assert (past["events"], past["gaps"]) == (400, [])
     assert [int(row["cells"][0][1]) for row in past["rows"]] == list(range(499, 499 - ROWS_MAX, -1))
-    numbers = [fields["value"] for _, _, fields in past["points"]]
+    numbers = [fields["value"] for _, _, fields, _ in past["points"]]
     assert (min(numbers), max(numbers)) == (100, 9999)
 
 
@@ -90,13 +90,22 @@ async def test_a_history_has_the_newest_rows_and_the_extremes_of_its_time(mesh: 
 def test_an_envelope_is_bounded_and_loses_no_spike(keys: int) -> None:
     envelope = Envelope()
     for number in range(20_000):
-        envelope.add((number * 1000.0, str(number % keys), {"bar": 50 if number == 12_345 else number % 7}))
+        envelope.add(
+            (
+                number * 1000.0,
+                str(number % keys),
+                {"bar": 50 if number == 12_345 else number % 7},
+                f"e{number}",
+            )
+        )
     points = envelope.points()
     assert SPANS_MAX / 2 < len(points) <= 2 * SPANS_MAX * keys and points == sorted(
         points, key=lambda point: point[0]
     )
-    assert {key for _, key, _ in points} == ({"0", "1"} if keys == 2 else {ALL_KEYS})
-    assert [time_ms for time_ms, _, fields in points if fields["bar"] == 50] == [12_345_000]
+    assert {key for _, key, *_ in points} == ({"0", "1"} if keys == 2 else {ALL_KEYS})
+    assert [(time_ms, event) for time_ms, _, fields, event in points if fields["bar"] == 50] == [
+        (12_345_000, "e12345")
+    ]
 
 
 @pytest.mark.slow

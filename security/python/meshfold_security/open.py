@@ -259,6 +259,15 @@ class Opener(ForkGuarded):
             *self._sections(wanted, stored_address(address), header, frame, sender, sealed, key_of),
         )
 
+    def own_metadata(self, address: Address, frame: bytes, header: Header, me: Identity) -> bytes:
+        """Decrypt the metadata of a stored frame that has never left this node.
+
+        The signature is not verified. It raises the errors of `open_stored`.
+        """
+        meta = frame[HEADER_BYTES : HEADER_BYTES + header.meta_len]
+        key_of = self._keyring.recorded_key
+        return self._sections("m", stored_address(address), header, frame, me, (meta, b""), key_of)[0]
+
     def open_linked(
         self, address: Address, previous: bytes, frames: Sequence[bytes], sender: Identity
     ) -> list[LinkedFrame]:

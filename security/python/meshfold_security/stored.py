@@ -22,7 +22,7 @@ from meshfold_core.model.address import Address
 from meshfold_security.codec import Reader
 from meshfold_security.keys import NodeKeys, verify
 
-__all__ = ("DIGESTS_MAX", "Attestation", "chunk_address", "stored_address")
+__all__ = ("DIGESTS_MAX", "Attestation", "chunk_address", "stored_address", "summary_address")
 
 DOMAIN: Final = b"MF1 stored"
 #: Entries in one attestation.
@@ -43,6 +43,17 @@ class _ChunkAddress(Address):
         return hashlib.sha256(DOMAIN + b" chunk\0" + self.text.encode()).digest()
 
 
+class _SummaryAddress(Address):
+    @cached_property
+    def digest(self) -> bytes:
+        return hashlib.sha256(DOMAIN + b" summary\0" + self.text.encode()).digest()
+
+
+def summary_address(address: Address) -> Address:
+    """As `stored_address`, for the summaries that index a route."""
+    return _SummaryAddress(*address.tokens)
+
+
 def chunk_address(address: Address) -> Address:
     """As `stored_address`, for the chunks of lazy payloads. So a chunk is never accepted as events."""
     return _ChunkAddress(*address.tokens)
@@ -57,7 +68,9 @@ def stored_address(address: Address) -> Address:
     Subkeys, counters and signatures depend on the digest.
     So a stored frame is never accepted as a live one, or the reverse.
     """
-    return address if isinstance(address, _ChunkAddress) else _StoredAddress(*address.tokens)
+    return (
+        address if isinstance(address, _ChunkAddress | _SummaryAddress) else _StoredAddress(*address.tokens)
+    )
 
 
 @dataclass(frozen=True, slots=True)

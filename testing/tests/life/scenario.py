@@ -22,6 +22,7 @@ from testing.tests.life.neighbours.neighbour import Neighbour
 from testing.tests.life.neighbours.table import NEIGHBOURS
 from testing.tests.life.plan import Plan
 from testing.tests.life.plant import Plant, Stuck, voters_of
+from testing.tests.life.queries import query_the_store
 from testing.tests.life.rules import plant_rules
 from testing.tests.life.world import OWN_ERROR
 
@@ -127,6 +128,7 @@ async def _play(plan: Plan, plant: Plant) -> None:
         if repetition >= REPETITIONS and not growing(plant.history.sizes["quiet seconds"]):
             break
     await plant.recover()
+    await query_the_store(plant)
     await plant.consumers.audit(is_idle=True)
 
 

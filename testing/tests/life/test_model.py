@@ -183,6 +183,7 @@ SPOILERS: dict[str, Callable[[History], object]] = {
     "commands disagree: table, dead": lambda history: audit(history, dead=1),
     "commands disagree: table, missed": lambda history: audit(history, missed=1),
     "commands disagree: table, stopped": lambda history: audit(history, running=False),
+    "wrong query result: store": lambda history: history.wrong_queries.append("why misses a reading"),
     "commands disagree: flow": lambda history: audit(history, pending=1),
     "not recorded: gw": lambda history: history.sensors.update(gw=Period(0, 90)),
     "invented: table": lambda history: history.handled.append(Handled(50, TABLE, 9, 1)),

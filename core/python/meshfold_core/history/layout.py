@@ -76,6 +76,8 @@ class Layout:
             self.fields = {name: self.fields[name] for name in (*order, *self.fields)}
         self.time = self.free_name("time")
         self.key = self.free_name("key")
+        #: the last column of a file
+        self.id = self.free_name("id")
 
     def free_name(self, name: str) -> str:
         """Return the name for a column that is not a field."""

@@ -20,7 +20,7 @@ def _rows(layout: Layout, events: Sequence[Event[Any]]) -> Iterator[dict[str, An
     for event in events:
         head = {layout.time: time_text(event.time), layout.key: event.key}
         for row in layout.rows(event):
-            yield head | {name: finite(row.get(name)) for name in layout.fields}
+            yield head | {name: finite(row.get(name)) for name in layout.fields} | {layout.id: event.id}
 
 
 class JsonLinesFile:
@@ -44,7 +44,7 @@ class CsvFile:
     def __init__(self, file: IO[bytes], layout: Layout) -> None:
         self._file = file
         self._layout = layout
-        self._put([[layout.time, layout.key, *layout.fields]])
+        self._put([[layout.time, layout.key, *layout.fields, layout.id]])
 
     def write(self, events: Sequence[Event[Any]]) -> None:
         """Add events."""

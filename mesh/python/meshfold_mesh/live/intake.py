@@ -86,6 +86,16 @@ class Intake:
             self._refusals.reject_values(batch.sender, batch.route.text)
         return ValidatedEvents(events[batch.seen :], reasons)
 
+    def select(self, batch: Batch, indices: Sequence[int]) -> ValidatedEvents:
+        """Return the events at some ascending indices. It raises the errors of `payloads`."""
+        payload, omitted = self._convert(batch)
+        events = self._events(batch, payload, (), indices)
+        reasons = {batch.first_seq + index: reason for index, reason in omitted}
+        reasons |= {events[index].seq: reason for index, reason in invalid_events(self.route, events)}
+        if reasons:
+            self._refusals.reject_values(batch.sender, batch.route.text)
+        return ValidatedEvents(events, reasons)
+
     def incompatible_events(self, batch: Batch, error: SchemaMismatch) -> ValidatedEvents:
         """Return the events of a batch for which `events` has raised this error. All are invalid."""
         events = self.stored_events(batch)
@@ -121,11 +131,19 @@ class Intake:
             (index, reasons[event.payload]) for index, event in stored if event.payload in reasons
         ]
 
-    def _events(self, batch: Batch, payload: bytes | None, taints: Sequence[Taint]) -> list[Event[Any]]:
+    def _events(
+        self,
+        batch: Batch,
+        payload: bytes | None,
+        taints: Sequence[Taint],
+        indices: Sequence[int] | None = None,
+    ) -> list[Event[Any]]:
         all_taints = list(self._taints_of(batch, taints))
         key = self.route.addr.key_of(batch.route.addr)
         route = self.route if key is None else batch.route
-        return batch_events(route, batch.meta, payload, batch.producer, batch.incarnation, all_taints, key)
+        return batch_events(
+            route, batch.meta, payload, batch.producer, batch.incarnation, all_taints, key, indices
+        )
 
     def _taints_of(self, batch: Batch, taints: Sequence[Taint]) -> tuple[Taint, ...]:
         if batch.late:

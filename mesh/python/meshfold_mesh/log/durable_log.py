@@ -33,6 +33,7 @@ from meshfold_mesh.log.client.last_entries import LastEntries
 from meshfold_mesh.log.client.proofs import Proofs
 from meshfold_mesh.log.client.puller import Downlink
 from meshfold_mesh.log.client.quota_tracker import QuotaTracker
+from meshfold_mesh.log.client.range_reader import RangeReader
 from meshfold_mesh.log.client.schemas import SchemaCache
 from meshfold_mesh.log.client.store_watch import StoreWatch
 from meshfold_mesh.log.client.vouchers import Vouchers
@@ -40,6 +41,7 @@ from meshfold_mesh.log.disk.local_rows import LocalOutboxes
 from meshfold_mesh.log.disk.resealer import Resealer
 from meshfold_mesh.log.entry import EntryHeader, Origin, Sealable, events_in, fill_entries, pack
 from meshfold_mesh.log.offset import PassedCount, ReaderOffset
+from meshfold_mesh.log.ranges import SeqRange
 from meshfold_mesh.log.reading.broker_batches import BrokerBatches
 from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.log.reading.log_reader import LogReader, MergedBatches
@@ -58,6 +60,7 @@ from meshfold_mesh.protocol.store import (
     DURABLE_FOLLOW,
     DURABLE_PULL,
     DURABLE_QUOTA,
+    DURABLE_RELEASE,
     DURABLE_ROUTES,
     DURABLE_STATE,
     DURABLE_TRIM,
@@ -68,7 +71,9 @@ from meshfold_mesh.protocol.store import (
     FollowResponse,
     FollowRoutes,
     GenerationQuery,
+    IndexPart,
     ListedRoute,
+    ReleaseConsumer,
     Retention,
     RouteState,
     RouteStateQuery,
@@ -398,10 +403,8 @@ class DurableLog:
             query = FollowRoutes(addresses, inbox, after, start.since_ns, pushed_max=0)
             if (puller := reader.puller) is not None:
                 query = structs.replace(query, pushed_max=puller.pushed_max, replaces=puller.inbox)
-            following = await self._voters.ask(DURABLE_FOLLOW, query)
+            following = await self._create_consumer(query)
             start.since_ns = following.since_ns
-            for writer in following.writers:
-                self.proofs.learn(writer)
             return structs.replace(following, routes=matches | following.routes)
 
         reader = EntryReader(
@@ -415,12 +418,65 @@ class DurableLog:
         )
         return reader
 
-    async def _states_of_matches(self, routes: Sequence[Route[Any]]) -> dict[str, RouteState]:
+    async def _create_consumer(self, query: FollowRoutes) -> FollowResponse:
+        following = await self._voters.ask(DURABLE_FOLLOW, query)
+        for writer in following.writers:
+            self.proofs.learn(writer)
+        return following
+
+    def ranges(
+        self, route: Route[Any], ranges: Sequence[SeqRange], generation: str, index: IndexPart | None = None
+    ) -> RangeReader:
+        """Return a reader of a route's entries, or of a part of its index, in some ranges of the stream.
+
+        The reader raises `StoreDamaged` if the stream is no longer in the generation of the ranges.
+        """
+
+        async def follow(inbox: str, first_seq: int) -> FollowResponse:
+            query = FollowRoutes([route.address], inbox, StreamOffset(), 0, first_seq=first_seq, index=index)
+            following = await self._create_consumer(query)
+            if any(state.generation != generation for state in following.routes.values()):
+                raise StoreDamaged("the broker has lost data during a query", path="jetstream", offset=0)
+            return following
+
+        async def release(inbox: str) -> None:
+            # Otherwise the consumer expires.
+            with contextlib.suppress(MeshfoldError):
+                await self._voters.ask_once(DURABLE_RELEASE, ReleaseConsumer(inbox))
+
+        return RangeReader(
+            me=self._me,
+            connection=self._connection,
+            problems=self._diagnostics.problems,
+            jetstream=self.jetstream,
+            downlink=self.downlink,
+            follow=follow,
+            release=lambda inbox: self._local.scope.spawn("releasing a consumer", release(inbox)),
+            ranges=ranges,
+        )
+
+    def index_subject(self, route: Route[Any], part: IndexPart) -> str:
+        """Return the subject of a part of a route's index."""
+        return self._connection.subjects.index(part, route.address)
+
+    async def layouts(self, route: Route[Any]) -> dict[str, RouteState]:
+        """Return the state and layout of a durable route, or of each of its matches, by address.
+
+        It raises the errors of `VoterClient.ask`.
+        """
+        query = RouteStateQuery(route.address, layout=True)
+        if (state := (await self._voters.ask(DURABLE_STATE, query)).state) is None:
+            return {}
+        return await self._states_of_matches([route], layouts=True) or {route.address: state}
+
+    async def _states_of_matches(
+        self, routes: Sequence[Route[Any]], *, layouts: bool = False
+    ) -> dict[str, RouteState]:
         """Return the stored routes that placeholders match, by address. Their keys are fetched meanwhile."""
         states: dict[str, RouteState] = {}
         ask = partial(self._voters.ask, DURABLE_ROUTES)
         for route in (route for route in routes if route.placeholders):
-            for listed in await list_routes(ask, route.addr.pattern, states=True):
+            for listed in await list_routes(ask, route.addr.pattern, states=True, layouts=layouts):
                 if listed.state is not None:
                     states[listed.address] = listed.state
                     self._trust.wildcard_routes.want("m", parse_address(listed.address))
@@ -441,17 +497,7 @@ class DurableLog:
         """
         self.uses_shreddable_route |= any(route.shreddable for route in routes)
         start = offset or ReaderOffset()
-        broker = BrokerBatches(
-            opener=self.opener,
-            sites=self._sites,
-            proofs=self.proofs,
-            refusals=self._diagnostics.refusals,
-            entries=self.entries(routes, start),
-            routes=routes,
-            offset=start,
-            lasting=offset is not None,
-            reads_outboxes=own,
-        )
+        broker = self.batches(self.entries(routes, start), routes, start, lasting=offset is not None, own=own)
         if offset is None or not own:
             return LogReader(broker)
         merged = MergedBatches(
@@ -464,6 +510,28 @@ class DurableLog:
             now_ms=self._me.clock.now_ms,
         )
         return LogReader(broker, merged)
+
+    def batches(
+        self,
+        entries: EntryReader,
+        routes: Sequence[Route[Any]],
+        offset: ReaderOffset,
+        *,
+        lasting: bool = False,
+        own: bool = True,
+    ) -> BrokerBatches:
+        """Return a reader that verifies, decrypts and deduplicates entries. See `follow`."""
+        return BrokerBatches(
+            opener=self.opener,
+            sites=self._sites,
+            proofs=self.proofs,
+            refusals=self._diagnostics.refusals,
+            entries=entries,
+            routes=routes,
+            offset=offset,
+            lasting=lasting,
+            reads_outboxes=own,
+        )
 
     async def state(self, route: Route[Any]) -> RouteState | None:
         """Return what the voters know of a route; None if it is not durable.

@@ -18,6 +18,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.live import ChunkPart, ChunkQuery
 from meshfold_mesh.protocol.route_rows import OutboxRow
+from meshfold_mesh.protocol.store import DURABLE_LOCATE, LocatedRoute, LocateRoute
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.rpc.voter_client import VoterClient
@@ -119,6 +120,10 @@ class LazyLog:
     def shared(self, address: str) -> DurablePublisher | None:
         """See `DurableRoutes.shared`."""
         return None if self._routes is None else self._routes.shared(address)
+
+    async def locate(self, tag: bytes) -> LocatedRoute:
+        """Find the durable route with a tag. It raises the errors of `VoterClient.ask`."""
+        return await self._voter_client.ask(DURABLE_LOCATE, LocateRoute(tag))
 
     async def fetch_chunk(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart | None:
         """See `StoredPayloads.fetch`."""

@@ -32,6 +32,7 @@ from meshfold_mesh.log.subscriptions.graph_reader import GraphReader, StreamRead
 from meshfold_mesh.log.subscriptions.incoming import DurableReader
 from meshfold_mesh.log.subscriptions.latest import LatestReader
 from meshfold_mesh.log.writing.attribution import RouteAttribution
+from meshfold_mesh.log.writing.indexer import Indexer
 from meshfold_mesh.log.writing.outbox_recovery import OutboxRecovery
 from meshfold_mesh.log.writing.outgoing import DurablePublisher
 from meshfold_mesh.log.writing.writer import RouteWriter
@@ -50,9 +51,7 @@ from meshfold_mesh.rpc.responder import Handlers
 from meshfold_security import Identity, Keyring
 
 if TYPE_CHECKING:
-    from meshfold_core.history.gap import Gap
-    from meshfold_mesh.log.subscriptions.history_gaps import TimeSpan
-    from meshfold_mesh.log.subscriptions.history_reader import TakeEvents
+    from meshfold_mesh.log.history.scanner import Scanner
 
 __all__ = ("DurableRoutes",)
 
@@ -87,7 +86,8 @@ class DurableRoutes:
         self.payloads = payloads
         store = LocalStore(me.store.restart_state.database_path, lambda: log.uses_shreddable_route)
         self.committer = Committer(scope, store)
-        self.earlier = OutboxRecovery(me, scope.child("earlier outboxes"), log, self.committer)
+        self._indexer = Indexer(log, scope)
+        self.earlier = OutboxRecovery(me, scope.child("earlier outboxes"), log, self.committer, self._indexer)
         self._shares: dict[str, DurablePublisher] = {}
         self._reads: dict[str, DurableReader] = {}
         self._merges: dict[str, Bridge] = {}
@@ -136,6 +136,7 @@ class DurableRoutes:
             log=self.log,
             committer=self.committer,
             earlier=self.earlier,
+            indexer=self._indexer,
             route=route,
             options=options,
             flow=policy,
@@ -250,19 +251,23 @@ class DurableRoutes:
         bridge.start()
         return bridge
 
-    async def read_past(
-        self, route: Route[Any], span: TimeSpan, take: TakeEvents, timeout_s: float
-    ) -> list[Gap]:
-        """Pass the stored events of a time span to a function, and return the gaps. See `Node.history`."""
-        from meshfold_mesh.log.subscriptions.history_reader import HistoryReader
+    def scanner(self, route: Route[Any], timeout_s: float) -> Scanner:
+        """Return a scanner for one query about a route."""
+        from meshfold_mesh.log.history.scanner import Scanner
 
+        return Scanner(self.log, self._diagnostics.refusals, route, timeout_s)
+
+    async def value_scanner(self, route: Route[Any], timeout_s: float) -> Scanner:
+        """Return a scanner that finds values, including those that this node has just published.
+
+        It raises the errors of `Node.history`.
+        """
         if not self._trust.allows(Action.OWN, route):
             self._trust.require(Action.PAYLOAD_OPEN, route)
         for share in list(self._shares.values()):
             if share.state != "closed" and route.addr.covers(share.route.addr):
-                # This lets a node find what it has just published.
                 await share.reached("broker", timeout_s)
-        return await HistoryReader(self.log, self._diagnostics.refusals, route, span).run(take, timeout_s)
+        return self.scanner(route, timeout_s)
 
     def attributions(self) -> list[RouteAttribution]:
         """Return the attributions of the shared routes. Thread-safe."""
@@ -308,6 +313,7 @@ class DurableRoutes:
             me=self._me,
             scope=scope,
             log=self.log,
+            indexer=self._indexer,
             committer=self.committer,
             route=route,
             options=options,

@@ -45,6 +45,7 @@ FREQUENT_QUERIES: Final = frozenset(
         "durable_progress",
         "durable_chunk",
         "durable_pull",
+        "durable_release",
         "payload",
         "consumer_roster",
         "queue_lease",

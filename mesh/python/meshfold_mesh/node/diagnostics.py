@@ -51,20 +51,24 @@ class NodeDiagnostics:
         """
         return self._lifecycle.running().trust.directory.members()
 
-    def why(self, event_id: str) -> Reply[Cause]:
+    def why(self, event_id: str, *, offset: int = 0) -> Reply[Cause]:
         """Return the lineage of an event: the tree of its causes, across all nodes and linked sites.
 
-        If `known` is false in the result, none of the nodes that responded still retains the event. `silent`
-        lists the nodes that did not respond.
+        Events of durable routes are read from the store, so their producers may be offline. Other events are
+        known only while a running node retains them. If `known` is false, `missing` says why the store does
+        not have the event, and `silent` lists the nodes that did not respond.
 
-        :raises WiringError: if `event_id` is not a valid event id
+        :param offset: for a stored event, the number of direct causes to skip on each route. One call
+            returns up to 64 for each route
+        :raises WiringError: if `event_id` is not a valid event id, or `offset` is negative
         """
-        return self._lifecycle.reply(self.inspector.why(event_id))
+        return self._lifecycle.reply(self.inspector.why(event_id, offset))
 
     def effects(self, event_id: str) -> Reply[Effect]:
         """Return the tree of events that an event has caused on the nodes of this site.
 
-        The tree has at most 256 events, and only those that the nodes still retain.
+        The tree has at most 256 events, and only those that running nodes retain in memory. The store is not
+        searched, so an empty tree does not prove that the event had no effect.
 
         :raises WiringError: if `event_id` is not a valid event id
         """

@@ -1,4 +1,4 @@
-"""Implements `Node.history` and `Node.export`, which read the stored events of a time span."""
+"""Implements the methods of `Node` that query stored events."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from meshfold_core.concurrency.tasks import uninterrupted
-from meshfold_core.durations import Instant, instant_ns
+from meshfold_core.durations import TimeBound, bound_ns
 from meshfold_core.errors import TooLarge, WiringError
 from meshfold_core.logs import get_logger
 from meshfold_core.model.event import Event
@@ -19,9 +19,18 @@ from meshfold_mesh.node.lifecycle import NodeLifecycle
 if TYPE_CHECKING:
     from meshfold_core.history.gap import Gap
     from meshfold_core.history.history import History
-    from meshfold_mesh.log.subscriptions.history_gaps import TimeSpan
+    from meshfold_mesh.log.history.selection import Selection
 
-__all__ = ("EVENTS_MAX", "Exported", "export_history", "read_history", "time_span")
+__all__ = (
+    "EVENTS_MAX",
+    "Exported",
+    "HistoryPage",
+    "export_history",
+    "read_history",
+    "read_latest",
+    "read_page",
+    "selection_of",
+)
 
 T = TypeVar("T")
 
@@ -43,8 +52,66 @@ class Exported:
     gaps: tuple[Gap, ...]
 
 
+@dataclass(frozen=True)
+class HistoryPage(Generic[T]):
+    """The result of `Node.history_page`."""
+
+    #: in the order in which they were stored, which can differ from the order of their event times
+    events: list[Event[T]]
+    #: pass it to get the next page; None on the last page
+    cursor: str | None
+    #: the gaps of the whole query, as in `History`. Only the last page has them
+    gaps: tuple[Gap, ...]
+    #: the estimated fraction of the query that is done, from 0 to 1
+    progress: float
+
+
+async def read_page(
+    lifecycle: NodeLifecycle,
+    route: Route[T],
+    selection: Selection,
+    cursor: str | None,
+    limit: int,
+    timeout_s: float,
+) -> HistoryPage[T]:
+    """See `Node.history_page`."""
+    from meshfold_mesh.log.history.cursor import Cursor
+    from meshfold_mesh.log.history.reader import HistoryReader
+
+    if type(limit) is not int or limit < 1:
+        raise WiringError(f"limit cannot be {limit!r}", fix="use a positive int", item="limit")
+    events: list[Event[T]] = []
+
+    async def take(more: list[Event[Any]], share: float) -> None:
+        events.extend(more)
+
+    position = Cursor() if cursor is None else Cursor.decode(cursor, route, selection)
+    scanner = await lifecycle.running().store.routes.value_scanner(route, timeout_s)
+    gaps = await HistoryReader(scanner, selection, position, limit).run(take)
+    if gaps is None:
+        return HistoryPage(events, position.encode(route, selection), (), position.progress)
+    return HistoryPage(events, None, tuple(gaps), 1.0)
+
+
+async def read_latest(
+    lifecycle: NodeLifecycle, route: Route[T], key: str | None, timeout_s: float
+) -> dict[str | None, Event[T]]:
+    """See `Node.latest`."""
+    from meshfold_mesh.log.history.latest import LatestSearch
+
+    if route.retention is None and not route.latest:
+        raise WiringError(
+            f"{route.text} is a live route, so it has no stored values",
+            fix="declare it with retention= or latest=True, or use node.stream",
+            item=route.text,
+        )
+    return await LatestSearch(
+        await lifecycle.running().store.routes.value_scanner(route, timeout_s), key
+    ).run()
+
+
 async def read_history(
-    lifecycle: NodeLifecycle, route: Route[T], span: TimeSpan, limit: int, timeout_s: float
+    lifecycle: NodeLifecycle, route: Route[T], selection: Selection, limit: int, timeout_s: float
 ) -> History[T]:
     """Collect the events of a time span in memory. See `Node.history`."""
     from meshfold_core.history.history import History
@@ -56,11 +123,11 @@ async def read_history(
         if len(events) > limit:
             raise TooLarge(
                 f"{route.text} has more than {limit} events in this time range",
-                fix="request a shorter range, pass a higher limit=, or write them to a file with `export`",
+                fix="request a shorter range, pass a higher limit=, or use `history_page` or `export`",
                 item=route.text,
             )
 
-    gaps = await lifecycle.running().store.routes.read_past(route, span, take, timeout_s)
+    gaps = await lifecycle.running().inspector.read_history(route, selection, take, timeout_s)
     if gaps:
         more = f", and there are {len(gaps) - 1} more gaps" if len(gaps) > 1 else ""
         _log.warning("the history of %s may be incomplete: %s%s", route.text, gaps[0], more)
@@ -71,7 +138,7 @@ async def export_history(
     lifecycle: NodeLifecycle,
     route: Route[Any],
     path: Path,
-    span: TimeSpan,
+    selection: Selection,
     progress: Callable[[int, float], object] | None,
     timeout_s: float,
 ) -> Exported:
@@ -80,7 +147,7 @@ async def export_history(
 
     with HistoryWriter(path, route) as writer:
         chunks = _Chunks(writer.write, progress)
-        gaps = await lifecycle.running().store.routes.read_past(route, span, chunks.take, timeout_s)
+        gaps = await lifecycle.running().inspector.read_history(route, selection, chunks.take, timeout_s)
         await chunks.flush()
         await uninterrupted(asyncio.to_thread(writer.finish, gaps))
     return Exported(chunks.events, tuple(gaps))
@@ -113,12 +180,14 @@ class _Chunks:
         self._waiting_bytes = 0
 
 
-def time_span(since: Instant | None, until: Instant | None) -> TimeSpan:
-    """Validate the arguments `since` and `until`, and return their time span."""
-    from meshfold_mesh.log.subscriptions.history_gaps import TimeSpan
+def selection_of(since: TimeBound | None, until: TimeBound | None, key: object) -> Selection:
+    """Validate the conditions of a query."""
+    from meshfold_mesh.log.history.selection import Selection
 
-    since_ns = None if since is None else instant_ns(since, "since")
-    until_ns = None if until is None else instant_ns(until, "until")
+    since_ns = None if since is None else bound_ns(since, "since")
+    until_ns = None if until is None else bound_ns(until, "until")
     if since_ns is not None and until_ns is not None and until_ns < since_ns:
         raise WiringError(f"until={until} is before since={since}", fix="swap them", item="until")
-    return TimeSpan(since_ns, until_ns)
+    if not isinstance(key, str | None):
+        raise WiringError(f"key cannot be {key!r}", fix="pass a str, as in `event.key`", item="key")
+    return Selection(since_ns, until_ns, key)

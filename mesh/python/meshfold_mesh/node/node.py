@@ -25,7 +25,15 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast, overload
 
 from meshfold_consensus import LEASE_S, Fence, Token
-from meshfold_core.durations import Duration, EventDuration, Instant, instant_ns, positive_ns, to_seconds
+from meshfold_core.durations import (
+    Duration,
+    EventDuration,
+    Instant,
+    TimeBound,
+    instant_ns,
+    positive_ns,
+    to_seconds,
+)
 from meshfold_core.errors import WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.kernel.stream import EventStream
@@ -42,7 +50,16 @@ from meshfold_mesh.member.config.find_mesh import find_mesh
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold_mesh.node.diagnostics import NodeDiagnostics
-from meshfold_mesh.node.history import EVENTS_MAX, Exported, export_history, read_history, time_span
+from meshfold_mesh.node.history import (
+    EVENTS_MAX,
+    Exported,
+    HistoryPage,
+    export_history,
+    read_history,
+    read_latest,
+    read_page,
+    selection_of,
+)
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.node.node_consumers import NodeConsumers
 from meshfold_mesh.node.node_routes import NodeRoutes
@@ -1010,18 +1027,22 @@ class Node:
         self,
         r: Route[T],
         *,
-        since: Instant | None = None,
-        until: Instant | None = None,
+        since: TimeBound | None = None,
+        until: TimeBound | None = None,
+        key: str | None = None,
         limit: int = EVENTS_MAX,
         timeout: Duration = "2m",
     ) -> Reply[History[T]]:
         """Return the stored events of a durable route whose event times are in the range [`since`, `until`).
 
-        The method scans everything that is stored at the time of the call, so it also finds events that a
-        producer uploaded late. The events are not published in the local graph. If events are missing, the
-        result lists them in `gaps`, and the node logs a warning.
+        An index limits the query to the parts of the store that can match, including those that a producer
+        uploaded late. The events are sorted by event time, and are not published in the local graph. If
+        events are missing, the result lists them in `gaps`, and the node logs a warning.
 
-        :param limit: the maximum number of events to hold in memory. Use `export` for more
+        :param since, until: a `datetime` with a time zone, a `date` (midnight UTC), either as ISO 8601 text,
+            or nanoseconds since the Unix epoch
+        :param key: selects only the events with this key
+        :param limit: the maximum number of events to hold in memory. Use `history_page` or `export` for more
         :param timeout: how long to wait for each batch of events
         :raises WiringError: if the route is live or retains only its latest values, or if `until` is before
             `since`
@@ -1031,18 +1052,62 @@ class Node:
         :raises TooLarge: if the range has more than `limit` events
         :raises TransportTimeout, NoQuorum: if the broker or the voters do not respond
         """
-        span = time_span(since, until)
+        selection = selection_of(since, until, key)
         route = check_route(r)
         timeout_s = positive_ns(timeout, "timeout") / 1e9
-        return self._reply(read_history(self._lifecycle, route, span, limit, timeout_s))
+        return self._reply(read_history(self._lifecycle, route, selection, limit, timeout_s))
+
+    def history_page(
+        self,
+        r: Route[T],
+        *,
+        since: TimeBound | None = None,
+        until: TimeBound | None = None,
+        key: str | None = None,
+        cursor: str | None = None,
+        limit: int = 10_000,
+        timeout: Duration = "2m",
+    ) -> Reply[HistoryPage[T]]:
+        """Return one page of the events that `history` would return, to read them in bounded memory.
+
+        The pages have each event once, in the order of storage. They can include events that were stored
+        after the first page was read. The last page has the gaps, and no cursor.
+
+        :param cursor: from the previous page of the same query. It does not expire, and works on any node
+        :param limit: the maximum number of events. A page also ends at about 32 MiB of values
+        :raises WiringError: if the cursor belongs to another query, or `limit` is not positive
+        :raises MeshfoldError: the same errors as `history`, except `TooLarge`
+        """
+        selection = selection_of(since, until, key)
+        timeout_s = positive_ns(timeout, "timeout") / 1e9
+        return self._reply(read_page(self._lifecycle, check_route(r), selection, cursor, limit, timeout_s))
+
+    def latest(
+        self, r: Route[T], *, key: str | None = None, timeout: Duration = "2m"
+    ) -> Reply[dict[str | None, Event[T]]]:
+        """Return the most recently published event of each key of a durable route, from the store.
+
+        No producer has to run. A key is missing if all its events have expired, predate this node's
+        permission, or do not match the schema. Events without a key are under None.
+
+        :param key: selects only this key
+        :param timeout: how long to wait for each batch of events
+        :raises WiringError: if the route has neither `retention` nor `latest=True`
+        :raises TooLarge: if the route has more than a million keys
+        :raises GrantDenied, SchemaMismatch, DecodeError, TransportTimeout, NoQuorum: as for `history`
+        """
+        selection = selection_of(None, None, key)
+        timeout_s = positive_ns(timeout, "timeout") / 1e9
+        return self._reply(read_latest(self._lifecycle, check_route(r), selection.key, timeout_s))
 
     def export(
         self,
         r: Route[Any],
         path: str | Path,
         *,
-        since: Instant | None = None,
-        until: Instant | None = None,
+        since: TimeBound | None = None,
+        until: TimeBound | None = None,
+        key: str | None = None,
         progress: Callable[[int, float], object] | None = None,
         timeout: Duration = "2m",
     ) -> Reply[Exported]:
@@ -1052,13 +1117,13 @@ class Node:
         the export fails, no file is created.
 
         :param progress: a callback that repeatedly receives the number of events so far, and the fraction of
-            the store that has been scanned, from 0 to 1
+            the query that is done, from 0 to 1
         :raises MeshfoldError: the same errors as `history` and `History.save`
         """
-        span = time_span(since, until)
+        selection = selection_of(since, until, key)
         route = check_route(r)
         timeout_s = positive_ns(timeout, "timeout") / 1e9
-        return self._reply(export_history(self._lifecycle, route, Path(path), span, progress, timeout_s))
+        return self._reply(export_history(self._lifecycle, route, Path(path), selection, progress, timeout_s))
 
     # Coordination
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -14,10 +14,12 @@ from meshfold_mesh.protocol.field_types import Int64, Name
 __all__ = (
     "DEPTH_MAX",
     "EVENTS_MAX",
+    "PAGE_CAUSES",
     "SITE_WHY",
     "WHY",
     "Cause",
     "LineageQuery",
+    "Missing",
     "check_depth",
     "filter_causes",
     "unknown_event",
@@ -26,8 +28,14 @@ __all__ = (
 #: The limits of one traversal. Causes beyond them are omitted, and the response is marked as truncated.
 DEPTH_MAX: Final = 16
 EVENTS_MAX: Final = 256
+#: The direct causes of a stored event that one query follows on each route.
+PAGE_CAUSES: Final = 64
 #: The nesting depth at which a response is rejected.
 NESTING_MAX: Final = 64
+
+#: Why the store does not provide an event of a durable route: it has expired, the requester may not read the
+#: route, it predates that permission or its key was shredded, or it is not uploaded yet, lost or compacted.
+Missing = Literal["expired", "denied", "no_key", "not_stored"]
 
 
 class Cause(Record, frozen=True, kw_only=True, omit_defaults=True):
@@ -45,7 +53,7 @@ class Cause(Record, frozen=True, kw_only=True, omit_defaults=True):
     time: Int64 | None
     trace: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")] | None
     causes: list[Cause]
-    #: False if none of the responding nodes remembers the event
+    #: False if neither the store nor a responding node has the event
     known: bool
     #: the number of direct causes of a known event
     parents: int | None = None
@@ -53,6 +61,15 @@ class Cause(Record, frozen=True, kw_only=True, omit_defaults=True):
     truncated: bool
     #: the nodes that did not respond to the query for this event, each with the reason
     silent: list[str] = []
+    #: the key of the event, and its value as shortened JSON text. None if they are not available
+    key: str | None = None
+    value: str | None = None
+    #: whether the event was read from the store
+    stored: bool = False
+    #: why an event of a durable route is not known: `expired`, `denied`, `no_key` or `not_stored`
+    missing: Missing | None = None
+    #: False for the start of the chain, which is listed if the events in between are not known
+    direct: bool = True
 
 
 class LineageQuery(Record, frozen=True):

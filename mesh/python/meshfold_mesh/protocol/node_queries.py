@@ -60,6 +60,9 @@ class LatestQuery(Record, frozen=True):
     """
 
     route: str
+    #: only the events with this key, or the retained event with this id
+    key: str | None = None
+    event: str | None = None
 
 
 class QueriedEvent(Record, frozen=True, kw_only=True, omit_defaults=True):

@@ -24,10 +24,12 @@ __all__ = (
     "DURABLE_DECLARE",
     "DURABLE_FOLLOW",
     "DURABLE_GENERATION",
+    "DURABLE_LOCATE",
     "DURABLE_PROVE",
     "DURABLE_PULL",
     "DURABLE_PURGE",
     "DURABLE_QUOTA",
+    "DURABLE_RELEASE",
     "DURABLE_RESUME",
     "DURABLE_RETENTION",
     "DURABLE_ROUTES",
@@ -58,8 +60,11 @@ __all__ = (
     "FollowRoutes",
     "Generation",
     "GenerationQuery",
+    "IndexPart",
     "ListRoutes",
     "ListedRoute",
+    "LocateRoute",
+    "LocatedRoute",
     "NodeUsage",
     "Proof",
     "ProofQuery",
@@ -67,8 +72,10 @@ __all__ = (
     "PurgeRequest",
     "PurgeResponse",
     "Quota",
+    "ReleaseConsumer",
     "ResumeAcknowledgements",
     "Retention",
+    "RouteLayout",
     "RoutePage",
     "RouteState",
     "RouteStateQuery",
@@ -107,6 +114,8 @@ PULL_UNUSED_S: Final = 60
 CHECKED_MAX: Final = 1024
 
 _Tag = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
+#: The summaries of a route, and the copies of those whose key lists are too long to be included.
+IndexPart = Literal["summaries", "keys"]
 
 
 class Retention(Record, frozen=True):
@@ -216,6 +225,17 @@ class FollowRoutes(Record, frozen=True):
     pushed_max: Count | None = None
     #: the `inbox` of an earlier query of the sender, whose pull consumer is no longer needed
     replaces: Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-f]{32})?\Z")] = ""
+    #: if set, the consumer starts at this message instead of `after`, and is a pull consumer if possible
+    first_seq: Count = 0
+    #: if set, the consumer delivers this part of the routes' index instead of their entries
+    index: IndexPart | None = None
+
+
+class ReleaseConsumer(Record, frozen=True):
+    """The query `durable_release`: delete the sender's pull consumer."""
+
+    #: the same as in the query that created the consumer
+    inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 
 
 class PullEntries(Record, frozen=True):
@@ -230,6 +250,16 @@ class PullEntries(Record, frozen=True):
     batch: Count
     entries: Annotated[int, msgspec.Meta(ge=1, le=PULL_ENTRIES_MAX)]
     size_bytes: Annotated[int, msgspec.Meta(ge=1, le=PULL_BYTES_MAX)]
+
+
+class RouteLayout(Record, frozen=True):
+    """Where the entries of each writer of a route are in the stream."""
+
+    stream: str
+    #: the last message that the voters have counted
+    counted_seq: Count
+    #: (writer, first, last): every counted entry is in a range of its writer, or in one with an empty writer
+    extents: list[tuple[bytes, Count, Count]]
 
 
 class RouteState(Record, frozen=True):
@@ -253,6 +283,8 @@ class RouteState(Record, frozen=True):
     expired_events: Count = 0
     newest: StreamOffset = StreamOffset()
     generation: str = ""
+    #: only on request
+    layout: RouteLayout | None = None
 
     def declare(self, route: Route[Any]) -> Route[Any]:
         """Return a route with the options that a reader needs. A reader does not use the retention."""
@@ -285,6 +317,8 @@ class RouteStateQuery(Record, frozen=True):
     gap_after: int | None = None
     #: the linked site for which the sender exports the route
     site: RouteName = ""
+    #: whether to include the `layout` of a route without placeholders
+    layout: bool = False
 
 
 class RouteStateResponse(Record, frozen=True):
@@ -293,6 +327,20 @@ class RouteStateResponse(Record, frozen=True):
     state: RouteState | None
     #: the part of `expired_events` from before the rules sent the route to the query's `site`
     expired_before_link: Count = 0
+
+
+class LocateRoute(Record, frozen=True):
+    """The query `durable_locate`: find the durable route whose tag is in an event id."""
+
+    tag: _Tag
+
+
+class LocatedRoute(Record, frozen=True):
+    """A durable route. It has no address and no state if there is none, or the sender may not read it."""
+
+    address: str = ""
+    state: RouteState | None = None
+    is_denied: bool = False
 
 
 class SchemaQuery(Record, frozen=True):
@@ -316,6 +364,8 @@ class ListRoutes(Record, frozen=True):
     pattern: RouteName = ">"
     #: whether to include each route's `state`
     states: bool = False
+    #: whether each state includes its `layout`
+    layouts: bool = False
 
 
 class ListedRoute(Record, frozen=True):
@@ -559,12 +609,16 @@ class ChunkWriter(Record, frozen=True):
 
 
 async def list_routes(
-    ask: Callable[[ListRoutes], Awaitable[RoutePage]], pattern: str = ">", *, states: bool = False
+    ask: Callable[[ListRoutes], Awaitable[RoutePage]],
+    pattern: str = ">",
+    *,
+    states: bool = False,
+    layouts: bool = False,
 ) -> list[ListedRoute]:
     """Return the routes from all pages of `durable_routes`. Errors of `ask` propagate."""
     listed: list[ListedRoute] = []
     while len(listed) < ROUTES_MAX:
-        page = await ask(ListRoutes(listed[-1].address if listed else "", pattern, states))
+        page = await ask(ListRoutes(listed[-1].address if listed else "", pattern, states, layouts))
         listed += page.routes
         if not page.more or not page.routes:
             break
@@ -603,6 +657,24 @@ DURABLE_PULL: Final = Call(
     answered_by="voter",
     timeout_s=5.0,
     repeatable=False,
+    changes_mesh=False,
+)
+DURABLE_RELEASE: Final = Call(
+    "durable_release",
+    ReleaseConsumer,
+    Empty,
+    answered_by="voter",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_LOCATE: Final = Call(
+    "durable_locate",
+    LocateRoute,
+    LocatedRoute,
+    answered_by="voter",
+    timeout_s=5.0,
+    repeatable=True,
     changes_mesh=False,
 )
 DURABLE_CHUNK: Final = Call(

@@ -8,7 +8,7 @@
 | `s` | stored entries of a route | `sc` | their attestations |
 | `w` | write requests for a route | `p` | policy |
 | `r` | Raft messages of the voters | `e` | join requests |
-| `v` | the voter list | `sp` | stored chunks of lazy payloads |
+| `v` | the voter list | `sp` | stored chunks of lazy payloads, and index summaries |
 
 Invariants: a subject has escaped tokens only, so no name can add a token or a wildcard.
 Received subjects are parsed strictly, and rejected as `route` if they are invalid.
@@ -66,6 +66,10 @@ class Subjects:
     def chunk(self, name: bytes, address: Address) -> str:
         """A stored chunk of a lazy payload."""
         return f"{self.root}.sp.{name.hex()}.{address.text}"
+
+    def index(self, part: str, pattern: str) -> str:
+        """One part of the index of the routes that match a pattern."""
+        return f"{self.root}.sp.{part}.{pattern}"
 
     def pattern(self, frame_class: str, pattern: str, *, own_site: bool) -> str:
         """The subjects of a grant pattern (an exact address or a prefix ending in `>`)."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -14,17 +14,23 @@ from meshfold_ops.cli.why import RETENTION_HINT, event_line
 
 __all__ = ("effects",)
 
+INCOMPLETE: Final = (
+    "there may be other effects: only the memory of running nodes at this site was searched,"
+    " not stored events, routes that you may not read, or what handlers did outside the mesh"
+)
+
 
 @on_mesh
 def effects(call: Invocation, event: Annotated[str, typer.Argument(help="event id")]) -> None:
     """Show the events that an event caused, across all nodes.
 
-    Only effects that the nodes still retain are shown. Exits with 1 if a node does not respond.
+    Only effects that running nodes retain in memory are shown, because stored events are not indexed by
+    their causes. Exits with 1 if a node does not respond.
 
     Example: meshfold effects $(meshfold route latest edge/host/cpu --json | jq -r .id)
     """
     tree = call.run(lambda node: node.diagnostics.effects(event))
-    notes = [] if tree.effects else [f"no effect is retained: {RETENTION_HINT}"]
+    notes = [INCOMPLETE] if tree.effects else [f"no effect is retained: {RETENTION_HINT}", INCOMPLETE]
     if tree.truncated:
         notes.append("there are further effects; run `meshfold effects` for one of these")
     call.emit(tree, lambda _: [*_lines(tree), *notes, *no_response_lines(tree.silent)])

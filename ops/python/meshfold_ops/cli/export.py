@@ -5,14 +5,13 @@ from __future__ import annotations
 import sys
 import time
 from dataclasses import asdict
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from meshfold_core.durations import text_ns
-from meshfold_core.errors import ConfigError
+from meshfold_core.durations import bound_ns, text_ns
+from meshfold_core.errors import ConfigError, WiringError
 from meshfold_core.model.address import Address
 from meshfold_ops.cli.missing_responses import exit_code
 from meshfold_ops.cli.options import Invocation, on_mesh
@@ -30,25 +29,22 @@ TERMINAL_S: Final = 0.2
 LOG_S: Final = 5.0
 #: The maximum number of gaps to print. `--json` includes all of them.
 GAPS_MAX: Final = 20
-_TIME_HELP: Final = "in event time: a timestamp such as 2030-01-31T08:00Z, or an age such as 2h"
+_TIME_HELP: Final = "in event time: a date (UTC), a timestamp such as 2030-01-31T08:00Z, or an age such as 2h"
 
 
-def _instant(text: str | None, option: str) -> datetime | None:
+def _instant(text: str | None, option: str) -> int | None:
     if text is None:
         return None
+    if (ago_ns := text_ns(text)) is not None:
+        return time.time_ns() - ago_ns
     try:
-        if (ago_ns := text_ns(text)) is not None:
-            return datetime.now(UTC) - timedelta(microseconds=ago_ns // 1000)
-        instant = datetime.fromisoformat(text)
-    except (ValueError, OverflowError):
-        instant = None
-    if instant is None or instant.tzinfo is None:
+        return bound_ns(text, option)
+    except WiringError:
         raise ConfigError(
             f"{option} {text!r} is not a time with a zone",
-            fix="write it as 2030-01-31T08:00Z, or as 2h for two hours ago",
+            fix="write it as 2030-01-31 or 2030-01-31T08:00Z, or as 2h for two hours ago",
             item=option,
-        )
-    return instant
+        ) from None
 
 
 class _Progress:
@@ -63,7 +59,7 @@ class _Progress:
         if time.monotonic() < self._next_s:
             return
         self._next_s = time.monotonic() + (TERMINAL_S if self._is_terminal else LOG_S)
-        line = f"{share:4.0%} of the store read, {events:,} events"
+        line = f"{share:4.0%} done, {events:,} events"
         if self._is_terminal:
             sys.stderr.write(f"\r{line}")
             sys.stderr.flush()
@@ -85,8 +81,9 @@ def export(
     ],
     since: Annotated[str | None, typer.Option("--since", help=f"start of the range, {_TIME_HELP}")] = None,
     until: Annotated[str | None, typer.Option("--until", help="end of the range, exclusive")] = None,
+    key: Annotated[str | None, typer.Option("--key", help="export only the events with this key")] = None,
 ) -> None:
-    """Export stored events to a file, with one column per field.
+    """Export stored events to a file, with one column per field and one for the event id.
 
     The file is not encrypted. Exits with 1 if events may be missing.
 
@@ -99,7 +96,7 @@ def export(
 
     async def operation(node: Node) -> Exported:
         r = await stored_route(node, address)
-        return await node.export(r, path, since=since_time, until=until_time, progress=progress)
+        return await node.export(r, path, since=since_time, until=until_time, key=key, progress=progress)
 
     try:
         exported = call.run(operation)

@@ -8,7 +8,7 @@ import dataclasses
 import json
 import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -17,8 +17,7 @@ import typer
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import ConfigError, EncodeError, MeshfoldError, WiringError
 from meshfold_core.model.address import Address
-from meshfold_core.model.event import event_document, queried_event
-from meshfold_core.model.registry import Action
+from meshfold_core.model.event import Event, event_document, queried_event
 from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
 from meshfold_mesh.base.durations import parse_duration
@@ -54,9 +53,10 @@ from meshfold_ops.lookup.routes import (
     LOAD_S,
     MeshRoute,
     catalog_of,
+    current_values,
     describe_route,
     find_route,
-    read_arguments,
+    latest_stored,
     stored_if_known,
     stored_state,
     whole_catalog,
@@ -77,6 +77,7 @@ NOTES = {
 }
 LINE_CHARS_MAX = 1024 * 1024
 RouteText = Annotated[str, typer.Argument(help="route as OWNER/FAMILY/STREAM, or its full six-token address")]
+KeyFilter = Annotated[str | None, typer.Option("--key", help="only the events with this key")]
 app = typer.Typer(no_args_is_help=True, help="List, inspect, read, write and export routes.")
 app.command()(export)
 
@@ -153,14 +154,14 @@ def _route_lines(route: MeshRoute, shown: _Shown) -> list[str]:
     ]
 
 
-async def _latest_event(node: Node, route: MeshRoute) -> QueriedEvent | None:
+async def _latest_event(node: Node, route: MeshRoute, key: str | None = None) -> QueriedEvent | None:
     """Return the latest event from the owners, or else from the store, or else from a node that reads the
     route.
     """
 
     async def fetch(*names: str) -> QueriedEvent | None:
         responses = await all_of(
-            node.admin.query(LATEST, LatestQuery(route.address), node=name) for name in names
+            node.admin.query(LATEST, LatestQuery(route.address, key), node=name) for name in names
         )
         events = (response.event for response in responses if response.event is not None)
         return max(events, key=lambda event: (event.time, event.seq), default=None)
@@ -176,13 +177,8 @@ async def _latest_event(node: Node, route: MeshRoute) -> QueriedEvent | None:
         raise
     if stored is None:
         return await fetch(route.node) if route.node else None
-    r = stored.declare(route.as_route())
-    node.diagnostics.inspector.require(Action.PAYLOAD_OPEN, r)
-    await node.read(r, **read_arguments(stored)).ready(LOAD_S)
-    newest = max(
-        node.graph.latest_by_key(r).values(), key=lambda event: (event.time, event.seq), default=None
-    )
-    return None if newest is None else msgspec.convert(queried_event(newest), QueriedEvent)
+    events = await latest_stored(node, stored.declare(route.as_route()), key)
+    return msgspec.convert(queried_event(events[-1]), QueriedEvent) if events else None
 
 
 def _catalog_line(route: MeshRoute) -> str:
@@ -307,7 +303,7 @@ def purge(
 
 @app.command()
 @on_mesh
-def latest(call: Invocation, route: RouteText) -> None:
+def latest(call: Invocation, route: RouteText, key: KeyFilter = None) -> None:
     """Print the latest event of a route.
 
     The command prints a single event, even if the route has many keys. If several nodes publish, it chooses
@@ -321,7 +317,7 @@ def latest(call: Invocation, route: RouteText) -> None:
 
     async def operation(node: Node) -> tuple[QueriedEvent | None, tuple[str, ...]]:
         described, silent = await describe_route(node, route)
-        return await _latest_event(node, described), () if described.owners else silent
+        return await _latest_event(node, described, key), () if described.owners else silent
 
     event, silent = call.run(operation)
     nothing = "the nodes that responded have no event" if silent else "no event is retained or stored"
@@ -342,12 +338,35 @@ def _line(event: QueriedEvent) -> str:
     return f"{event.route} #{event.seq} {value}{key}"
 
 
+async def _watched(node: Node, text: str, key: str | None) -> AsyncGenerator[Event[Any]]:
+    """Yield the latest events of a route, and then each new one."""
+    route, options = await find_route(node, text)
+    stream = node.graph.stream(route)
+    bridge = node.read(route, **options)
+    if options:
+        await bridge.ready(LOAD_S)
+    stored = await current_values(node, route, key)
+    for event in stored.values():
+        yield event
+    async for event in stream:
+        first = stored.get(event.key)
+        is_repeated = (
+            first is not None
+            and first.incarnation == event.incarnation
+            and first.producer == event.producer
+            and event.seq <= first.seq
+        )
+        if key in (None, event.key) and not is_repeated:
+            yield event
+
+
 @app.command()
 @on_mesh
 def watch(
     call: Invocation,
     route: RouteText,
     count: Annotated[int, typer.Option(help="stop after this number of events; 0 means never", min=0)] = 0,
+    key: KeyFilter = None,
 ) -> None:
     """Print the events of a route as they arrive, one per line.
 
@@ -356,21 +375,17 @@ def watch(
     Address.parse(route)
 
     async def operation(node: Node) -> None:
-        r, options = await find_route(node, route)
-        stream = node.graph.stream(r)
-        bridge = node.read(r, **options)
-        if options:
-            await bridge.ready(LOAD_S)
         seen = 0
-        async for event in stream:
-            document = event_document(event)
-            sys.stdout.write(
-                (json.dumps(document) if call.as_json else _line(QueriedEvent(**document))) + "\n"
-            )
-            sys.stdout.flush()
-            seen += 1
-            if seen == count:
-                return
+        async with contextlib.aclosing(_watched(node, route, key)) as events:
+            async for event in events:
+                document = event_document(event)
+                sys.stdout.write(
+                    (json.dumps(document) if call.as_json else _line(QueriedEvent(**document))) + "\n"
+                )
+                sys.stdout.flush()
+                seen += 1
+                if seen == count:
+                    return
 
     call.run(operation)
 

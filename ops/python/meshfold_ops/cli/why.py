@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator
 from itertools import groupby
@@ -11,8 +12,9 @@ import msgspec
 import typer
 
 from meshfold_core.errors import ConfigError
+from meshfold_core.history.gap import time_text
 from meshfold_mesh.protocol.event_search import Effect, FoundLineage
-from meshfold_mesh.protocol.lineage import EVENTS_MAX, Cause
+from meshfold_mesh.protocol.lineage import EVENTS_MAX, PAGE_CAUSES, Cause, Missing
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
 
@@ -24,6 +26,12 @@ RETENTION_HINT: Final = (
     "a node retains causes only while it runs, and by default only those of its last 8"
     " events on a route; to retain more, call graph.flow.retain(route, history=1000)"
 )
+_MISSING: Final[dict[Missing, str]] = {
+    "expired": "it has expired",
+    "denied": "reading its route is not granted",
+    "no_key": "it is from before your permission (see `reads_since`), or its key was shredded",
+    "not_stored": "it is not in the store; it may not be uploaded yet, or was replaced or lost",
+}
 
 
 @on_mesh
@@ -43,12 +51,23 @@ def why(
     limit: Annotated[
         int, typer.Option("--limit", min=1, max=EVENTS_MAX, help="maximum number of events to select")
     ] = 20,
+    expand: Annotated[
+        bool, typer.Option("--expand", help="list similar causes instead of summarising them")
+    ] = False,
+    offset: Annotated[
+        int,
+        typer.Option(
+            "--offset", min=0, help=f"skip direct causes of a stored event; {PAGE_CAUSES} are shown"
+        ),
+    ] = 0,
     jaeger: Annotated[
         str | None,
         typer.Option("--jaeger", envvar="MESHFOLD_JAEGER", help="URL of Jaeger, for a link to the trace"),
     ] = None,
 ) -> None:
     """Show the events that caused an event, across all nodes.
+
+    Events of durable routes are read from the store, so their producers may be offline.
 
     Exits with 1 if the event is unknown or a node does not respond.
 
@@ -68,23 +87,30 @@ def why(
                     route=route, trace=trace, correlation=correlation, limit=limit
                 )
             ),
+            expand=expand,
         )
-    tree = call.run(lambda node: node.diagnostics.why(event))
+    tree = call.run(lambda node: node.diagnostics.why(event, offset=offset))
     silent = sorted(silent_in(tree))
     url = f"{jaeger.rstrip('/')}/trace/{tree.trace}" if jaeger and tree.trace else None
     link = [f"trace, if it was sampled: {url}"] if url else []
     call.emit(
         msgspec.to_builtins(tree) | {"trace_url": url},
-        lambda _: [*cause_lines(tree), *_retention_hint(tree), *no_response_lines(silent), *link],
+        lambda _: [
+            *cause_lines(tree, expand=expand),
+            *_next_page(tree, offset),
+            *_retention_hint(tree),
+            *no_response_lines(silent),
+            *link,
+        ],
     )
     raise typer.Exit(exit_code(silent, holds=tree.known))
 
 
-def _show_search(call: Invocation, lineage: FoundLineage) -> NoReturn:
+def _show_search(call: Invocation, lineage: FoundLineage, *, expand: bool) -> NoReturn:
     """Print the tree of each event that is not in the tree of another one."""
     causes = {event for tree in lineage.events for event in _ids_below(tree)}
     trees = [tree for tree in lineage.events if tree.event not in causes]
-    lines = [line for tree in trees for line in cause_lines(tree)]
+    lines = [line for tree in trees for line in cause_lines(tree, expand=expand)]
     if lineage.more:
         lines.insert(0, "(older events are omitted; see --limit)")
     if not lineage.events:
@@ -101,51 +127,70 @@ def _ids_below(tree: Cause) -> Iterator[str]:
 
 
 def event_line(tree: Cause | Effect) -> str:
-    """Return the route, the producer, the time and the id of an event."""
+    """Return the route, key, value, producer, time and id of an event."""
     by = f" by {tree.operator}" if tree.operator else ""
     place = f"on {tree.node or 'a node'}"
     if re.fullmatch("[0-9a-f]{16}", tree.node):
         place = f"of producer {tree.node} (its name is not known here)"
     if tree.task is not None:
         place = f"in consumer {tree.task} {place}"
-    return f"{tree.route or 'an event'} {place}{by}{_clock(tree.time)}  {tree.event}"
+    what = tree.route or "an event"
+    if isinstance(tree, Cause):
+        what += "" if tree.key is None else f" key {json.dumps(tree.key, ensure_ascii=False)}"
+        what += "" if tree.value is None else f" = {tree.value}"
+    return f"{what} {place}{by}{_clock(tree.time)}  {tree.event}"
 
 
-def cause_lines(tree: Cause, indent: str = "") -> Iterator[str]:
+def cause_lines(tree: Cause, indent: str = "", *, expand: bool = False) -> Iterator[str]:
     """Yield a line for each event, and a remark wherever causes are omitted or unknown."""
-    yield indent + event_line(tree)
+    yield indent + ("" if tree.direct else "(start of the chain) ") + event_line(tree)
     indent += "  "
     if not tree.known:
         yield f"{indent}(causes unknown: {_why_unknown(tree)})"
         return
-    for (route, *_), group in groupby(tree.causes, lambda cause: (cause.route, cause.node, cause.known)):
+    for (route, *_), group in groupby(
+        tree.causes, lambda cause: (cause.route, cause.node, cause.known, cause.missing)
+    ):
         same = list(group)
-        if len(same) > SAME_MAX:
+        if len(same) > SAME_MAX and not expand:
             yield from cause_lines(same[0], indent)
-            yield f"{indent}({len(same) - 2} more of {route or 'them'}; --json lists them)"
+            yield f"{indent}({len(same) - 2} more of {route or 'them'}; --expand lists them)"
             same = same[-1:]
         for cause in same:
-            yield from cause_lines(cause, indent)
+            yield from cause_lines(cause, indent, expand=expand)
     if tree.truncated:
-        yield f"{indent}(followed {len(tree.causes)} of {tree.parents or 'its'} causes)"
+        followed = sum(cause.direct for cause in tree.causes)
+        yield f"{indent}(followed {followed} of {tree.parents or 'its'} causes)"
+
+
+def _next_page(tree: Cause, offset: int) -> list[str]:
+    following = offset + PAGE_CAUSES
+    has_more = (
+        tree.stored and tree.truncated and len(tree.causes) >= PAGE_CAUSES and following < (tree.parents or 0)
+    )
+    return [f"--offset {following} shows the next causes"] if has_more else []
 
 
 def _why_unknown(tree: Cause) -> str:
+    if tree.missing is not None:
+        return _MISSING[tree.missing]
     if tree.silent:
         return "no response"
     if tree.truncated:
-        return "too deep; run `meshfold why` for this event"
+        return "too deep or too many; run `meshfold why` for this event"
     # A node does not reveal the route, or whether it knows the event, to a user who may not read it.
     return "no reachable node retains it" + ("" if tree.route else ", or it is not granted")
 
 
 def _retention_hint(tree: Cause) -> list[str]:
     """Return advice on retaining more causes, if some may have been evicted."""
-    return [RETENTION_HINT] if _has_evicted_causes(tree) else []
+    return [f"{RETENTION_HINT}, or declare the route with retention="] if _has_evicted_causes(tree) else []
 
 
 def _has_evicted_causes(tree: Cause) -> bool:
-    return not (tree.known or tree.silent or tree.truncated) or any(map(_has_evicted_causes, tree.causes))
+    return not (tree.known or tree.missing or tree.silent or tree.truncated) or any(
+        map(_has_evicted_causes, tree.causes)
+    )
 
 
 def silent_in(tree: Cause) -> set[str]:
@@ -155,7 +200,4 @@ def silent_in(tree: Cause) -> set[str]:
 
 
 def _clock(time_ns: int | None) -> str:
-    if time_ns is None:
-        return ""
-    minutes, ms = divmod(time_ns // 1_000_000 % 86_400_000, 60_000)
-    return f" at {minutes // 60:02}:{minutes % 60:02}:{ms / 1000:06.3f}Z"
+    return "" if time_ns is None else f" at {time_text(time_ns)[:23]}Z"

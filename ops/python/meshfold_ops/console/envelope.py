@@ -18,8 +18,8 @@ SPANS_MAX: Final = 256
 LINES_MAX: Final = 6
 ALL_KEYS: Final = "all keys"
 
-#: A number, and its time in ms.
-_Sample = tuple[float, float]
+#: A number, its time in ms, and the id of its event.
+_Sample = tuple[float, float, str]
 
 
 class Envelope:
@@ -36,7 +36,7 @@ class Envelope:
 
     def add(self, point: Point) -> None:
         """Add the numeric fields of an event."""
-        time_ms, key, numbers = point
+        time_ms, key, numbers, event_id = point
         if not numbers:
             return
         if key not in self._keys and len(self._keys) <= LINES_MAX:
@@ -46,18 +46,19 @@ class Envelope:
         for field, number in numbers.items():
             if field in self._fields or len(self._fields) < FIELDS_MAX:
                 self._fields[field] = None
-                self._keep(key, field, (number, time_ms))
+                self._keep(key, field, (number, time_ms, event_id))
         while len(self._spans) > SPANS_MAX:
             self._span_ms *= 2
             self._regroup()
 
     def points(self) -> list[Point]:
         """Return the extremes in the order of their times."""
-        numbers: dict[tuple[float, str | None], dict[str, float]] = {}
-        for key, field, (number, time_ms) in self._samples():
-            numbers.setdefault((time_ms, key), {})[field] = number
+        numbers: dict[tuple[float, str | None, str], dict[str, float]] = {}
+        for key, field, (number, time_ms, event_id) in self._samples():
+            numbers.setdefault((time_ms, key, event_id), {})[field] = number
         return sorted(
-            ((time_ms, key, fields) for (time_ms, key), fields in numbers.items()), key=lambda point: point[0]
+            ((time_ms, key, fields, event_id) for (time_ms, key, event_id), fields in numbers.items()),
+            key=lambda point: point[0],
         )
 
     def _samples(self) -> Iterator[tuple[str | None, str, _Sample]]:

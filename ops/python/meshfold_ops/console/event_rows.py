@@ -14,8 +14,8 @@ from meshfold_mesh.protocol.call import Record
 
 __all__ = ("FIELDS_MAX", "EventRow", "Point", "point_of", "rows_of")
 
-#: The time in ms, the key, and the numbers in the value by their fields.
-Point = tuple[float, str | None, dict[str, float]]
+#: The time in ms, the key, the numbers in the value by their fields, and the event id.
+Point = tuple[float, str | None, dict[str, float], str]
 
 #: The fields of a value that are shown.
 FIELDS_MAX: Final = 24
@@ -50,7 +50,7 @@ def point_of(event: Event[Any]) -> Point:
     """Return the numbers of an event."""
     numbers = ((name, item) for name, item in _fields(_value(event), "") if isinstance(item, int | float))
     named: dict[str, float] = {_short(name): number for name, number in islice(numbers, FIELDS_MAX)}
-    return event.time / 1e6, event.key, named
+    return event.time / 1e6, event.key, named, event.id
 
 
 def _short(name: str) -> str:

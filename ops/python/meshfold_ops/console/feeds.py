@@ -121,8 +121,9 @@ async def _denials(node: Node) -> _Denials:
     return _Denials(responses.answers, responses.silent)
 
 
-async def _why(node: Node, event: str) -> AsyncGenerator[Document]:
-    tree = await node.diagnostics.why(event)
+async def _why(node: Node, subject: str) -> AsyncGenerator[Document]:
+    event, _, offset = subject.partition(" ")
+    tree = await node.diagnostics.why(event, offset=int(offset[:18]) if offset.isdecimal() else 0)
     yield _Why(tree)
     yield _WhyWithTrace(tree, await find_spans(node, TraceQuery(event=event)))
 

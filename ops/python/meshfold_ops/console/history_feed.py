@@ -13,6 +13,7 @@ from typing import Any, Final
 from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
+from meshfold_mesh.log.history.selection import Selection
 from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.field_types import Int64
@@ -73,7 +74,7 @@ async def history_feed(node: Node, subject: str) -> AsyncGenerator[_Progress]:
     digest = _Digest()
     async with Subtasks() as subtasks:
         reading = subtasks.start(
-            node.diagnostics.inspector.read_past(route, since_ns, until_ns, digest.take, LOAD_S)
+            node.diagnostics.inspector.read_history(route, Selection(since_ns, until_ns), digest.take, LOAD_S)
         )
         while not reading.done():
             yield digest.progress

@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator
 from itertools import islice
 from typing import Any, Final
 
+from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
@@ -20,7 +21,7 @@ from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.call import Record
 from meshfold_ops.console.event_rows import EventRow, Point, point_of, rows_of
 from meshfold_ops.console.schedule import next_step
-from meshfold_ops.lookup.routes import LOAD_S, ReadArguments, find_route
+from meshfold_ops.lookup.routes import LOAD_S, ReadArguments, current_values, find_route
 
 __all__ = ("RouteFeed",)
 
@@ -67,15 +68,24 @@ class RouteFeed:
         graph.flow.retain(route, history=RETAINED_EVENTS, max_bytes=RETAINED_BYTES)
         recent: deque[Event[Any]] = deque(maxlen=RECENT_MAX)
         values = _Values(0, [], [], [], 0)
-        async with self._reading(route, options) as bridge:
+        async with self._reading(route, options) as bridge, Subtasks() as subtasks:
+            stored: asyncio.Task[dict[str | None, Event[Any]]] | None = None
             with graph.stream(route, capacity=POINTS_MAX, overflow="drop_oldest") as stream:
                 while True:
                     require(Action.PAYLOAD_OPEN, route)
                     if self._options[route.address][1]:
                         await bridge.ready(LOAD_S)
+                    if stored is None:
+                        stored = subtasks.start(current_values(self._node, route))
+                        # The values of a running owner are shown without waiting for the store.
+                        await asyncio.wait([stored], timeout=LOAD_S if route.has_history else 0)
                     events = list(stream.blocking(timeout=0))
                     recent.extend(events)
                     latest = graph.latest_by_key(route)
+                    if stored.done():
+                        latest = {
+                            key: event for key, event in stored.result().items() if key not in latest
+                        } | latest
                     # Lists that stay the same object are not sent again.
                     has_changed = bool(events) or len(latest) != values.keys
                     values = _Values(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Mapping
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, cast
@@ -12,6 +13,7 @@ import msgspec
 from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.errors import ConfigError, MeshfoldError, TransportTimeout
 from meshfold_core.model.address import Address
+from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route, Secrecy
 from meshfold_core.schema import Schema
 from meshfold_mesh.protocol.call import Record
@@ -37,9 +39,10 @@ __all__ = (
     "ReadArguments",
     "RouteCatalog",
     "catalog_of",
+    "current_values",
     "describe_route",
     "find_route",
-    "read_arguments",
+    "latest_stored",
     "stored_if_known",
     "stored_route",
     "stored_routes",
@@ -48,8 +51,6 @@ __all__ = (
 )
 
 QUERY_TIMEOUT_S: Final = 3.0
-#: A stored history up to this size is searched for the latest values. Of a larger one, only the end is read.
-SEARCH_BYTES_MAX: Final = 2 * 1024 * 1024
 #: Seconds to wait for stored values.
 LOAD_S: Final = 30.0
 
@@ -224,7 +225,7 @@ async def stored_if_known(node: Node, text: str) -> RouteState | None:
 
 
 async def find_route(node: Node, text: str) -> tuple[Route[Any], ReadArguments]:
-    """Return a route, and the arguments with which `Node.read` gives its current values.
+    """Return a route, and the arguments with which `Node.read` follows it.
 
     Raises the same errors as `describe_route`.
     """
@@ -232,10 +233,32 @@ async def find_route(node: Node, text: str) -> tuple[Route[Any], ReadArguments]:
     stored = None if route.owners and route.published and route.live else await stored_if_known(node, text)
     if stored is None:
         return route.as_route(), ReadArguments()
-    return stored.declare(route.as_route()), read_arguments(stored)
+    return stored.declare(route.as_route()), {"latest": True} if stored.delivery == "latest" else {
+        "since": "last"
+    }
 
 
-def read_arguments(stored: RouteState) -> ReadArguments:
-    """Return the arguments with which `Node.read` gives the current values of a durable route."""
-    is_short = stored.delivery == "latest" or stored.size_bytes <= SEARCH_BYTES_MAX
-    return {"latest": True} if is_short else {"since": "last"}
+async def latest_stored(node: Node, route: Route[Any], key: str | None = None) -> list[Event[Any]]:
+    """Return the latest stored event of each key, or of one, ordered by event time.
+
+    Raises the same errors as `Node.latest`.
+    """
+    latest = await node.latest(route, key=key, timeout=LOAD_S)
+    return sorted(latest.values(), key=lambda event: (event.time, event.seq))
+
+
+async def current_values(
+    node: Node, route: Route[Any], key: str | None = None
+) -> dict[str | None, Event[Any]]:
+    """Return the stored values that a reader of a route from `find_route` does not receive, by key.
+
+    A running owner only has the keys that it has published since it started. Raises the same errors as
+    `Node.latest`, unless the route is read from its owner.
+    """
+    events: list[Event[Any]] = []
+    if route.has_history:
+        events = await latest_stored(node, route, key)
+    elif not route.is_durable and (stored := await stored_if_known(node, route.address)) is not None:
+        with contextlib.suppress(MeshfoldError):
+            events = await latest_stored(node, stored.declare(route), key)
+    return {event.key: event for event in events}

@@ -13,6 +13,8 @@ from testing.tests.life.model.violation import Violation
 def check_audits(history: History) -> Iterator[Violation]:
     for audit in history.audits:
         yield from disagreements(history, audit)
+    for detail in history.wrong_queries:
+        yield Violation("wrong query result", "store", detail)
 
 
 def disagreements(history: History, audit: Audit) -> Iterator[Violation]:

@@ -313,6 +313,7 @@ class History:
     leads: list[Led] = field(default_factory=list)
     writes: list[Written] = field(default_factory=list)
     statuses: list[StatusSeen] = field(default_factory=list)
+    wrong_queries: list[str] = field(default_factory=list[str])
     audits: list[Audit] = field(default_factory=list)
     crashes: list[Crash] = field(default_factory=list)
     expectations: list[Expectation] = field(default_factory=list)

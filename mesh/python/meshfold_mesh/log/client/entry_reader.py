@@ -154,6 +154,8 @@ class _Consumer:
         #: None if lateness has no effect
         self.transit_s: float | None = None
         self.is_late = False
+        #: the last message that the reader wants, if it reads a range
+        self.last_seq: int | None = None
 
     def finish(self) -> None:
         self.needs_successor = True
@@ -170,6 +172,8 @@ class _Consumer:
         # header.
         if match := _REPLY.fullmatch(message.reply):
             seq, number, time_ns, left = map(int, match.groups())
+            if self.last_seq is not None:
+                left = max(0, min(left, self.last_seq - seq))
             self.broken |= number != self.delivered + 1
             if not self.broken:
                 self._add(message, StreamOffset(seq, time_ns), left, now_s)
@@ -266,6 +270,11 @@ class EntryReader:
         self.caught_up = False
         #: The response that created the current consumer.
         self.following = FollowResponse(0)
+
+    @property
+    def last_seq(self) -> int | None:
+        """The number at which the current consumer ends. None if it follows the stream."""
+        return None
 
     @property
     def has_more(self) -> bool:
@@ -387,10 +396,18 @@ class EntryReader:
         # response.
         following = await self._create(token, after)
         consumer = _Consumer(following, after, outages, self._arrived, windowed=self._windowed)
+        consumer.last_seq = self.last_seq
         subject = f"{self._connection.subjects.inbox(self._me.identity.tag)}.{token}"
         if self._downlink is not None and following.pull_from:
             subject += ".*"
-            consumer.puller = Puller(self._downlink, consumer, following.pull_from, token, following.backlog)
+            consumer.puller = Puller(
+                self._downlink,
+                consumer,
+                following.pull_from,
+                token,
+                following.backlog,
+                is_bounded=self.last_seq is not None,
+            )
         elif self._downlink is not None:
             consumer.transit_s = math.inf
         consumer.subscription = await self._connection.transport.subscribe(

@@ -116,12 +116,18 @@ class JetStream:
         self._tokens = _random_tokens()
         self.uplink = Uplink(connection.transport)
         self._run = 0
+        self._takeovers = 0
         self._labels = itertools.count(1)
         #: how often the connection was lost; the server may have restarted each time
         self.outages = 0
         #: when it came back, by the clock of the event loop; None while it is lost
         self.reconnected_at: float | None = None
         connection.transport.on_event(self._on_event)
+
+    @property
+    def session(self) -> tuple[int, int]:
+        """The number of outages, and how often this process has taken over from a clone of its node."""
+        return self.outages, self._takeovers
 
     def _on_event(self, event: TransportEvent) -> None:
         if event.kind == "connected" and self.reconnected_at is None:
@@ -237,6 +243,7 @@ class JetStream:
             # Another copy of this node started later, and was rejected or has stopped. Lower labels would
             # count as duplicates.
             self._run = min(declared.last_run + 1, RUN_MAX)
+            self._takeovers += 1
         label = EntryLabel(
             me.identity.tag, self._run, next(self._labels), events, digest, me.graph.incarnation
         )

@@ -148,6 +148,12 @@ class Proofs:
                 )
         return self._writers[tag]
 
+    async def identity(self, address: Address, tag: bytes) -> Identity | None:
+        """Return the identity of a current or former writer of a route. It raises the errors of `search`."""
+        if tag not in self._writers and not self.owns(address, tag):
+            await self.search(address, tag, 0)
+        return self._writers.get(tag)
+
     def is_entitled(self, address: Address, tag: bytes, incarnation: bytes) -> bool:
         """Return whether `writer` accepts all entries of a run of a node, without an attestation."""
         return not self._starts.is_refused(tag, incarnation) and self.owns(address, tag)

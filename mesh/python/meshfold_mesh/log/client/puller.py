@@ -32,6 +32,8 @@ BATCHES: Final = 4
 BATCH_BYTES_MIN: Final = 16 * 1024
 #: A reader fetches no more while this many bytes wait for it.
 PREFETCH_BYTES: Final = 8 * 1024 * 1024
+#: The initial readahead of a bounded reader.
+READAHEAD_BYTES_MIN: Final = 128 * 1024
 #: The largest backlog that is left to a push consumer.
 PUSHED_BYTES_MAX: Final = 512 * 1024
 #: Seconds within which a batch must finish after the voter's response, excluding time during which the
@@ -80,10 +82,19 @@ class Puller:
     """Pulls until the backlog is small enough for a push consumer, or a batch is lost.
 
     :param inbox: the token of the query that has created the consumer
+    :param is_bounded: whether the reader may stop at any entry. It then gets no push consumer, and the
+        readahead starts small and grows with what it has taken
     """
 
     def __init__(
-        self, downlink: Downlink, prefetched: PrefetchBuffer, stream: str, inbox: str, backlog: int
+        self,
+        downlink: Downlink,
+        prefetched: PrefetchBuffer,
+        stream: str,
+        inbox: str,
+        backlog: int,
+        *,
+        is_bounded: bool = False,
     ) -> None:
         self._downlink = downlink
         self._window = downlink.window
@@ -96,6 +107,8 @@ class Puller:
         self._batches: dict[str, _Batch] = {}
         self._number = 0
         self._left = backlog
+        #: the bytes that have arrived for a bounded reader
+        self._total_bytes = 0 if is_bounded else None
         #: what has arrived since a batch has ended last
         self._arrived = 0
         self._arrived_bytes = 0
@@ -129,7 +142,17 @@ class Puller:
             or self._prefetched.size_bytes >= self._prefetch_bytes()
         ):
             return False
+        if self._total_bytes is not None:
+            in_flight = sum(batch.entries for batch in self._batches.values()) - self._arrived
+            ahead_bytes = self._prefetched.size_bytes + in_flight * self._entry_bytes
+            if not self._left or ahead_bytes >= self._readahead_bytes():
+                return False
         return not self._batches or self._unrequested() > 0
+
+    def _readahead_bytes(self) -> int:
+        if self._total_bytes is None:
+            return PULL_BYTES_MAX
+        return max(READAHEAD_BYTES_MIN, (self._total_bytes - self._prefetched.size_bytes) // 2)
 
     def _prefetch_bytes(self) -> int:
         """On a slow connection, a reader that is busy leaves the throughput to others,
@@ -160,7 +183,7 @@ class Puller:
 
     def _next_batch(self) -> tuple[int, int, int]:
         """Return the number of entries, their expected size, and the limit of their size."""
-        size_bytes = max(BATCH_BYTES_MIN, self._window.size_bytes // BATCHES)
+        size_bytes = max(BATCH_BYTES_MIN, min(self._window.size_bytes // BATCHES, self._readahead_bytes()))
         entries = max(1, min(self._unrequested(), PULL_ENTRIES_MAX))
         if self._is_oversized:
             # Its size is unknown, so nothing else follows until it has arrived.
@@ -186,6 +209,8 @@ class Puller:
         """Count a delivery, after which the consumer has `left` more messages."""
         self._left = left
         self._arrived += 1
+        if self._total_bytes is not None:
+            self._total_bytes += len(message.data)
         self._arrived_bytes += (
             len(message.subject) + len(message.reply) + message.headers_bytes + len(message.data)
         )
@@ -216,10 +241,13 @@ class Puller:
             if batch.limit_bytes == PULL_BYTES_MAX:
                 self._stop(self._prefetched.fail)
             self._is_oversized = True
+        if self._total_bytes is not None and status == NO_MESSAGES and self._left:
+            # The entries that a bounded reader still expects have been removed.
+            self._stop(self._prefetched.fail)
         if status == NO_MESSAGES:
             self._left = 0
         self._arrived = self._arrived_bytes = 0
-        if not self._batches and self._left <= self.pushed_max // 2:
+        if self._total_bytes is None and not self._batches and self._left <= self.pushed_max // 2:
             self._stop(self._prefetched.finish)
 
     def _stop(self, tell: Callable[[], None] | None = None) -> None:

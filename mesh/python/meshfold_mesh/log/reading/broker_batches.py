@@ -16,6 +16,7 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log.client.entry_reader import EntryReader, Lag, StreamMessage
 from meshfold_mesh.log.client.proofs import Proofs
+from meshfold_mesh.log.client.range_reader import RangeReader
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.reading.coalescer import FrameCoalescer
@@ -28,7 +29,7 @@ from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.store import FollowResponse
 from meshfold_security import Header, Opened
 
-__all__ = ("BrokerBatches",)
+__all__ = ("ASK_S", "BrokerBatches")
 
 #: The timeout, in seconds, of the query to the voters about why events are missing.
 ASK_S: Final = 1.0
@@ -296,7 +297,8 @@ class BrokerBatches:
 
     async def _query_if_missing(self, route: Route[Any], opened: Opened) -> None:
         """Query the voters if events may be missing before a frame. At a gap, they also check the route."""
-        if opened.header.schema_id == SNAPSHOT_SCHEMA:
+        # A reader of ranges skips events on purpose.
+        if opened.header.schema_id == SNAPSHOT_SCHEMA or isinstance(self.entries, RangeReader):
             return
         seen = self.deduplicator.previous(route, opened)
         if seen is not None and seen.last:

@@ -89,7 +89,9 @@ class StoredFrameOpener:
         """Return whether this node may publish on a route."""
         return self._trust.allows(Action.OWN, route)
 
-    def open_row(self, route: Route[Any], row: Row, action: Action, keys: OutboxKeys) -> Opened | None:
+    def open_row(
+        self, route: Route[Any], row: Row, action: Action, keys: OutboxKeys | None = None
+    ) -> Opened | None:
         """Open the batch in a row of this node's outbox.
 
         Return None if it has nothing for a reader with this permission.
@@ -99,10 +101,11 @@ class StoredFrameOpener:
         """
         payloads = action is not Action.META_READ
         chunks = None
+        key_of = None if keys is None else keys.key_of
         for frame in unpack(row.frames):
             if is_for_reader(Header.parse(frame), payloads=payloads):
                 opened = self._sealing.opener.open_stored(
-                    route.addr, frame, self._me.identity, route.secrecy, payloads=payloads, key_of=keys.key_of
+                    route.addr, frame, self._me.identity, route.secrecy, payloads=payloads, key_of=key_of
                 )
                 if opened.header.kind is not FrameKind.CHUNK:
                     return opened
@@ -110,6 +113,23 @@ class StoredFrameOpener:
                 if (whole := chunks.add(*chunk_of(route, opened))) is not None:
                     return Opened(opened.header, opened.sender, *whole)
         return None
+
+    def row_metadata(self, route: Route[Any], row: Row) -> list[tuple[Header, bytes]]:
+        """Return the header and the metadata section of each batch in a row that is ready to be sent.
+
+        It raises the errors of `open_row`.
+        """
+        decrypt = self._sealing.opener.own_metadata
+        batches = [
+            (header, decrypt(route.addr, frame, header, self._me.identity))
+            for frame in unpack(row.frames)
+            if (header := Header.parse(frame)).kind is FrameKind.EVENT
+        ]
+        if batches:
+            return batches
+        if (opened := self.open_row(route, row, Action.OWN)) is None:
+            raise FrameRejected("chunk", "a row with an incomplete batch")
+        return [(opened.header, opened.meta)]
 
     def want_key(self, route: Route[Any]) -> None:
         """Prefetch the key of a route, if it has to be requested by name."""
@@ -197,7 +217,7 @@ class StoredFrameOpener:
         deduplicator.add_unreadable(route, header, is_forged=why == "gone" and not is_shredded)
 
     async def open_bound(
-        self, route: Route[Any], address: Address, frame: bytes, writer: Identity
+        self, route: Route[Any], address: Address, frame: bytes, writer: Identity, *, payloads: bool = True
     ) -> Opened | None:
         """Open a frame that `DurableLog.seal` created for an address.
 
@@ -207,8 +227,8 @@ class StoredFrameOpener:
         :raises FrameRejected: if it is not valid
         """
         with contextlib.suppress(KeyMissing):
-            return self._sealing.opener.open_stored(address, frame, writer, route.secrecy, payloads=True)
-        result = await self._open_later(route, address, frame, writer, True)
+            return self._sealing.opener.open_stored(address, frame, writer, route.secrecy, payloads=payloads)
+        result = await self._open_later(route, address, frame, writer, payloads)
         if result == "before_permission":
             raise self.earlier_keys.refusal(route, Header.parse(frame))
         return None if isinstance(result, str) else result

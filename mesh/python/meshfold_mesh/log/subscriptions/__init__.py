@@ -1,3 +1,3 @@
-"""Readers that build on `LogReader`: bridges into a graph, history queries and acknowledgements."""
+"""Readers that build on `LogReader`: bridges into a graph and acknowledgements."""
 
 __all__ = ()

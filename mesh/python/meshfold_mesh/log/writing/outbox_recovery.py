@@ -31,6 +31,7 @@ from meshfold_mesh.log.disk.outbox import load_rows
 from meshfold_mesh.log.disk.sqlite import unavailable
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.options import ShareOptions
+from meshfold_mesh.log.writing.indexer import Indexer
 from meshfold_mesh.log.writing.writer import IDLE_S, RouteWriter
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import Retention
@@ -64,11 +65,14 @@ _ROUTE: Final = Codec("outbox.route", _SavedRoute)
 class OutboxRecovery:
     """The recorded routes of one node."""
 
-    def __init__(self, me: ThisNode, scope: Scope, log: DurableLog, committer: Committer) -> None:
+    def __init__(
+        self, me: ThisNode, scope: Scope, log: DurableLog, committer: Committer, indexer: Indexer
+    ) -> None:
         self._me = me
         self._scope = scope
         self._log = log
         self._committer = committer
+        self._indexer = indexer
         #: by the name of the outbox: the routes that this run has shared, the scopes of those that are kept
         #: here, and those with unconfirmed rows
         self._shared: dict[str, _SavedRoute] = {}
@@ -162,6 +166,7 @@ class OutboxRecovery:
             scope=scope,
             log=self._log,
             committer=self._committer,
+            indexer=self._indexer,
             route=route,
             options=options,
             key=saved_route.name,

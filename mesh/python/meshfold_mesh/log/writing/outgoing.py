@@ -25,6 +25,7 @@ from meshfold_mesh.log.entry import EntryHeader
 from meshfold_mesh.log.options import ShareOptions
 from meshfold_mesh.log.writing.acknowledgements import Acknowledgements
 from meshfold_mesh.log.writing.attribution import RouteAttribution
+from meshfold_mesh.log.writing.indexer import Indexer
 from meshfold_mesh.log.writing.linger import LingerTimer
 from meshfold_mesh.log.writing.outbox_recovery import OutboxRecovery
 from meshfold_mesh.log.writing.paused_readers import PausedReaders
@@ -64,6 +65,7 @@ class DurablePublisher(Publisher):
         scope: Scope,
         log: DurableLog,
         committer: Committer,
+        indexer: Indexer,
         earlier: OutboxRecovery,
         route: Route[Any],
         options: ShareOptions,
@@ -83,6 +85,7 @@ class DurablePublisher(Publisher):
             scope=self._storing,
             log=log,
             committer=committer,
+            indexer=indexer,
             route=route,
             options=options,
             key=route.address,

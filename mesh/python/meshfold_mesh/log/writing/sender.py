@@ -28,6 +28,7 @@ from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import ENTRY_BYTES_MAX, events_in, fill_entries, pack, unpack
 from meshfold_mesh.log.offset import ReaderOffset
+from meshfold_mesh.log.writing.indexer import RouteIndexer
 from meshfold_mesh.protocol.store import DeclareResponse
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 
@@ -71,6 +72,7 @@ class OutboxSender:
         outbox: Outbox,
         declare: Callable[[], Awaitable[DeclareResponse]],
         evict: Callable[[], Awaitable[None]],
+        indexer: RouteIndexer | None,
     ) -> None:
         self._log = log
         self._route = route
@@ -78,6 +80,7 @@ class OutboxSender:
         self._outbox = outbox
         self._declare = declare
         self._evict = evict
+        self._indexer = indexer
         #: `JetStream.outages` when the stream was verified; None if that is due
         self._verified: int | None = None
         #: Whether the voters have responded since then.
@@ -213,7 +216,11 @@ class OutboxSender:
         if len(entries) > 1:
             # Else each attempt at the quota would fill the room that has become free with the first part.
             await self._log.require_room(self._route, [len(data) for data, _ in entries])
-        stored = [await self._log.store(self._route, *entry, declared) for entry in entries]
+
+        async def store() -> list[tuple[int, bytes]]:
+            return [await self._log.store(self._route, *entry, declared) for entry in entries]
+
+        stored = await (store() if self._indexer is None else self._indexer.send(rows, declared, store))
         self.entries += len(stored)
         return stored
 

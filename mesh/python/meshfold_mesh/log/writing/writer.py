@@ -21,6 +21,7 @@ from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import EntryHeader, Sealable
 from meshfold_mesh.log.options import ShareOptions
+from meshfold_mesh.log.writing.indexer import Indexer
 from meshfold_mesh.log.writing.sender import OutboxSender
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import DeclareResponse
@@ -51,6 +52,7 @@ class RouteWriter:
         scope: Scope,
         log: DurableLog,
         committer: Committer,
+        indexer: Indexer,
         route: Route[Any],
         options: ShareOptions,
         key: str,
@@ -67,7 +69,10 @@ class RouteWriter:
         self.events = 0
         rows = log.outboxes.get(committer.store, key, route.addr)
         self.outbox = Outbox(rows, route, options.outbox_bytes, send_early=send_early)
-        self.sender = OutboxSender(log, route, me.identity.tag, self.outbox, self.declare, self._evict)
+        route_indexer = None if options.delivery == "latest" else indexer.of(route)
+        self.sender = OutboxSender(
+            log, route, me.identity.tag, self.outbox, self.declare, self._evict, route_indexer
+        )
 
     async def declare(self) -> DeclareResponse:
         """Declare to the voters that this node stores the route.

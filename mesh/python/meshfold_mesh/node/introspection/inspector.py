@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -10,7 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from msgspec import structs
 
 from meshfold_core.concurrency.tasks import all_of
-from meshfold_core.errors import ConfigError, FrameRejected, GrantDenied, MeshfoldError, TooLarge
+from meshfold_core.errors import ConfigError, FrameRejected, GrantDenied, MeshfoldError, TooLarge, WiringError
+from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_mesh.log.lazy_log import LazyLog
@@ -19,10 +21,12 @@ from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.introspection.lineage_resolver import LineageResolver
+from meshfold_mesh.node.introspection.value_preview import preview_json
 from meshfold_mesh.presence.discovery import Discovery
 from meshfold_mesh.protocol.call import Call, RequestT, Responses, ResponseT
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING, FlowAudit, audit_of
-from meshfold_mesh.protocol.lineage import WHY, Cause, LineageQuery
+from meshfold_mesh.protocol.lineage import DEPTH_MAX, WHY, Cause, LineageQuery
+from meshfold_mesh.protocol.node_queries import LATEST, LatestQuery
 from meshfold_mesh.protocol.paging import ListingDeadline
 from meshfold_mesh.protocol.problem import Problem
 from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
@@ -34,12 +38,15 @@ from meshfold_security import Identity
 
 if TYPE_CHECKING:
     from meshfold_core.history.gap import Gap
-    from meshfold_mesh.log.subscriptions.history_reader import TakeEvents
+    from meshfold_mesh.log.history.reader import TakeEvents
+    from meshfold_mesh.log.history.selection import Selection
 
 __all__ = ("Inspector", "Peer", "Peers")
 
 T = TypeVar("T")
 
+#: Seconds that `why` waits for the value of a live event.
+VALUE_S: Final = 1.0
 #: Maximum number of pages that are accepted from one node, which could otherwise send them indefinitely.
 PAGES_MAX: Final = 400
 
@@ -254,11 +261,10 @@ class Inspector:
         """See `NodeDiagnostics.audit_flow`."""
         return audit_of(await self.rows(RowsQuery(ACCOUNTING, values=values)))
 
-    async def read_past(
+    async def read_history(
         self,
         route: Route[Any],
-        since_ns: int | None,
-        until_ns: int | None,
+        selection: Selection,
         take: TakeEvents,
         timeout_s: float,
     ) -> list[Gap]:
@@ -266,15 +272,43 @@ class Inspector:
 
         It raises the same errors as that method.
         """
-        from meshfold_mesh.log.subscriptions.history_gaps import TimeSpan
+        from meshfold_mesh.log.history.cursor import Cursor
+        from meshfold_mesh.log.history.reader import HistoryReader
 
-        return await self._store.routes.read_past(route, TimeSpan(since_ns, until_ns), take, timeout_s)
+        scanner = await self._store.routes.value_scanner(route, timeout_s)
+        return await HistoryReader(scanner, selection, Cursor()).run(take) or []
 
-    async def why(self, event: str) -> Cause:
+    async def why(self, event: str, offset: int = 0) -> Cause:
         """See `NodeDiagnostics.why`."""
-        tree = await self._lineage.causes(event)
-        if not tree.known:
+        from meshfold_mesh.node.introspection.cause_tree import CauseTree
+        from meshfold_mesh.node.introspection.stored_causes import StoredCauses
+
+        if type(offset) is not int or offset < 0:
+            raise WiringError(f"offset cannot be {offset!r}", fix="use an int from 0", item="offset")
+        tree = CauseTree(StoredCauses(self._store, self._discovery), self._recall, self._with_value)
+        return await self._lineage.complete(await tree.build(event, offset))
+
+    async def _recall(self, event: str, depth: int) -> Cause:
+        """Return what running nodes know about an event. For the root of a query, any node may know it."""
+        tree = await self._lineage.causes(event, depth)
+        if not tree.known and depth == DEPTH_MAX:
             everyone = await self.ask_all(WHY, LineageQuery(event))
             unknown = structs.replace(tree, silent=list(everyone.silent))
             tree = next((answer for answer in everyone.answers.values() if answer.known), unknown)
-        return await self._lineage.complete(tree)
+        return tree
+
+    async def _with_value(self, cause: Cause) -> Cause:
+        """Add the key and the value of an event, if its producer retains it and this node may read it."""
+        with contextlib.suppress(MeshfoldError, TimeoutError):
+            address = Address.parse(cause.route or "")
+            if self._trust.book.probe(self._me.identity.tag, Action.PAYLOAD_OPEN, address).allowed:
+                async with asyncio.timeout(VALUE_S):
+                    event = (
+                        await self.ask(cause.node, LATEST, LatestQuery(address.text, event=cause.event))
+                    ).event
+                if event is not None and event.id == cause.event:
+                    value = (
+                        f"({event.omitted_bytes} bytes)" if event.omitted_bytes else preview_json(event.value)
+                    )
+                    return structs.replace(cause, key=event.key, value=value)
+        return cause

@@ -131,8 +131,7 @@ class LineageResolver:
                     leaf, left = waiting.popleft()
                     answer = await self._ask_again(links, leaf.event, left)
                     if answer is not None:
-                        silent = answer.silent or grafts.get(id(leaf), leaf).silent
-                        grafts[id(leaf)] = structs.replace(answer, silent=[] if answer.known else silent)
+                        grafts[id(leaf)] = _merged(grafts.get(id(leaf), leaf), answer)
                         waiting.extend(_unknown_in(answer, left) if answer.known else ())
         return _grafted(tree, grafts)
 
@@ -153,12 +152,23 @@ class LineageResolver:
         return None
 
 
+def _merged(leaf: Cause, answer: Cause) -> Cause:
+    """Combine what this mesh and another site know about an event."""
+    if answer.known:
+        return structs.replace(answer, silent=[], key=leaf.key, value=leaf.value, stored=leaf.stored)
+    if leaf.stored:
+        return structs.replace(leaf, node=answer.node or leaf.node)
+    return structs.replace(answer, silent=answer.silent or leaf.silent)
+
+
 def _unknown_in(tree: Cause, depth: int) -> list[tuple[Cause, int]]:
-    """Return the unknown events, each with the remaining depth below it."""
+    """Return the events that are unknown or come from a mirror, each with the remaining depth below it."""
     if depth <= 0:
         return []
+    if tree.stored and "@" in (tree.route or ""):
+        return [(tree, depth)]
     below = [leaf for cause in tree.causes for leaf in _unknown_in(cause, depth - 1)]
-    return below if tree.known else [(tree, depth)]
+    return below if tree.known or tree.missing not in (None, "not_stored") else [(tree, depth)]
 
 
 def _grafted(tree: Cause, grafts: dict[int, Cause]) -> Cause:

@@ -13,9 +13,12 @@ import msgspec
 
 from meshfold_core.concurrency.exception_log import clipped
 from meshfold_core.errors import WiringError
+from meshfold_core.graph import Graph
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event, queried_event
+from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route
 from meshfold_mesh.member.authorization import administers, missing_grant, require_admin
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
@@ -58,6 +61,7 @@ from meshfold_mesh.protocol.traces import (
 )
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.telemetry import find_trace, spans_of
+from meshfold_native import find_event
 from meshfold_security import Identity
 
 __all__ = ("NodeQueries",)
@@ -110,14 +114,16 @@ class NodeQueries:
         address = Address.parse(asked.route)
         # Check the grant first, so that a node without read permission cannot learn whether the route exists.
         authorizer.require_address(Action.PAYLOAD_OPEN, address)
-        event = self._newest(address)
+        event = self._newest(address, asked)
         if event is None or not authorizer.opens(event):
             return LatestEvent(None)
         return LatestEvent(msgspec.convert(queried_event(event), QueriedEvent))
 
-    def _newest(self, address: Address) -> Event[Any] | None:
+    def _newest(self, address: Address, asked: LatestQuery) -> Event[Any] | None:
         graphs = self._consumer_runtime.graphs()
-        latest = [graph.latest(route) for graph in graphs if (route := graph.flow.route(address.tag))]
+        latest = [
+            _select(graph, route, asked) for graph in graphs if (route := graph.flow.route(address.tag))
+        ]
         if not latest:
             raise WiringError(
                 f"{self._me.name} does not know route {address.short}",
@@ -220,3 +226,10 @@ class NodeQueries:
         return Explanation(
             "allowed" if decision.allowed else "denied", decision.because, name, asked.action, address.short
         )
+
+
+def _select(graph: Graph, route: Route[Any], asked: LatestQuery) -> Event[Any] | None:
+    if asked.event is not None:
+        event = find_event(graph, *parse_event_id(asked.event))
+        return event if event is not None and event.route.addr == route.addr else None
+    return graph.latest(route) if asked.key is None else graph.latest_by_key(route).get(asked.key)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Callable
 from typing import Any, Final
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.event import Event
 
-__all__ = ("preview_event", "preview_value")
+__all__ = ("preview_event", "preview_json", "preview_value")
 
 CHARS_MAX: Final = 80
+JSON_CHARS_MAX: Final = 400
 #: Items of a list or fields of an object that are shown.
 ITEMS_MAX: Final = 6
 #: A larger payload is not decoded: a table may have thousands of routes.
@@ -24,7 +27,13 @@ def preview_value(value: Any) -> str:
     return _text(value)[:CHARS_MAX]
 
 
-def preview_event(event: Event[Any] | None) -> str:
+def preview_json(value: Any) -> str:
+    """Format a value as JSON, with exact numbers, and truncate it."""
+    text = json.dumps(value, ensure_ascii=False, default=str)
+    return text if len(text) <= JSON_CHARS_MAX else f"{text[:JSON_CHARS_MAX]}…"
+
+
+def preview_event(event: Event[Any] | None, formatter: Callable[[Any], str] = preview_value) -> str:
     """Format the value of an event, or its size if it is large.
 
     The result is empty if there is no event, or if its payload is not available.
@@ -35,7 +44,7 @@ def preview_event(event: Event[Any] | None) -> str:
     if size_bytes > PAYLOAD_BYTES_MAX:
         return f"({size_bytes} bytes)"
     try:
-        return preview_value(event.route.schema.plain(event.value))
+        return formatter(event.route.schema.plain(event.value))
     except MeshfoldError:
         return ""
 

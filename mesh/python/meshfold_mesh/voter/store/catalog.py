@@ -19,6 +19,7 @@ from typing import Final, Literal, TypeVar
 import msgspec
 
 from meshfold_consensus.raft_log import RaftLog
+from meshfold_core.model.address import Address
 from meshfold_core.record_codec import Codec, VersionedCodec
 from meshfold_mesh.base.address_index import AddressIndex
 from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
@@ -168,6 +169,21 @@ class StoreCatalog:
 
         self._log.state.observe(f"{PREFIX}route/", update)
         return index
+
+    @cached_property
+    def by_tag(self) -> dict[bytes, Address]:
+        """The addresses of all routes by their tags. It is updated like `index`."""
+        addresses: dict[bytes, Address] = {}
+
+        def update(key: str, value: bytes, times: int) -> None:
+            address = Address.parse(key.removeprefix(f"{PREFIX}route/"))
+            if times > 0:
+                addresses[address.tag] = address
+            else:
+                addresses.pop(address.tag, None)
+
+        self._log.state.observe(f"{PREFIX}route/", update)
+        return addresses
 
     def _get(self, key: str, codec: VersionedCodec[T]) -> T | None:
         saved = self._log.state.values.get(PREFIX + key)

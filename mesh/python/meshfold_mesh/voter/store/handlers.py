@@ -37,9 +37,11 @@ from meshfold_mesh.protocol.store import (
     DURABLE_DECLARE,
     DURABLE_FOLLOW,
     DURABLE_GENERATION,
+    DURABLE_LOCATE,
     DURABLE_PROVE,
     DURABLE_PULL,
     DURABLE_PURGE,
+    DURABLE_RELEASE,
     DURABLE_ROUTES,
     DURABLE_SCHEMA,
     DURABLE_STATE,
@@ -57,11 +59,14 @@ from meshfold_mesh.protocol.store import (
     Generation,
     GenerationQuery,
     ListRoutes,
+    LocatedRoute,
+    LocateRoute,
     Proof,
     ProofQuery,
     PullEntries,
     PurgeRequest,
     PurgeResponse,
+    ReleaseConsumer,
     Retention,
     RoutePage,
     RouteState,
@@ -94,6 +99,7 @@ from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.limit_handlers import LimitHandlers
 from meshfold_mesh.voter.store.listing import StoredRoutes
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas, account_for
+from meshfold_mesh.voter.store.retention_check import check_retention
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.schemas import admit_schema, description_of
 from meshfold_mesh.voter.store.scrubber import Scrubber
@@ -139,7 +145,7 @@ class StoreHandlers:
         self._quotas = RecordQuotas(log, rules, me.budgets)
         self._request_work = RequestWork(me, trust)
         self._declaring = FairSemaphore(DECLARING_MAX, slots_per_party=2)
-        self._stored = StoredRoutes(self._catalog, self._usage, self._request_work)
+        self._stored = StoredRoutes(self._catalog, self._usage, self._counted_seq, self._request_work)
         self._stream = StoreStream(me, connection)
         self.backlog_times = BacklogTimes(self._catalog, self._stream)
         self._revocations = RevocationTimes(me.clock, trust.book, self._catalog)
@@ -160,11 +166,13 @@ class StoreHandlers:
         handlers.serve(DURABLE_DECLARE, self.declare)
         handlers.serve(DURABLE_FOLLOW, self.follow)
         handlers.serve(DURABLE_PULL, self.pull)
+        handlers.serve(DURABLE_RELEASE, self.release)
         handlers.serve(DURABLE_CHUNK, self.chunk)
         handlers.serve(DURABLE_PROVE, self.prove)
         handlers.serve(DURABLE_STATE, self.state)
         handlers.serve(DURABLE_SCHEMA, self.schema)
         handlers.serve(DURABLE_ROUTES, self.routes)
+        handlers.serve(DURABLE_LOCATE, self.locate)
         handlers.serve(DURABLE_GENERATION, self.generation)
         handlers.serve(DURABLE_CHECK, self.check)
         handlers.serve(DURABLE_TRIM, self.trim)
@@ -210,6 +218,9 @@ class StoreHandlers:
         reading.spawn("keeping durable routes", self._monitor.run())
         reading.spawn("checking stored entries", self._scrubber.run())
         reading.spawn("measuring the store", self._gauge.run())
+        reading.spawn(
+            "checking retention", check_retention(self._me.clock, self._diagnostics.problems, self._monitor)
+        )
 
     def on_policy(self) -> None:
         """Record the time of new revocations, and where the stream ends at that time."""
@@ -329,7 +340,6 @@ class StoreHandlers:
                 name = ledger.head.stream
         if query.replaces:
             await self._stream.discard_pull_consumer(name, sender.tag, query.replaces)
-        await self._consumers.admit(name, sender, query.inbox)
         states: dict[str, RouteState] = {}
         for address in sorted(addresses, key=str):
             await self._stored.charge(sender, address)
@@ -347,23 +357,45 @@ class StoreHandlers:
                 since_ns,
                 *(self._trust.book.opens_since(sender.tag, action, address) * 10**6 for address in addresses),
             )
-        seq, from_ns = await self._stream.start_after(name, query.after, since_ns)
-        subjects = sorted(self._stream.entries_subject(address.pattern) for address in addresses)
-        backlog = await self._stream.consume(
-            name, sender.tag, query.inbox, subjects, seq=seq, since_ns=from_ns
-        )
-        is_pulled = query.pushed_max is not None and backlog > query.pushed_max and self._stream.can_pull
-        if is_pulled:
-            # Nobody subscribes to the push consumer, so the server removes it.
-            token = self._stream.pull_token(query.inbox)
-            await self._consumers.admit(name, sender, token)
-            backlog = await self._stream.consume(
-                name, sender.tag, token, subjects, seq=seq, since_ns=from_ns, pulled=True
-            )
+        patterns = sorted(address.pattern for address in addresses)
+        backlog, is_pulled = await self._consume(name, sender, query, patterns, since_ns)
         writers = [writer for address in states for writer in self._catalog.writers(address).values()]
         return FollowResponse(
             backlog, since_ns, states, writers[-WRITERS_TOLD_MAX:], name if is_pulled else ""
         )
+
+    async def _consume(
+        self, name: str, sender: Identity, query: FollowRoutes, patterns: list[str], since_ns: int
+    ) -> tuple[int, bool]:
+        """Create the consumer of a query. Return its backlog, and whether it is a pull consumer."""
+        stream = self._stream
+        if query.index is None:
+            subjects = [stream.entries_subject(pattern) for pattern in patterns]
+        else:
+            subjects = [self._connection.subjects.index(query.index, pattern) for pattern in patterns]
+        if query.first_seq:
+            seq, from_ns = await stream.start_at(name, query.first_seq, since_ns), since_ns
+        else:
+            seq, from_ns = await stream.start_after(name, query.after, since_ns)
+
+        async def create(token: str, *, pulled: bool) -> int:
+            await self._consumers.admit(name, sender, token)
+            return await stream.consume(
+                name, sender.tag, token, subjects, seq=seq, since_ns=from_ns, pulled=pulled
+            )
+
+        if not (query.first_seq and stream.can_pull):
+            backlog = await create(query.inbox, pulled=False)
+            if query.pushed_max is None or backlog <= query.pushed_max or not stream.can_pull:
+                return backlog, False
+            # Nobody subscribes to the push consumer, so the server removes it.
+        return await create(stream.pull_token(query.inbox), pulled=True), True
+
+    async def release(self, sender: Identity, query: ReleaseConsumer) -> Empty:
+        """Handle `durable_release`. As with `pull`, a node reaches only its own consumers."""
+        if (head := self._catalog.head()) is not None:
+            await self._stream.discard_pull_consumer(head.stream, sender.tag, query.inbox)
+        return NOTHING
 
     async def pull(self, sender: Identity, query: PullEntries) -> Empty:
         """Handle `durable_pull`.
@@ -400,12 +432,16 @@ class StoreHandlers:
         head = self._catalog.head()
         return self._catalog.usage(address, "" if head is None else head.generation)
 
+    def _counted_seq(self) -> int:
+        progress = self._monitor.current or self._catalog.head()
+        return 0 if progress is None else progress.counted.seq
+
     async def state(self, sender: Identity, query: RouteStateQuery) -> RouteStateResponse:
         """Handle `durable_state`: delivery guarantee, retention and usage of a route."""
         address = self._require(sender, Action.META_READ, query.route)
         await self._stored.charge(sender, address)
         await self._catalog.lead()
-        state = self._stored.state(address.text)
+        state = self._stored.state(address.text, layout=query.layout)
         gap_after = None if address.placeholders else query.gap_after
         if state is not None and gap_after is not None and gap_after >= state.expired_seq:
             self._scrubber.suspect(address.text)
@@ -428,6 +464,18 @@ class StoreHandlers:
         patterns = {capability.pattern for capability in held if capability.actions & Action.META_READ}
         patterns.update(carried(book.grants_of(sender.tag)))
         return self._stored.page(query, patterns)
+
+    async def locate(self, sender: Identity, query: LocateRoute) -> LocatedRoute:
+        """Handle `durable_locate`."""
+        book = self._trust.book
+        require_action(book, sender, Action.META_READ | Action.OWN, "find the route of an event")
+        if (address := self._catalog.by_tag.get(query.tag)) is None:
+            return LocatedRoute()
+        if not any(
+            book.probe(sender.tag, action, address).allowed for action in (Action.META_READ, Action.OWN)
+        ):
+            return LocatedRoute(is_denied=True)
+        return LocatedRoute(address.text, self._stored.state(address.text))
 
     async def generation(self, sender: Identity, query: GenerationQuery) -> Generation:
         """Handle `durable_generation`."""

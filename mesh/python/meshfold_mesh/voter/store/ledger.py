@@ -233,8 +233,11 @@ class Ledger:
         if message.seq <= usage.last_seq or message.seq < usage.floor_seq:
             return True
         sender = kind.encode() + label.writer
-        if (label.run, label.number) <= usage.labels.get(sender, (0, 0)):
+        previous = usage.labels.get(sender, (0, 0))
+        if (label.run, label.number) <= previous:
             return False
+        if kind == "s":
+            usage.add_extent(label.writer, message.seq, is_new_run=label.run != previous[0])
         usage.labels[sender] = label.run, label.number
         retention = self.routes[address].retention
         events = label.events if kind == "s" else None
@@ -257,6 +260,8 @@ class Ledger:
         if not self._add(address, kind, message, label, sum(_size_of(entry.message) for entry in held)):
             return False
         self._held.release(key)
+        for entry in held:
+            self.usage(address).add_extent(label.writer, entry.message.seq, is_new_run=True)
         entries = [(entry.message.seq, entry.label.digest) for entry in held]
         entries.append((message.seq, label.digest))
         self.attester.add(key, entries)

@@ -10,7 +10,7 @@ from msgspec import structs
 
 from meshfold_core.model.address import Address
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
-from meshfold_mesh.protocol.store import ListedRoute, ListRoutes, RoutePage, RouteState
+from meshfold_mesh.protocol.store import ListedRoute, ListRoutes, RouteLayout, RoutePage, RouteState
 from meshfold_mesh.rpc.request_work import RequestWork
 from meshfold_mesh.voter.store.catalog import RouteRecord, StoreCatalog
 from meshfold_mesh.voter.store.usage import RouteUsage
@@ -20,6 +20,8 @@ __all__ = ("StoredRoutes",)
 
 #: The routes of a page with their states. Each has a schema of up to 4 KiB.
 STATES_MAX: Final = 64
+#: The extents of one route, and those after which a page ends. A route with more is scanned.
+LISTED_EXTENTS_MAX: Final = 1024
 #: The work units for each route that matches a route with placeholders.
 MATCH_WORK: Final = 10
 
@@ -42,14 +44,20 @@ class StoredRoutes:
     """Reads this voter's records, which may be stale unless the voter leads.
 
     :param usage: returns what the route with an address has in the stream
+    :param counted_seq: returns the last message that all usages include
     """
 
     def __init__(
-        self, catalog: StoreCatalog, usage: Callable[[str], RouteUsage], request_work: RequestWork
+        self,
+        catalog: StoreCatalog,
+        usage: Callable[[str], RouteUsage],
+        counted_seq: Callable[[], int],
+        request_work: RequestWork,
     ) -> None:
         self._request_work = request_work
         self._catalog = catalog
         self._usage = usage
+        self._counted_seq = counted_seq
 
     async def charge(self, sender: Identity, address: Address) -> None:
         """Charge a member for a following call of `state`, and wait until its budget covers that."""
@@ -59,14 +67,14 @@ class StoredRoutes:
             # It can match thousands of routes, and a request can name many of them.
             await asyncio.sleep(0)
 
-    def state(self, address: str) -> RouteState | None:
+    def state(self, address: str, *, layout: bool = False) -> RouteState | None:
         """Return the state of a route; None if it is not durable.
 
         With placeholders, it has the sums of all matches.
         """
         parsed = Address.parse(address)
         if not parsed.placeholders:
-            return self._state_of_single(address)
+            return self._state_of_single(address, layout)
         matches = sorted(self._catalog.index.matching(parsed.pattern))
         routes = [(record, self._usage(text)) for text in matches if (record := self._catalog.route(text))]
         if not routes:
@@ -80,9 +88,19 @@ class StoredRoutes:
             expired_events=sum(usage.expired_events for usage in usages),
         )
 
-    def _state_of_single(self, address: str) -> RouteState | None:
+    def _state_of_single(self, address: str, layout: bool) -> RouteState | None:
         record = self._catalog.route(address)
-        return None if record is None else _state(record, self._usage(address))
+        if record is None:
+            return None
+        usage = self._usage(address)
+        return structs.replace(_state(record, usage), layout=self._layout(usage) if layout else None)
+
+    def _layout(self, usage: RouteUsage) -> RouteLayout:
+        head = self._catalog.head()
+        extents = [(writer, *extent) for writer, ranges in usage.known_extents().items() for extent in ranges]
+        if len(extents) > LISTED_EXTENTS_MAX:
+            extents = [(b"", 1, usage.newest.seq)]
+        return RouteLayout("" if head is None else head.stream, self._counted_seq(), extents)
 
     def page(self, query: ListRoutes, readable: Collection[str]) -> RoutePage:
         """Return the next routes that a query asks for.
@@ -91,11 +109,16 @@ class StoredRoutes:
         """
         listed: list[ListedRoute] = []
         index = self._catalog.index
+        extents = 0
         matches = index.matching(query.pattern) & set[str]().union(*map(index.matching, readable))
         for address in sorted(address for address in matches if address > query.after):
-            if len(listed) == (STATES_MAX if query.states else PAGE_ROUTES_MAX):
+            if (
+                len(listed) == (STATES_MAX if query.states else PAGE_ROUTES_MAX)
+                or extents > LISTED_EXTENTS_MAX
+            ):
                 return RoutePage(listed, more=True)
             if (record := self._catalog.route(address)) is not None:
-                state = self._state_of_single(address) if query.states else None
+                state = self._state_of_single(address, query.layouts) if query.states else None
                 listed.append(ListedRoute(address, record.delivery, record.secrecy, state))
+                extents += len(state.layout.extents) if state and state.layout else 0
         return RoutePage(listed, more=False)

@@ -242,6 +242,13 @@ class StoreStream:
             return 0, max(since_ns, after.time_ns - SLACK_NS)
         return last.seq + 1 if last is not None and since_ns <= last.time_ns == after.time_ns else 0, since_ns
 
+    async def start_at(self, name: str, seq: int, since_ns: int) -> int:
+        """Return `seq` for a consumer that starts at a message, or 0 if that is older than `since_ns`."""
+        if not since_ns:
+            return seq
+        first = await self._promptly(lambda: self.message(name, seq=seq, next_by_subj=">"))
+        return seq if first is None or first.time_ns >= since_ns else 0
+
     async def find(self) -> str | None:
         """Return the name of the stream, or None if there is none."""
         answer = await self._call("STREAM.NAMES", _ApiResponse, subject=self._connection.subjects.every("s"))

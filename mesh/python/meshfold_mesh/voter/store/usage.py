@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from meshfold_mesh.log.ranges import SeqRange, coalesce, difference, union
 from meshfold_mesh.protocol.store import Retention, StreamOffset
 
 __all__ = ("RouteUsage",)
@@ -17,6 +18,8 @@ __all__ = ("RouteUsage",)
 #: Spans into which each limit is divided.
 PARTS: Final = 32
 SPANS_MAX: Final = 4 * PARTS
+#: The extents that the writers of a route share. Each writer has at least one.
+EXTENTS_MAX: Final = 32
 
 
 class _Span(msgspec.Struct, array_like=True):
@@ -57,6 +60,23 @@ class RouteUsage(msgspec.Struct):
     #: `size_bytes` by the name of the writer. Removed bytes are taken from all in proportion,
     #: so that the record stays small
     charges: dict[str, int] = {}
+    #: by writer, with the most recent one last: ranges that contain all its entries. See `RouteLayout`
+    extents: dict[bytes, list[SeqRange]] = {}
+    #: when the newest message that only the size limit has removed was stored, and that limit
+    evicted: tuple[int, int] = (0, 0)
+
+    def known_extents(self) -> dict[bytes, list[SeqRange]]:
+        """Return the extents. Entries that were counted without them belong to an unknown writer."""
+        return self.extents or ({b"": [(1, self.newest.seq)]} if self.entries else {})
+
+    def add_extent(self, writer: bytes, seq: int, *, is_new_run: bool) -> None:
+        """Record the position of an entry. Call it before `add`."""
+        extents = self.extents = self.known_extents()
+        if extents and next(reversed(extents)) == writer and not is_new_run:
+            extents[writer][-1] = extents[writer][-1][0], seq
+        else:
+            ranges = union([*extents.pop(writer, ()), (seq, seq)])
+            extents[writer] = coalesce(ranges, max(1, EXTENTS_MAX // (len(extents) + 1)))
 
     @property
     def events(self) -> int:
@@ -118,13 +138,22 @@ class RouteUsage(msgspec.Struct):
     def expire(self, retention: Retention, now_ns: int) -> bool:
         """Raise the floor above the spans that are beyond the retention. Return whether there were any."""
         before = self.floor_seq
-        while self.spans and (
-            self.limited_bytes > retention.size_bytes
-            or (retention.events is not None and self.events - self.spans[0].events >= retention.events)
-            or (retention.age_s is not None and now_ns - self.spans[0].last_ns > retention.age_s * 1e9)
-        ):
+        while self.spans:
+            oldest = self.spans[0]
+            has_enough = retention.events is not None and self.events - oldest.events >= retention.events
+            if not has_enough and not _is_too_old(oldest.last_ns, now_ns, retention):
+                if self.limited_bytes <= retention.size_bytes:
+                    break
+                self.evicted = oldest.last_ns, retention.size_bytes
             self._drop_oldest()
         return self.floor_seq != before
+
+    def shortened_to_s(self, retention: Retention, now_ns: int) -> float | None:
+        """Return how far back the route reaches, if the size limit has shortened its retention."""
+        evicted_ns, limit_bytes = self.evicted
+        if limit_bytes != retention.size_bytes or _is_too_old(evicted_ns, now_ns, retention):
+            return None
+        return max(0, now_ns - evicted_ns) / 1e9
 
     def trim(self, before_seq: int) -> None:
         """Raise the floor to a number."""
@@ -143,6 +172,14 @@ class RouteUsage(msgspec.Struct):
         self.floor_seq = max(self.floor_seq, span.last_seq + 1)
         self.expired_events += span.events
         self.expired_seq = max(self.expired_seq, span.entry_seq)
+        removed = [(0, span.last_seq)]
+        self.extents = {
+            writer: kept for writer, ranges in self.extents.items() if (kept := difference(ranges, removed))
+        }
+
+
+def _is_too_old(stored_ns: int, now_ns: int, retention: Retention) -> bool:
+    return retention.age_s is not None and now_ns - stored_ns > retention.age_s * 1e9
 
 
 def _is_full(span: _Span, now_ns: int, retention: Retention) -> bool:

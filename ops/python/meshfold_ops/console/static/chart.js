@@ -1,6 +1,6 @@
 // A line for each key, over event time.
 import { html, useState } from "./vendor/preact.js";
-import { byName, clock } from "./format.js";
+import { byName, clock, href } from "./format.js";
 import { Card } from "./parts.js";
 
 const SERIES_MAX = 6;
@@ -17,7 +17,7 @@ function ticks(low, high) {
   return Array.from({ length: last - first + 1 }, (_, place) => (last - place) * step);
 }
 
-/** Each point is [time in ms, key, numbers by field]. */
+/** Each point is [time in ms, key, numbers by field, event id]. A click opens the causes of the nearest one. */
 function Chart({ points, field }) {
   const having = points.filter((point) => Object.hasOwn(point[2], field));
   const apart = Map.groupBy(having, (point) => point[1] ?? field);
@@ -31,10 +31,16 @@ function Chart({ points, field }) {
   const x = (time) => ((1000 * (time - begin)) / (end - begin || 1)).toFixed(1);
   const y = (value) => ((100 * (levels[0] - value)) / (levels[0] - levels.at(-1))).toFixed(2);
   const line = (key) => `M${byKey.get(key).map(([time, , numbers]) => `${x(time)},${y(numbers[field])}`).join("L")}h0`;
+  const explain = ({ currentTarget, clientX, clientY }) => {
+    const box = currentTarget.getBoundingClientRect();
+    const distance = ([time, , numbers]) => Math.hypot(box.left + (box.width * x(time)) / 1000 - clientX, box.top + (box.height * y(numbers[field])) / 100 - clientY);
+    location.hash = href("why", shown.reduce((nearest, point) => (distance(point) < distance(nearest) ? point : nearest))[3]);
+  };
   return html`
     <div class="chart">
       <div class="levels">${levels.map((level) => html`<span>${label.format(level)}</span>`)}</div>
-      <svg viewBox="0 0 1000 100" preserveAspectRatio="none" role="img" aria-label="${field}, between ${low} and ${high}">
+      <svg viewBox="0 0 1000 100" preserveAspectRatio="none" role="img" aria-label="${field}, between ${low} and ${high}" style=${{ cursor: "pointer" }} onClick=${explain}>
+        <title>Click a point to see its causes</title>
         <path class="grid" d=${levels.map((level) => `M0,${y(level)}H1000`).join("")} />
         ${keys.map((key, place) => html`<path class="series-${place}" d=${line(key)} />`)}
       </svg>

@@ -19,7 +19,7 @@ function Stored({ route, span }) {
   if (!rows) {
     return html`
       <${Card} title="Stored events">
-        <p class="note" aria-busy="true"><progress value=${share} aria-label="Fraction of the store that has been read" /> ${plural(events, "event")} so far</p>
+        <p class="note" aria-busy="true"><progress value=${share} aria-label="Progress of the query" /> ${plural(events, "event")} so far</p>
       <//>`;
   }
   return html`

@@ -1,13 +1,15 @@
 // The causes of an event as a tree, and its trace.
-import { html } from "../vendor/preact.js";
+import { html, useState } from "../vendor/preact.js";
 import { useFeed } from "../api.js";
 import { duration, href, moment, plural } from "../format.js";
 import { Card, Head, Table, badge, note, routeLink, unresponsive, waiting } from "../parts.js";
 
 const CAUSES_OPEN = 4;
-const NOT_RETAINED = "Causes are known while an event is retained: by default the last 8 of a route. Keep more with `graph.flow.retain(route, history=10_000)`. They are lost when the producer restarts or fails over.";
+const PAGE_CAUSES = 64;
+const MISSING = { expired: "expired", denied: "not permitted", no_key: "no key", not_stored: "not in the store" };
+const NOT_RETAINED = "An event of a route without `retention` is known only while it is retained in memory: by default the last 8 of a route. Keep more with `graph.flow.retain(route, history=10_000)`. They are lost when the producer restarts or fails over.";
 const NO_SPANS = "No node has spans of this event. Nodes record them if `OTEL_EXPORTER_OTLP_ENDPOINT` is set, and keep only recent samples.";
-const complete = (event) => event.known && event.causes.every(complete);
+const complete = (event) => (event.known || event.missing) && event.causes.every(complete);
 
 function cause(event) {
   const rest = event.causes.slice(CAUSES_OPEN);
@@ -15,10 +17,13 @@ function cause(event) {
     <li>
       <div class="event">
         ${event.route ? routeLink(event.route) : "An unknown or hidden event"}
+        ${event.key != null && badge(event.key)}
+        ${event.value && html`<code>${event.value}</code>`}
+        ${event.direct === false && badge("start of the chain")}
         ${event.node && badge(event.task ? `${event.task}, now on ${event.node}` : event.node, "good")}
         ${event.operator && html`<span>by ${event.operator}</span>`}
         ${event.taints?.map((taint) => badge(taint))}
-        ${!event.known && (event.silent?.length ? badge("no response", "bad") : badge("causes unknown", "warn"))}
+        ${!event.known && (event.silent?.length ? badge("no response", "bad") : badge(MISSING[event.missing] ?? "causes unknown", "warn"))}
         ${event.truncated && badge(`${event.causes.length} of ${event.parents ?? "its"} causes`, "warn")}
         <a class="when" href=${href("why", event.event)}>${event.time ? moment(event.time / 1e6) : "open"}</a>
       </div>
@@ -43,11 +48,15 @@ function Trace({ spans, silent }) {
 }
 
 function Causes({ event }) {
-  const feed = useFeed("why", event);
+  const [offset, setOffset] = useState(0);
+  const feed = useFeed("why", offset ? `${event} ${offset}` : event);
   if (!feed.data) return waiting(feed);
   const { tree, trace } = feed.data;
+  const pages = tree.stored && tree.truncated && html`
+    <button disabled=${!offset} onClick=${() => setOffset(offset - PAGE_CAUSES)}>Previous causes</button>
+    <button disabled=${tree.causes.length < PAGE_CAUSES || offset + PAGE_CAUSES >= tree.parents} onClick=${() => setOffset(offset + PAGE_CAUSES)}>Next causes</button>`;
   return html`
-    <${Card} title="Causes"><ul class="tree">${cause(tree)}</ul>${!complete(tree) && note(NOT_RETAINED)}${unresponsive(tree.silent)}<//>
+    <${Card} title="Causes" aside=${pages}><ul class="tree">${cause(tree)}</ul>${!complete(tree) && note(NOT_RETAINED)}${unresponsive(tree.silent)}<//>
     <${Card} title="Trace" aside=${trace?.trace_id && html`<code>${trace.trace_id}</code>`}>${trace ? html`<${Trace} ...${trace} />` : waiting(feed)}<//>`;
 }
 
@@ -60,5 +69,5 @@ export function WhyView({ subject }) {
     <${Head} title="Why" about="The events that caused an event, on all machines.">
       <form onSubmit=${submit}><input name="event" aria-label="Event id" placeholder="Event id" defaultValue=${subject} /><button>Explain</button></form>
     <//>
-    ${subject ? html`<${Causes} event=${subject} />` : html`<${Card} title="Causes">${note("Paste an `event.id`, or open a route and choose “Why?” beside a value.")}<//>`}`;
+    ${subject ? html`<${Causes} key=${subject} event=${subject} />` : html`<${Card} title="Causes">${note("Paste an `event.id`, or open a route and choose “Why?” beside a value.")}<//>`}`;
 }

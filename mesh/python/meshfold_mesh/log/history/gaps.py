@@ -1,0 +1,147 @@
+"""Determines which stored events are missing in a span of event time.
+
+The time of a missing event is unknown, so it is assumed to lie between the times of its neighbours in the
+producer's run. This module uses no network and no clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from operator import attrgetter
+from typing import Any
+
+import msgspec
+
+from meshfold_core.history.gap import Gap
+from meshfold_core.model.address import Address
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log.history.index import Block
+from meshfold_mesh.log.offset import ReaderOffset
+from meshfold_mesh.protocol.field_types import Int64
+from meshfold_mesh.protocol.store import RouteState
+from meshfold_native import batch_times
+from meshfold_security import Header
+
+__all__ = ("HistoryGaps",)
+
+
+class _Span(msgspec.Struct, array_like=True):
+    """Consecutive events of one run that are stored. An empty span marks a position that the run reached."""
+
+    first_seq: int
+    last_seq: int
+    #: The times of the first and the last event. Without a key, only the time at which the last one was
+    #: encrypted is known.
+    first_ns: Int64 | None
+    last_ns: Int64
+
+    @property
+    def has_key(self) -> bool:
+        return self.first_ns is not None
+
+
+class HistoryGaps(msgspec.Struct, array_like=True):
+    """The events that one query has seen, from which the missing ones follow."""
+
+    #: by the text of the route, and by producer + incarnation
+    runs: dict[str, dict[bytes, list[_Span]]] = {}
+    #: by the text of the route: the first entry that is stored, and its event time
+    oldest: dict[str, tuple[int, Int64]] = {}
+    #: by the text of the route: the number of events that do not fit the schema, and the bounds of their
+    #: times
+    unfit: dict[str, tuple[int, Int64, Int64]] = {}
+
+    def record_read(self, batch: Batch, last: Event[Any] | None = None) -> None:
+        """Record the events of a batch, or those up to `last`."""
+        first_ns, last_ns, _, _ = batch_times(batch.meta)
+        span = _Span(batch.first_seq, batch.last_seq, first_ns, last_ns)
+        if last is not None:
+            span.last_seq = last.seq
+            span.last_ns = last.time
+        self._record_entry(batch.route, batch.seq, first_ns)
+        self._add(batch.route, batch.producer + batch.incarnation, span)
+
+    def record_unreadable(self, route: Route[Any], header: Header) -> None:
+        """Record a frame whose key this node does not get."""
+        last_seq = header.first_seq + header.n_events - 1
+        span = _Span(header.first_seq, last_seq, None, min(((header.hlc >> 16) + 1) * 10**6, 2**63 - 1))
+        self._add(route, header.sender_tag + header.incarnation, span)
+
+    def record_skipped(self, block: Block, expired_seq: int) -> None:
+        """Record the events of a block that the query did not need."""
+        summary = block.summary
+        for events in summary.events[:1]:
+            time_ns = events.first_ns if summary.first_seq > expired_seq else summary.max_ns
+            self._record_entry(block.route, summary.first_seq, time_ns)
+        for events in summary.events:
+            span = _Span(events.first_seq, events.last_seq, events.first_ns, events.last_ns)
+            self._add(block.route, events.producer(block.writer) + events.incarnation, span)
+
+    def record_expected(self, block: Block) -> None:
+        """Record that the events of a block were stored, so that any that were not read are a gap."""
+        for events in block.summary.events:
+            run = events.producer(block.writer) + events.incarnation
+            for seq, time_ns in ((events.first_seq, events.first_ns), (events.last_seq + 1, events.last_ns)):
+                self._add(block.route, run, _Span(seq, seq - 1, time_ns, time_ns))
+
+    def _record_entry(self, route: Route[Any], seq: int, time_ns: int) -> None:
+        if route.text not in self.oldest or seq < self.oldest[route.text][0]:
+            self.oldest[route.text] = seq, time_ns
+
+    def _add(self, route: Route[Any], run: bytes, span: _Span) -> None:
+        spans = self.runs.setdefault(route.text, {}).setdefault(run, [])
+        last = spans[-1] if spans and spans[-1].has_key == span.has_key else None
+        if last is None or not last.first_seq <= span.first_seq <= last.last_seq + 1:
+            spans.append(span)
+        elif span.last_seq > last.last_seq:
+            last.last_seq = span.last_seq
+            last.last_ns = span.last_ns
+
+    def record_unfit(self, event: Event[Any]) -> None:
+        """Record an event whose value cannot be used."""
+        count, min_ns, max_ns = self.unfit.get(event.route.text, (0, event.time, event.time))
+        self.unfit[event.route.text] = count + 1, min(min_ns, event.time), max(max_ns, event.time)
+
+    def offset(self) -> ReaderOffset:
+        """Return an offset with which a reader drops the recorded events as duplicates."""
+        offset = ReaderOffset()
+        for route, runs in self.runs.items():
+            tag = Address.parse(route).tag
+            for run, spans in runs.items():
+                for span in spans:
+                    offset.touch(tag + run).add(span.first_seq, span.last_seq)
+        return offset
+
+    def gaps(self, states: Mapping[str, RouteState], since_ns: int) -> Iterator[Gap]:
+        """Yield all gaps.
+
+        :param states: of the routes that were read, by address
+        :param since_ns: the time of storing from which this node may read them
+        """
+        for text, state in states.items():
+            route = Address.parse(text).short
+            if state.expired_events:
+                _, until_ns = self.oldest.get(route, (0, state.newest.time_ns or None))
+                yield Gap(route, "expired", state.expired_events, None, until_ns)
+            if since_ns:
+                yield Gap(route, "no_key", None, None, since_ns)
+        for route, unfit in self.unfit.items():
+            yield Gap(route, "schema", *unfit)
+        for route, runs in self.runs.items():
+            for spans in runs.values():
+                yield from _gaps_of_run(route, sorted(spans, key=attrgetter("first_seq", "last_seq")))
+
+
+def _gaps_of_run(route: str, spans: Sequence[_Span]) -> Iterator[Gap]:
+    before: _Span | None = None
+    for span in spans:
+        if before is not None and (missing := span.first_seq - before.last_seq - 1) > 0:
+            times = before.last_ns, span.last_ns if span.first_ns is None else span.first_ns
+            yield Gap(route, "lost", missing, min(times), max(times))
+        if not span.has_key:
+            since_ns = before.last_ns if before is not None and before.has_key else None
+            yield Gap(route, "no_key", span.last_seq - span.first_seq + 1, since_ns, span.last_ns)
+        if before is None or span.last_seq > before.last_seq:
+            before = span

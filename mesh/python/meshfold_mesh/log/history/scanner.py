@@ -1,0 +1,155 @@
+"""`Scanner`: reads the index and the batches of a route, for any kind of query."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence
+from typing import Any, TypeVar
+
+from meshfold_core.errors import DecodeError, MeshfoldError, SchemaMismatch, StoreDamaged, TransportTimeout
+from meshfold_core.model.address import Address
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.live.intake import Intake
+from meshfold_mesh.log.client.entry_reader import RETRY_S, StreamMessage
+from meshfold_mesh.log.durable_log import DurableLog
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.log.history.index import Plan, RouteIndex
+from meshfold_mesh.log.offset import ReaderOffset
+from meshfold_mesh.log.writing.snapshots import load_values
+from meshfold_mesh.member.refusals import Refusals
+from meshfold_security import Header
+
+__all__ = ("Scanner",)
+
+T = TypeVar("T")
+
+
+class Scanner:
+    """The access of one query to one route. Its events do not enter the graph.
+
+    :param timeout_s: how long the query may make no progress
+    """
+
+    def __init__(self, log: DurableLog, refusals: Refusals, route: Route[Any], timeout_s: float) -> None:
+        self.log = log
+        self.refusals = refusals
+        self.route = route
+        self._intake = Intake(route, refusals)
+        self._timeout_s = timeout_s
+        self._timeout = asyncio.Timeout(None)
+        #: why events could not be used
+        self.refusal: MeshfoldError | None = None
+        #: the time of storing from which this node may read the route
+        self.since_ns = 0
+        #: called for each frame whose key this node does not get
+        self.on_unreadable: Callable[[Route[Any], Header], object] = lambda *_: None
+
+    async def run(self, query: Callable[[], Awaitable[T]]) -> T:
+        """Run a query, which may call the other methods. It is run again if the broker loses data meanwhile.
+
+        :raises TransportTimeout: if it makes no progress
+        """
+        try:
+            async with asyncio.timeout(self._timeout_s) as self._timeout:
+                while True:
+                    with contextlib.suppress(StoreDamaged):
+                        return await query()
+                    await asyncio.sleep(RETRY_S)
+        except TimeoutError:
+            if not self._timeout.expired():
+                raise
+            raise TransportTimeout(
+                f"the store has sent no events of {self.route.text} for {self._timeout_s:g} s",
+                fix="`meshfold status` shows whether the broker and the voters are running",
+                timeout_s=self._timeout_s,
+            ) from None
+
+    def on_progress(self) -> None:
+        """Restart the timeout."""
+        if not self._timeout.expired():
+            self._timeout.reschedule(asyncio.get_running_loop().time() + self._timeout_s)
+
+    async def index(self, key: str | None = None) -> RouteIndex | None:
+        """Return the index, without its summaries. None if the route is not stored.
+
+        :param key: if it names one match of a route with placeholders, only that match is read
+        """
+        route = self.route
+        states = await self.log.layouts(route)
+        if key is not None and route.placeholders:
+            for address in map(Address.parse, states):
+                if f"{key}/".startswith(f"{route.addr.key_of(address)}/"):
+                    return RouteIndex(self.log, route.at(address), {address.text: states[address.text]})
+        return RouteIndex(self.log, route, states) if states else None
+
+    def read(
+        self, index: RouteIndex, plan: Plan, offset: ReaderOffset
+    ) -> contextlib.aclosing[AsyncGenerator[Batch]]:
+        """Return the batches of a plan that `offset` does not have. It advances as they are read."""
+        return contextlib.aclosing(self._read(index, plan, offset))
+
+    async def _read(self, index: RouteIndex, plan: Plan, offset: ReaderOffset) -> AsyncGenerator[Batch]:
+        def accepts(entry: StreamMessage) -> bool:
+            self.on_progress()
+            return not plan.skipped or plan.accepts(entry)
+
+        entries = self.log.ranges(index.route, plan.ranges, index.generation)
+        entries.accepts = accepts
+        batches = self.log.batches(entries, [index.route], offset)
+        batches.deduplicator.on_unreadable = self._record_unreadable
+        try:
+            while not batches.caught_up:
+                batch = await batches.poll(join=False)
+                self.since_ns = entries.following.since_ns
+                if batch is not None and batch.schema_id != SNAPSHOT_SCHEMA:
+                    yield batch
+        finally:
+            await batches.close()
+
+    async def latest_values(self, route: Route[Any]) -> Iterable[Batch]:
+        """Return the values of a route with `latest=True`, which has snapshots instead of an index."""
+        async with self.log.follow([route]) as reader:
+            await reader.entries.open()
+            values = await load_values(self.refusals, self.log, reader)
+        self.on_progress()
+        return values
+
+    def _record_unreadable(self, route: Route[Any], header: Header) -> None:
+        self.refusal = self.log.opener.earlier_keys.refusal(route, header)
+        self.on_unreadable(route, header)
+
+    @contextlib.contextmanager
+    def rejecting_malformed(self, batch: Batch) -> Generator[None]:
+        """Count a `DecodeError` as a rejection. The sequence numbers of the producer then show a gap."""
+        try:
+            yield
+        except DecodeError:
+            self.refusals.reject("batch", batch.route.text)
+
+    def decode(self, batch: Batch, indices: Sequence[int]) -> tuple[list[Event[Any]], list[Event[Any]]]:
+        """Return the new events at some ascending indices: those with a usable value, and the others.
+
+        :raises DecodeError: if the batch is malformed
+        """
+        new = [index for index in indices if index >= batch.seen] if batch.seen else indices
+        if not new:
+            return [], []
+        try:
+            events, invalid = self._intake.select(batch, new)
+        except SchemaMismatch as error:
+            self.refusal = error
+            events, invalid = self._intake.incompatible_events(batch, error)
+            numbers = {batch.first_seq + index for index in new}
+            events = [event for event in events if event.seq in numbers]
+        usable: list[Event[Any]] = []
+        unfit: list[Event[Any]] = []
+        for event in events:
+            is_valid = event.seq not in invalid and (event.payload_size or event.payload is not None)
+            (usable if is_valid or event.payload_reference is not None else unfit).append(event)
+        if unfit and self.refusal is None:
+            reason = invalid.get(unfit[0].seq, "an event has no payload")
+            self.refusal = DecodeError(reason, reason="decode", schema=self.route.schema.name)
+        return usable, unfit

@@ -1,0 +1,68 @@
+"""`Summary`: the index record of a block, which is a run of consecutive entries of one writer.
+
+It is a zone map (Moerkotte, "Small Materialized Aggregates", VLDB 1998): it lets a query skip the block.
+docs/reference/wire.md describes the format.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Annotated, Final
+
+import msgspec
+
+from meshfold_core.record_codec import Codec
+from meshfold_mesh.log.entry import Origin
+from meshfold_mesh.protocol.call import Count
+from meshfold_mesh.protocol.field_types import Int64
+
+__all__ = ("BLOCK_BYTES_MIN", "HASH_BYTES", "SUMMARY", "EventRange", "Summary", "key_hash")
+
+#: The size of a writer's first blocks. A smaller route is scanned without its index.
+BLOCK_BYTES_MIN: Final = 128 * 1024
+HASH_BYTES: Final = 8
+
+_Tag = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
+
+
+def key_hash(key: str | None) -> bytes:
+    """Return the hash under which a summary lists a key, or the events without a key."""
+    return (
+        bytes(HASH_BYTES) if key is None else hashlib.blake2s(key.encode(), digest_size=HASH_BYTES).digest()
+    )
+
+
+class EventRange(msgspec.Struct, array_like=True):
+    """Consecutive events of one incarnation, and the event times of the first and the last."""
+
+    #: the seed of their `Origin`, or None if the writer is their producer
+    seed: _Tag | None
+    incarnation: _Tag
+    first_seq: Count
+    last_seq: Count
+    first_ns: Int64
+    last_ns: Int64
+
+    def producer(self, writer: bytes) -> bytes:
+        """Return the producer of the events. As in a frame, a writer cannot name another node."""
+        return writer if self.seed is None else Origin(self.seed, self.incarnation).producer
+
+
+class Summary(msgspec.Struct, array_like=True):
+    """Describes all entries that its writer has stored of a route, from `first_seq` to `last_seq`."""
+
+    stream: str
+    #: the generation in which the broker has acknowledged all `events`; empty if it may lack some
+    generation: str
+    first_seq: Count = 0
+    last_seq: Count = 0
+    #: the bounds of the event times, and the highest timestamp of a frame
+    min_ns: Int64 = 2**63 - 1
+    max_ns: Int64 = -(2**63)
+    max_hlc: Count = 0
+    events: list[EventRange] = []
+    #: the concatenated hashes of the keys; None if they are not included
+    keys: bytes | None = None
+
+
+SUMMARY: Final = Codec("log.summary", Summary)

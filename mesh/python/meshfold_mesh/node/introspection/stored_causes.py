@@ -1,0 +1,151 @@
+"""`StoredCauses`: reads the events of a lineage query from the store, with the permissions of this node."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+
+from msgspec import structs
+
+from meshfold_core.errors import GrantDenied, MeshfoldError, WiringError
+from meshfold_core.model.address import Address
+from meshfold_core.model.ids import parse_event_id
+from meshfold_core.model.route import Route, Secrecy
+from meshfold_core.schema import Schema
+from meshfold_mesh.log.lazy_log import LazyLog
+from meshfold_mesh.node.introspection.value_preview import preview_event, preview_json
+from meshfold_mesh.presence.discovery import Discovery
+from meshfold_mesh.protocol.lineage import Cause, unknown_event
+from meshfold_mesh.protocol.store import LocatedRoute, RouteState
+
+if TYPE_CHECKING:
+    from meshfold_mesh.log.history.lookup import StoredEvent
+
+__all__ = ("ParentRange", "StoredCause", "StoredCauses")
+
+#: Seconds to wait for a voter, and for each batch of the store.
+VOTER_S: Final = 3.0
+BATCH_S: Final = 15.0
+
+#: As in `Event.parent_ranges`.
+ParentRange = tuple[bytes, bytes, bytes, int, int, int]
+
+
+class StoredCause(NamedTuple):
+    """An event whose causes are not resolved yet, or the reason why the store does not provide it."""
+
+    cause: Cause
+    parents: tuple[ParentRange, ...] = ()
+    #: the event that started its chain
+    causality: str = ""
+
+
+class StoredCauses:
+    """The lookups of one query."""
+
+    def __init__(self, store: LazyLog, discovery: Discovery) -> None:
+        self._store = store
+        self._discovery = discovery
+        self._routes: dict[bytes, LocatedRoute] = {}
+        #: node and task, by producer and writer
+        self._names: dict[tuple[bytes, bytes], tuple[str, str | None]] = {}
+        #: The first error. The store is not queried again after it.
+        self._failure = ""
+
+    async def find(self, ids: Iterable[str]) -> dict[str, StoredCause]:
+        """Return a result for each id, except for malformed ids and those of live routes."""
+        by_route = defaultdict[bytes, list[str]](list)
+        for event_id in ids:
+            with contextlib.suppress(WiringError):
+                by_route[parse_event_id(event_id)[2]].append(event_id)
+        results: dict[str, StoredCause] = {}
+        for tag, of_route in by_route.items():
+            try:
+                results |= {} if self._failure else await self._find_in_route(tag, of_route)
+            except GrantDenied:
+                results |= _unknown(of_route, missing="denied")
+            except (MeshfoldError, TimeoutError) as error:
+                self._failure = f"the store: {str(error) or 'no voter responds'}"
+            if self._failure:
+                results |= _unknown(of_route, silent=[self._failure])
+        return results
+
+    async def _find_in_route(self, tag: bytes, ids: list[str]) -> dict[str, StoredCause]:
+        if tag not in self._routes:
+            async with asyncio.timeout(VOTER_S):
+                self._routes[tag] = await self._store.locate(tag)
+        located = self._routes[tag]
+        if located.state is None:
+            return _unknown(ids, missing="denied") if located.is_denied else {}
+        return await self._read(_route_of(located.address, located.state), ids)
+
+    async def _read(self, route: Route[Any], ids: list[str]) -> dict[str, StoredCause]:
+        from meshfold_mesh.log.history.lookup import EventLookup
+
+        found: list[tuple[StoredCause, bytes, bytes]] = []
+        missing = await EventLookup(self._store.routes.scanner(route, BATCH_S), ids).run(
+            lambda stored: found.append((_cause_of(stored), stored.event.producer, stored.writer))
+        )
+        results: dict[str, StoredCause] = {}
+        for event_id, reason in missing.items():
+            results |= _unknown([event_id], route=route.text, missing=reason)
+        for result, producer, writer in found:
+            if (producer, writer) not in self._names:
+                self._names[producer, writer] = await self._name(route, producer, writer)
+            node, task = self._names[producer, writer]
+            results[result.cause.event] = result._replace(
+                cause=structs.replace(result.cause, node=node, task=task)
+            )
+        return results
+
+    async def _name(self, route: Route[Any], producer: bytes, writer: bytes) -> tuple[str, str | None]:
+        if route.addr.site is not None:
+            return producer.hex(), None
+        node, task = "", None
+        if producer != writer:
+            with contextlib.suppress(MeshfoldError):
+                producing = await self._discovery.find_task(producer)
+                node, task = producing.node, producing.task or None
+        proofs = self._store.routes.log.proofs
+        identity = await proofs.identity(route.addr, producer) or await proofs.identity(route.addr, writer)
+        return node or (producer.hex() if identity is None else identity.name), task
+
+
+def _route_of(address: str, state: RouteState) -> Route[Any]:
+    try:
+        schema = Schema.from_descriptor(state.schema)
+    except MeshfoldError:
+        # A package for the schema is not installed. The metadata can still be read.
+        schema = Schema.bytes()
+    return state.declare(Route(Address.parse(address), schema, cast("Secrecy", state.secrecy)))
+
+
+def _unknown(ids: list[str], **fields: Any) -> dict[str, StoredCause]:
+    return {event_id: StoredCause(structs.replace(unknown_event(event_id), **fields)) for event_id in ids}
+
+
+def _cause_of(stored: StoredEvent) -> StoredCause:
+    event = stored.event
+    cause = Cause(
+        event=event.id,
+        route=event.route.text,
+        node="",
+        operator=event.operator,
+        taints=event.taints,
+        time=event.time,
+        trace=event.trace.hex(),
+        causes=[],
+        known=True,
+        parents=sum((last - first) // step + 1 for *_, first, last, step in event.parent_ranges),
+        truncated=False,
+        key=event.key,
+        value=preview_event(event if stored.has_value else None, preview_json) or None,
+        stored=True,
+    )
+    if event.site is not None:
+        # The route tags of its parents refer to the routes of that site.
+        return StoredCause(cause)
+    return StoredCause(cause, tuple(event.parent_ranges), event.causality)

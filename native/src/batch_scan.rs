@@ -1,0 +1,64 @@
+//! Summarizes and filters the metadata section of a batch, without creating its events.
+
+use std::collections::HashMap;
+
+use meshfold_core::batch::scan;
+use pyo3::prelude::*;
+
+use crate::event_lists::invalid;
+
+/// Return the first, last, lowest and highest event time.
+#[pyfunction]
+pub(crate) fn batch_times(py: Python<'_>, meta: &[u8]) -> PyResult<(i64, i64, i64, i64)> {
+    let (mut first, mut last, mut min, mut max) = (None, 0, i64::MAX, i64::MIN);
+    scan::each(meta, |row| {
+        first.get_or_insert(row.time);
+        (last, min, max) = (row.time, min.min(row.time), max.max(row.time));
+    })
+    .map_err(|_| invalid(py))?;
+    Ok((first.unwrap_or(last), last, min, max))
+}
+
+/// Return the distinct keys in order of appearance, and the index of the last event of each.
+#[pyfunction]
+pub(crate) fn batch_keys<'a>(
+    py: Python<'_>,
+    meta: &'a [u8],
+) -> PyResult<(Vec<Option<&'a str>>, Vec<usize>)> {
+    let (mut keys, mut indices) = (Vec::new(), Vec::new());
+    let (mut slots, mut slot) = (HashMap::new(), 0);
+    scan::each(meta, |row| {
+        // Keys usually repeat in the same order, which needs no hashing.
+        slot = if slot + 1 < keys.len() { slot + 1 } else { 0 };
+        if keys.get(slot) != Some(&row.key) {
+            slot = *slots.entry(row.key).or_insert_with(|| {
+                keys.push(row.key);
+                indices.push(0);
+                keys.len() - 1
+            });
+        }
+        indices[slot] = row.index;
+    })
+    .map_err(|_| invalid(py))?;
+    Ok((keys, indices))
+}
+
+/// Return the indices of the events with a time in [`since`, `until`) and with `key`. None is no condition.
+#[pyfunction]
+pub(crate) fn filter_batch(
+    py: Python<'_>,
+    meta: &[u8],
+    since: Option<i128>,
+    until: Option<i128>,
+    key: Option<&str>,
+) -> PyResult<Vec<usize>> {
+    let times = since.unwrap_or(i128::MIN)..until.unwrap_or(i128::MAX);
+    let mut indices = Vec::new();
+    scan::each(meta, |row| {
+        if times.contains(&row.time.into()) && (key.is_none() || key == row.key) {
+            indices.push(row.index);
+        }
+    })
+    .map_err(|_| invalid(py))?;
+    Ok(indices)
+}
