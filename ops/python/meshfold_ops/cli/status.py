@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from meshfold_mesh.catalog.responses import require_response
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.leaders import GroupState, control_of, groups_of
 from meshfold_mesh.protocol.problem import Problem, lines_of
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.lookup.problems import leader_problems, problem_lines, problems_of
-from meshfold_ops.lookup.responses import require_response
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node

@@ -13,6 +13,7 @@ from typing import Any, Final
 from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
+from meshfold_mesh.catalog.routes import LOAD_S, stored_route
 from meshfold_mesh.log.history.selection import Selection
 from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.call import Record
@@ -21,7 +22,6 @@ from meshfold_ops.console.envelope import Envelope
 from meshfold_ops.console.event_rows import EventRow, Point, point_of, rows_of
 from meshfold_ops.console.schedule import STEP_S
 from meshfold_ops.console.subjects import parse_subject
-from meshfold_ops.lookup.routes import LOAD_S, stored_route
 
 __all__ = ("history_feed",)
 

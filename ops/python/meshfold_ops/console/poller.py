@@ -20,6 +20,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_mesh.base.clock_offset import ahead_ms
+from meshfold_mesh.catalog.routes import stored_routes
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.introspection.inspector import Peer
 from meshfold_mesh.protocol.call import Responses
@@ -42,7 +43,6 @@ from meshfold_ops.console.parts import (
 )
 from meshfold_ops.console.schedule import PERIODS_S, STEP_S, Part, Schedule, interval_after
 from meshfold_ops.lookup.problems import leader_problems, problems_of
-from meshfold_ops.lookup.routes import stored_routes
 
 __all__ = ("SLOW_S", "MeshPoller")
 
