@@ -1,6 +1,6 @@
 # Shortcuts for uv, pytest and Cargo. Every target works in a new clone, and installs uv into target/uv if you have none.
 .DEFAULT_GOAL := help
-.PHONY: help uv bootstrap up test test-slow coverage soak test-deploy test-connectors test-library test-wheels lint check imports clippy types \
+.PHONY: help uv bootstrap up test test-slow coverage soak test-deploy test-connectors test-clients test-library test-wheels lint check imports clippy types \
 	fix hooks docs lock wheels ci
 
 # Do not print the commands: `make up ARGS="--for 15s --json"` must print only a JSON document.
@@ -25,6 +25,7 @@ help:
 	echo 'make soak             run chaos, kills, the life test and fuzzing, and the longest tests'
 	echo 'make test-deploy      test the handbook for three hosts, the image, containers, Kubernetes and Jaeger'
 	echo 'make test-connectors  test every connector against its real server, and a gateway through 50 kills'
+	echo 'make test-clients     test the HTTP API with generated clients in TypeScript and Go, and with schemathesis'
 	echo 'make test-library     test all families of the standard library, and its examples on real recordings'
 	echo 'make test-wheels      install both wheels into an empty environment, and use them there'
 	echo 'make lint             check format, lints and generated lists; takes seconds, and builds nothing'
@@ -80,6 +81,11 @@ PEERS ?= $(CURDIR)/target/peers
 test-connectors: bootstrap
 	tools/install_peers.sh $(PEERS)
 	CI=true PATH="$$PATH:$(PEERS)" NODE_PATH=$(PEERS)/node_modules MESHFOLD_TEST_KAFKA=$(PEERS)/kafka $(PYTEST) connectors/tests ops/tests/cli/test_gateway_commands.py $(ARGS)
+
+test-clients: bootstrap
+	$(UV) venv --quiet --allow-existing target/schemathesis
+	$(UV) pip install --quiet --python target/schemathesis 'schemathesis>=4.32,<5'
+	PATH="$$PATH:$(CURDIR)/target/schemathesis/bin" $(PYTEST) integration/http_api/test_clients.py $(ARGS)
 
 test-library: $(UV)
 	$(UV) sync --inexact --group library

@@ -49,6 +49,7 @@ nav:
           - guide/alarms.md
           - guide/control.md
           - guide/web.md
+          - guide/http-api.md
           - guide/apps.md
           - guide/testing.md
           - guide/deploy.md

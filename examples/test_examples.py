@@ -47,6 +47,8 @@ SLOW = {
 SOAK = {"applications/web_shop"}
 #: They need recordings and large libraries, and run in `make test-library`.
 LIBRARY = {"library/sound_alarm", "library/camera_inference"}
+#: They run in `make test-clients`.
+LANGUAGES = {"languages/go", "languages/typescript"}
 EXAMPLES = sorted(path.parent.relative_to(HERE).as_posix() for path in HERE.glob("*/*/output.txt"))
 FILES = [path for path in HERE.glob("*/*/*") if path.is_file() and path.suffix != ".pyc"]
 #: It runs until it is stopped, and has tests of its own.
@@ -85,7 +87,9 @@ def marked(name: str) -> Any:
     return pytest.param(name, marks=pytest.mark.deploy) if name in NEEDS_JAEGER else name
 
 
-@pytest.mark.parametrize("name", [marked(name) for name in EXAMPLES if name not in (*LIBRARY, PLANT)])
+@pytest.mark.parametrize(
+    "name", [marked(name) for name in EXAMPLES if name not in (*LIBRARY, *LANGUAGES, PLANT)]
+)
 @pytest.mark.covers("M127")
 def test_the_example_prints_what_it_shows(name: str, environment: dict[str, str], tmp_path: Path) -> None:
     folder = HERE / name

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 import os
@@ -21,12 +20,14 @@ from typing import Any
 
 import asyncpg
 import pytest
+from playwright.async_api import async_playwright
 
 from integration.jaeger import find_jaeger
 from meshfold_connectors.conformance.harness import WAIT_S, until
 
 PLANT = Path(__file__).parent / "applications" / "plant"
 PORTS = ("4301", "4302", "4318", "4333", "5020", "5433", "8090", "16685", "16686")
+CHROMIUM = shutil.which("chromium")
 READY = "the plant runs until Ctrl-C\n"
 
 
@@ -79,12 +80,15 @@ class Plant:
         finally:
             await connection.close()
 
-    def on_the_dashboard(self) -> dict[str, Any]:
-        with urllib.request.urlopen(
-            f"http://127.0.0.1:{self.ports['8090']}/events", timeout=WAIT_S
-        ) as events:
-            line = next(line for line in events if line.startswith(b"data: "))
-        return json.loads(line.removeprefix(b"data: "))["value"]
+    async def on_the_dashboard(self) -> dict[str, int]:
+        """Open the page in Chromium, and return its numbers once the load has changed there."""
+        async with async_playwright() as playwright:
+            browser = await playwright.chromium.launch(executable_path=CHROMIUM)
+            page = await browser.new_page()
+            page.set_default_timeout(1000 * WAIT_S)
+            await page.goto(f"http://127.0.0.1:{self.ports['8090']}/")
+            await page.wait_for_function("new Set(loads).size > 1 && element('state').className")
+            return {name: int(await page.inner_text(f"#{name}")) for name in ("load", "overloads")}
 
     def services_of_traces(self) -> list[set[str]]:
         """Return the nodes in each trace that has reached the office."""
@@ -145,7 +149,7 @@ async def test_database_office_and_traces_have_each_alarm_after_a_kill(
 
         await until(has_the_alarms)
         alarms = await plant.rows("SELECT time, value FROM alarms ORDER BY time")
-        overloads = plant.on_the_dashboard()["overloads"]
+        overloads = (await plant.on_the_dashboard())["overloads"]
         await until(lambda: plant.rows("SELECT FROM readings WHERE time > (SELECT max(time) FROM alarms)"))
         expected = changes_of(
             await plant.rows("SELECT time, value FROM readings WHERE key = 'load' ORDER BY time")
@@ -168,4 +172,5 @@ async def test_it_runs_without_jaeger_and_says_how_to_get_it(
     with plant.running():
         await until(lambda: plant.at_the_office)
         assert "traces: none. Put `jaeger` from" in plant.printed
-        assert 800 < (await asyncio.to_thread(plant.on_the_dashboard))["load"] < 1000
+        monkeypatch.setenv("PATH", os.defpath)
+        assert 800 < (await plant.on_the_dashboard())["load"] < 1000

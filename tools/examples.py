@@ -30,6 +30,7 @@ TOPICS = {
     "storage": "Stored events",
     "failover": "Failover",
     "actors": "Actors",
+    "languages": "Other languages",
     "library": "Sound, video and geometry",
 }
 

@@ -125,7 +125,7 @@ def test_tags_are_not_read_from_the_folder_of_secrets(tmp_path: Path) -> None:
 
 
 def test_a_folder_with_secrets_in_it_cannot_be_served(tmp_path: Path) -> None:
-    sink = '[sinks.page]\nuse = "web"\nof = "totals"\nconfig = { listen = "127.0.0.1:8090", pages = "%s" }\n'
+    sink = '[api]\nlisten = "127.0.0.1:8090"\npages = "%s"\n'
     allowed = {"files": [tmp_path], "listen": ["127.0.0.1:8090"]}
     assert not plan_of(tmp_path, EXAMPLE + sink % "pages", **allowed).errors
     (error,) = plan_of(tmp_path, EXAMPLE + sink % ".", **allowed).errors

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import meshfold.connectors
-from meshfold.connectors import Influx, Modbus, MqttSource, Postgres, Tls, WebFeed
+from meshfold.connectors import HttpApi, Influx, Modbus, MqttSource, Postgres, Tls
 from meshfold.core.errors import ConfigError
 from meshfold_connectors.modbus_blocks import blocks_of
 from meshfold_connectors.modbus_tags import read_tags
@@ -36,7 +36,8 @@ from meshfold_connectors.modbus_tags import read_tags
         ),
         (Modbus, "tcp://press", {"tags": [{"key": "a", "holding": 0}]}, "needs a type"),
         (Modbus, "tcp://press", {"tags": [{"key": "a", "coil": 0}] * 2}, "occurs twice"),
-        (WebFeed, "0.0.0.0:80", {}, "give it a token"),
+        (HttpApi, "0.0.0.0:80", {}, "in plaintext"),
+        (HttpApi, "0.0.0.0:80", {"insecure": True, "public": ["a/b/c"]}, "give the clients a token"),
     ],
 )
 def test_wrong_settings_are_refused_without_showing_a_secret(

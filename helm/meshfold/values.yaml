@@ -160,7 +160,7 @@ workers: []
 workerDefaults:
   # -- Number of workers if autoscaling is disabled.
   replicas: 2
-  # -- App that the workers run: `sampler`, `reader`, or `package.module:function`.
+  # -- App that the workers run: `sampler`, `reader`, `api`, or `package.module:function`.
   app: reader
   # -- Routes that the workers read from the mesh.
   read: []
@@ -175,6 +175,11 @@ workerDefaults:
     accessModes: [ReadWriteOnce]
     # -- Whether to `Retain` or `Delete` the volume claims when the workers are scaled down, and when they are removed. A member is retired when its claim is deleted.
     retentionPolicy: {whenScaled: Retain, whenDeleted: Retain}
+  api:
+    # -- With the app `api`: a secret of the type kubernetes.io/tls, with the certificate of the HTTP API. The API listens on port 8090, and gets a service.
+    tlsSecret: ""
+    # -- Serve the HTTP API without TLS, as behind an ingress that terminates it.
+    insecure: false
   gateway:
     # -- Files of a gateway, by name: `gateway.toml` and the files that it reads. If set, this kind of worker runs as a single pod with a volume, and `app`, `replicas`, `persistence.enabled`, `updateStrategy` and `autoscaling` do not apply.
     files: {}

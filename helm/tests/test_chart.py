@@ -355,6 +355,23 @@ def test_the_controller_creates_the_token_that_each_worker_mounts(chart: Chart) 
         )
 
 
+def test_api_workers_share_a_service_and_need_tls(chart: Chart) -> None:
+    from meshfold_mesh.member.config import load_settings
+
+    workers = {"name": "api", "app": "api", "persistence": {"enabled": False}}
+    with pytest.raises(Exception, match="without TLS"):
+        chart.render(FULL | {"workers": [workers]})
+    objects = chart.render(FULL | {"workers": [workers | {"api": {"tlsSecret": "api-tls"}}]})
+    container = pods(objects)["Deployment", f"{RELEASE}-meshfold-api"]["containers"][0]
+    settings = load_settings(
+        environ={one["name"]: one["value"] for one in container["env"] if "MESHFOLD_AP" in one["name"]}
+    )
+    (port,) = objects["Service", f"{RELEASE}-meshfold-api"]["spec"]["ports"]
+    (mount,) = (one for one in container["volumeMounts"] if one["name"] == "api-tls")
+    assert (settings.app, settings.api_listen) == ("api", f"0.0.0.0:{port['port']}")
+    assert (settings.api_cert, settings.api_insecure) == (f"{mount['mountPath']}/tls.crt", False)
+
+
 def test_a_worker_with_its_own_image_does_not_get_the_common_digest(chart: Chart) -> None:
     spec = pods(chart.render(FULL))["Deployment", f"{RELEASE}-meshfold-web"]
     assert spec["containers"][0]["image"] == "registry.example/web:0.1.0"

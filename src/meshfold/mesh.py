@@ -22,10 +22,12 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.pipelines.join import MeshJoinPlan as MeshJoinPlan
     from meshfold_mesh.consumers.queues.consumer import QueueConsumer as QueueConsumer
     from meshfold_mesh.consumers.queues.delay import not_before
+    from meshfold_mesh.consumers.queues.fetching import FetchedJob as FetchedJob
     from meshfold_mesh.consumers.queues.job import Job
     from meshfold_mesh.consumers.queues.settlements import Settlement as Settlement
     from meshfold_mesh.consumers.queues.work_queue import WorkQueue
     from meshfold_mesh.live import Bridge, Publisher
+    from meshfold_mesh.log.subscriptions.follower import FollowedBatch as FollowedBatch
     from meshfold_mesh.member.context import Context
     from meshfold_mesh.node import Member as Member
     from meshfold_mesh.node import Node
@@ -35,8 +37,10 @@ if TYPE_CHECKING:
     from meshfold_mesh.node.history import Exported as Exported
     from meshfold_mesh.node.history import HistoryPage as HistoryPage
     from meshfold_mesh.node.local_mesh import LocalMesh
+    from meshfold_mesh.node.node_tokens import NodeTokens as NodeTokens
     from meshfold_mesh.node.placement import NodePlacement
     from meshfold_mesh.node.processing.handler import Handler as Handler
+    from meshfold_mesh.node.tokens.principal import Principal as Principal
     from meshfold_mesh.protocol.event_search import Effect as Effect
     from meshfold_mesh.protocol.event_search import FoundLineage as FoundLineage
     from meshfold_mesh.protocol.flow_totals import FlowAudit as FlowAudit
@@ -44,6 +48,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.protocol.problem import Problem as Problem
     from meshfold_mesh.protocol.queues import QueueSnapshot as QueueSnapshot
     from meshfold_mesh.protocol.report import Report as Report
+    from meshfold_mesh.protocol.tokens import TokenInfo as TokenInfo
     from meshfold_mesh.rpc.call_route import CallRoute as CallRoute
     from meshfold_mesh.rpc.call_route import call
     from meshfold_mesh.rpc.control_log import NodeLog as NodeLog
@@ -73,6 +78,11 @@ _HOMES = {
     "Election": "meshfold_mesh.rpc.election",
     "Exported": "meshfold_mesh.node.history",
     "HistoryPage": "meshfold_mesh.node.history",
+    "FetchedJob": "meshfold_mesh.consumers.queues.fetching",
+    "FollowedBatch": "meshfold_mesh.log.subscriptions.follower",
+    "NodeTokens": "meshfold_mesh.node.node_tokens",
+    "Principal": "meshfold_mesh.node.tokens.principal",
+    "TokenInfo": "meshfold_mesh.protocol.tokens",
     "FlowAudit": "meshfold_mesh.protocol.flow_totals",
     "FoundLineage": "meshfold_mesh.protocol.event_search",
     "Handler": "meshfold_mesh.node.processing.handler",

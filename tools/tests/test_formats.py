@@ -43,6 +43,7 @@ EXEMPT = {
         "mesh.telemetry.broker_hops mesh.member.config.nats_login mesh.sites.listener": "formats of NATS",
         "security.audit": "canonical JSON lines for other tools, which have no fixed fields",
         "connectors.postgres connectors.decoder connectors.messages": "the formats of other systems",
+        "connectors.api.*": "the HTTP API, which its OpenAPI document describes",
         "ops.*": "output for users and browsers, and the formats of other systems",
     },
     "pickle": {

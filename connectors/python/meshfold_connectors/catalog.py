@@ -36,8 +36,9 @@ _BUILT_IN: Final = {
     "parquet": _BuiltIn("parquet", "arrow", None, "Parquet"),
     "postgres": _BuiltIn("postgres", "postgres", None, "Postgres"),
     "serial": _BuiltIn("serial_lines", "serial", "SerialLines", None),
-    "web": _BuiltIn("web_feed", "web", None, "WebFeed"),
 }
+#: It is loaded like a connector, but is neither a source nor a sink.
+_API: Final = _BuiltIn("api.server", "ui", None, None)
 
 
 def extra_of(use: str) -> str | None:
@@ -46,11 +47,11 @@ def extra_of(use: str) -> str | None:
 
 
 def load_class(name: str) -> Any:
-    """Return a built-in connector by the name of its class.
+    """Return a built-in connector, or `HttpApi`, by the name of its class.
 
     :raises ConfigError: if its library is not installed
     """
-    entry = next(entry for entry in _BUILT_IN.values() if name in (entry.source, entry.sink))
+    entry = next((entry for entry in _BUILT_IN.values() if name in (entry.source, entry.sink)), _API)
     try:
         return getattr(importlib.import_module(f"meshfold_connectors.{entry.module}"), name)
     except (ImportError, SchemaMismatch) as error:

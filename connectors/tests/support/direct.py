@@ -10,7 +10,7 @@ from typing import Any
 from meshfold.connectors import Reading, Setup, Sink, Source
 from meshfold.core import Event, Graph, Route
 from meshfold_connectors.conformance.harness import NUMBERS, WAIT_S
-from meshfold_connectors.gateway.document import RouteEntry
+from meshfold_connectors.route_entry import RouteEntry
 
 
 @contextlib.asynccontextmanager

@@ -82,6 +82,15 @@ imagePullPolicy: {{ $image.pullPolicy }}
 {{- $_ := set $kind.persistence "enabled" true -}}
 {{- $_ := set $kind.autoscaling "enabled" false -}}
 {{- end -}}
+{{- if eq $kind.app "api" -}}
+{{- $env := list (dict "name" "MESHFOLD_API_LISTEN" "value" "0.0.0.0:8090") (dict "name" "MESHFOLD_API_INSECURE" "value" (toString $kind.api.insecure)) -}}
+{{- if $kind.api.tlsSecret -}}
+{{- $env = append $env (dict "name" "MESHFOLD_API_CERT" "value" "/etc/meshfold/api/tls.crt") -}}
+{{- $env = append $env (dict "name" "MESHFOLD_API_KEY" "value" "/etc/meshfold/api/tls.key") -}}
+{{- end -}}
+{{- $_ := set $kind "env" (concat $env $kind.env) -}}
+{{- $_ := set $kind.service "ports" (default (list (dict "name" "api" "port" 8090)) $kind.service.ports) -}}
+{{- end -}}
 {{- $all = append $all $kind -}}
 {{- end -}}
 {{- toJson $all -}}

@@ -172,6 +172,9 @@
     - {name: gateway-secrets, mountPath: /etc/meshfold/secrets, readOnly: true}
     {{- end }}
     {{- end }}
+    {{- if dig "api" "tlsSecret" "" $part }}
+    - {name: api-tls, mountPath: /etc/meshfold/api, readOnly: true}
+    {{- end }}
     {{- /* A voter joins by itself, and runs no app of the user. Only workers have a name. */}}
     {{- if not $part.name }}
     - {name: join, mountPath: /etc/meshfold/join}

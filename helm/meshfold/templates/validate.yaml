@@ -53,6 +53,9 @@
 {{- fail (printf "workers: the name %s is taken: choose another one" .name) -}}
 {{- end -}}
 {{- $taken = append $taken .name -}}
+{{- if and (eq .app "api") (not .api.tlsSecret) (not .api.insecure) -}}
+{{- fail (printf "workers: %s would serve the HTTP API without TLS: set api.tlsSecret, or api.insecure if an ingress terminates TLS" .name) -}}
+{{- end -}}
 {{- if .persistence.enabled -}}
 {{- /* Kubernetes appends 11 characters to the name of a StatefulSet, for a label of its pods. */ -}}
 {{- if gt (len (printf "%s-%s" (include "meshfold.fullname" $) .name)) 52 -}}

@@ -58,6 +58,10 @@ spec:
             secretName: "{{ include "meshfold.fullname" $ }}-mesh"
             items: [{key: "token.{{ .name }}", path: token}]
             defaultMode: 0440
+        {{- with .api.tlsSecret }}
+        - name: api-tls
+          secret: {secretName: {{ . | quote }}, defaultMode: 0440}
+        {{- end }}
         {{- with .gateway.existingSecret }}
         - name: gateway-secrets
           secret: {secretName: {{ . | quote }}, defaultMode: 0440}

@@ -31,8 +31,8 @@ def test_check_lists_what_the_new_gateway_needs_and_its_unit_may_write_that(tmp_
     file = tmp_path / "line/gateway.toml"
     lines = command("network", "check", file, "--strict").splitlines()
     assert {"needs --allow-connect 127.0.0.1:5020", "needs the extra meshfold[modbus]"} < set(lines)
-    assert 'needs the rule reads = ["gateway/line-7/means"]' in lines
-    assert lines[-1] == f"{file}: 1 sources, 1 actors, 1 sinks, 0 errors, 0 warnings"
+    assert {"needs --allow-listen 127.0.0.1:8090", "needs the extra meshfold[ui]"} < set(lines)
+    assert lines[-1] == f"{file}: 1 sources, 1 actors, 0 sinks, 0 errors, 0 warnings"
     assert "mean" in command("network", "show", file)
     unit = node_unit("line", "line", Path("/var/lib/line"), [f"--config={tmp_path}/line/meshfold.toml"], None)
     assert f'ReadWritePaths="/var/lib/line" "-{tmp_path}/line/pages"\n' in unit.text
@@ -97,11 +97,13 @@ async def test_the_new_gateway_shows_the_means_of_the_demonstration_device(
             await until(gateway.answers)
             url = f"http://127.0.0.1:{gateway.port}"
             assert "Line 7" in (await client.get(url)).text
-            async with client.stream("GET", f"{url}/events") as answer:
+            async with client.stream(
+                "GET", f"{url}/v1/routes/gateway/line-7/means/follow?since=latest&key=load"
+            ) as answer:
                 async for line in answer.aiter_lines():
                     if '"key":"load"' in line:
                         break
-            assert 830 <= json.loads(line.removeprefix("data:"))["value"] <= 910
+            assert 830 <= json.loads(line.removeprefix("data:"))["events"][0]["value"] <= 910
     finally:
         gateway.kill()
         press.kill()

@@ -15,6 +15,7 @@ from meshfold_core.ports.connectors import Reading, Readings, Sink, Source
 from meshfold_core.ports.connectors import Setup as Setup
 
 if TYPE_CHECKING:
+    from meshfold_connectors.api.server import HttpApi
     from meshfold_connectors.can_bus import CanBus
     from meshfold_connectors.influx import Influx
     from meshfold_connectors.kafka import KafkaSink, KafkaSource
@@ -25,10 +26,10 @@ if TYPE_CHECKING:
     from meshfold_connectors.parquet import Parquet
     from meshfold_connectors.postgres import Postgres
     from meshfold_connectors.serial_lines import SerialLines
-    from meshfold_connectors.web_feed import WebFeed
 
 __all__ = (
     "CanBus",
+    "HttpApi",
     "Influx",
     "KafkaSink",
     "KafkaSource",
@@ -46,7 +47,6 @@ __all__ = (
     "Sink",
     "Source",
     "Tls",
-    "WebFeed",
 )
 
 if not TYPE_CHECKING:

@@ -11,19 +11,19 @@ from collections.abc import Generator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias, cast
 
 import msgspec
 from msgspec import structs
 
-from meshfold_connectors.catalog import Kind, extra_of, find_class
+from meshfold_connectors.catalog import Kind, extra_of, find_class, load_class
 from meshfold_connectors.endpoint import Reach
 from meshfold_connectors.gateway.connector_factory import ConnectorFactory
 from meshfold_connectors.gateway.document import SinkEntry, SourceEntry, read_document
 from meshfold_connectors.gateway.referenced_files import ReferencedFiles
 from meshfold_core.actors.effects import Effects
 from meshfold_core.actors.files.loader import Loader, PackSource
-from meshfold_core.actors.files.syntax import located
+from meshfold_core.actors.files.syntax import convert, located
 from meshfold_core.actors.names import unknown
 from meshfold_core.actors.network import Network
 from meshfold_core.actors.spec import ConnectionSpec, NetworkSpec
@@ -35,6 +35,9 @@ from meshfold_core.writes.binding import WriteBinding
 from meshfold_mesh.connectors.options import SinkOptions, SourceOptions, election_of
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 from meshfold_mesh.member.consumer_names import default_name
+
+if TYPE_CHECKING:
+    from meshfold_connectors.api.server import HttpApi
 
 __all__ = ("GatewayEnvironment", "Plan", "PlannedConnector")
 
@@ -92,6 +95,9 @@ class Plan:
         self.actor_files = ReferencedFiles(copies or {})
         self.routes: dict[str, Route[Any]] = {}
         self.connectors: dict[str, PlannedConnector] = {}
+        self.api: HttpApi | None = None
+        #: the names of the routes that the API serves without a token
+        self.public: list[str] = []
         self._sources: list[SourceOptions] = []
         #: the connections from or to a route
         self.links: list[ConnectionSpec] = []
@@ -115,6 +121,9 @@ class Plan:
             for name, own in entries.items():
                 with self._at(f"{kind}s.{name:.100}"):
                     self._add_connector(name, own)
+        if document.api is not None and with_sinks:
+            with self._at("api"):
+                self._add_api(document.api)
         self.network = self._without_routes(document.network)
         with Graph() as graph:
             self.declare(graph, self.errors)
@@ -187,6 +196,11 @@ class Plan:
         else:
             SinkOptions.of(name, connector, route, **options)
         self.connectors[name] = PlannedConnector(kind, connector, route, options, (entry, route, digests))
+
+    def _add_api(self, settings: dict[str, Any]) -> None:
+        self.public = convert(settings.get("public", []), list[str], "public")
+        public = [self._route(name).text for name in self.public]
+        self.api = self._arguments.make(load_class("HttpApi"), settings | {"public": public})
 
     def _require_free(self, binding: WriteBinding[Any, Any], address: str) -> None:
         for name, planned in self.connectors.items():
@@ -328,9 +342,10 @@ class Plan:
 
     @property
     def inputs(self) -> list[Route[Any]]:
-        """The routes of other nodes that the actors and the sinks read."""
+        """The routes of other nodes that the actors, the sinks and the public API read."""
         own = {route.address for route in (*self.written.values(), *self._beside_sources())}
         names = {link.source for link in self.links} | {sink.of for sink in self.document.sinks.values()}
+        names.update(self.public)
         return [route for name, route in self.routes.items() if name in names and route.address not in own]
 
     @property
@@ -343,6 +358,8 @@ class Plan:
         extras = {extra for entry in entries if (extra := extra_of(entry.use))}
         if any(actor.use in ("http_request", "http_listen") for actor in self.network.actors.values()):
             extras.add("web")
+        if self.document.api is not None:
+            extras.add("ui")
         return sorted(extras)
 
     @property

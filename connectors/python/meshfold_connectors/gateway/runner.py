@@ -15,6 +15,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -23,7 +25,8 @@ from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan, PlannedCo
 from meshfold_connectors.gateway.referenced_files import digest_of
 from meshfold_connectors.gateway.saved_version import SavedVersion, Version
 from meshfold_core.actors.files.syntax import read_file
-from meshfold_core.concurrency.tasks import all_of, first_of, wait_for_event
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import Backoff, all_of, first_of, wait_for_event
 from meshfold_core.errors import MeshfoldError, SchemaMismatch, TransportTimeout, WiringError
 from meshfold_core.logs import get_logger
 from meshfold_core.model.problems import Problems
@@ -51,6 +54,8 @@ class _Installation:
         self._node = node
         self._actors: Consumer | None = None
         self._connectors: dict[str, tuple[PlannedConnector, Bridge | Consumer]] = {}
+        self._api = Scope("gateway")
+        self._api_identity: object = None
 
     async def start(self, plan: Plan) -> None:
         """Start a plan. After an error, none of its actors and connectors runs."""
@@ -58,14 +63,28 @@ class _Installation:
             await self.share(plan)
             await self.start_actors(plan)
             self.start_connectors(plan)
+            await self.serve(plan)
         except MeshfoldError:
             await self.stop()
             raise
 
     async def stop(self) -> None:
-        """Close the connectors, and stop the actors."""
+        """Stop the API, the connectors and the actors."""
+        await self.serve(None)
         await self.stop_connectors({})
         await self.stop_actors()
+
+    async def serve(self, plan: Plan | None) -> None:
+        """Serve the HTTP API of a plan. A server whose settings and routes are unchanged keeps running."""
+        identity = plan and (plan.document.api, plan.routes)
+        if identity != self._api_identity:
+            self._api_identity = identity
+            await self._api.close()
+            if plan is not None and plan.api is not None:
+                self._api = Scope("gateway", self._node.graph.problems)
+                serve = partial(_serve, self._node, plan, partial(self._api.clear, "api"))
+                # A port that is in use must not stop the sources.
+                self._api.retrying("api", serve, Backoff(0.25, 30.0), problem="the HTTP API has not started")
 
     async def share(self, plan: Plan) -> None:
         """Share the routes that the plan publishes on.
@@ -133,6 +152,7 @@ class _Installation:
         try:
             await self.stop_connectors(after.connectors)
             self.start_connectors(after)
+            await self.serve(after)
         except MeshfoldError:
             await self.stop_connectors(before.connectors)
             if has_new_actors:
@@ -149,6 +169,17 @@ class _Installation:
         except MeshfoldError:
             await self.start_actors(before)
             raise
+
+
+async def _serve(node: Node, plan: Plan, on_started: Callable[[], None]) -> None:
+    assert plan.api is not None
+    try:
+        async with plan.api.serving(node, plan.routes.values()):
+            on_started()
+            await asyncio.Event().wait()
+    except MeshfoldError as error:
+        _log.warning("the HTTP API has not started, and is retried: %s", error)
+        raise
 
 
 def _actors_of(plan: Plan) -> object:

@@ -20,7 +20,7 @@ from meshfold_core.history.text_files import CsvFile, JsonLinesFile
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 
-__all__ = ("HistoryWriter",)
+__all__ = ("HistoryWriter", "write_events")
 
 
 class RowFile(Protocol):
@@ -55,6 +55,18 @@ def _format_of(path: Path, route: Route[Any]) -> Callable[[IO[bytes], Layout], R
                 fix="end it with .arrow, .parquet, .csv or .jsonl",
                 item=str(path),
             )
+
+
+def write_events(
+    file: IO[bytes], extension: str, route: Route[Any], events: Sequence[Event[Any]], gaps: Sequence[Gap]
+) -> None:
+    """Write events to an open file, in a format such as `csv`. It raises the errors of `HistoryWriter`."""
+    rows = _format_of(Path(f"events.{extension}"), route)(
+        file, Layout(route.schema, next(iter(events), None))
+    )
+    if events:
+        rows.write(events)
+    rows.finish(gaps)
 
 
 class HistoryWriter:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections.abc import Coroutine, Generator
+from collections.abc import AsyncGenerator, Coroutine, Generator
 from typing import Any, Generic, TypeVar
 
 from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import TransportTimeout, WiringError
 
-__all__ = ("Reply", "is_running_loop")
+__all__ = ("Reply", "is_running_loop", "iterate_in")
 
 T = TypeVar("T")
 
@@ -66,3 +66,24 @@ class Reply(Generic[T]):
             if self._future.done():
                 raise
             raise TransportTimeout(f"no result within {timeout} s", timeout_s=timeout) from None
+
+
+async def iterate_in(loop: asyncio.AbstractEventLoop, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
+    """Run a generator in one event loop, and yield its items in any other. None of them may be None."""
+    running = asyncio.Lock()
+
+    async def step() -> T | None:
+        async with running:
+            return await anext(items, None)
+
+    async def close() -> None:
+        # A cancelled step may not have ended yet.
+        async with running:
+            await items.aclose()
+
+    try:
+        while (item := await Reply(step(), loop)) is not None:
+            yield item
+    finally:
+        if not loop.is_closed():
+            await Reply(close(), loop)

@@ -92,7 +92,9 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.pipelines.join import MeshJoinPlan
     from meshfold_mesh.consumers.pipelines.operators_task import Build
     from meshfold_mesh.consumers.queues.work_queue import WorkQueue
+    from meshfold_mesh.log.subscriptions.follower import FollowedBatch
     from meshfold_mesh.node.admin import NodeAdmin
+    from meshfold_mesh.node.node_tokens import NodeTokens
     from meshfold_mesh.node.replica_consumers import CompanionNode
     from meshfold_mesh.node.session import Session
 
@@ -330,6 +332,41 @@ class Node:
         """
         return self._routes.publish(r, value, until, timeout, envelope)
 
+    def append(
+        self,
+        r: Route[T],
+        records: Iterable[tuple[T, Envelope]],
+        *,
+        producer: str | None = None,
+        sequence: int | None = None,
+        timeout: Duration = "30s",
+    ) -> Reply[list[Event[T]]]:
+        """Store a batch atomically on a route with `retention`, and return its events when the broker has it:
+        `await node.append(orders, [(order, {"key": order.id})], producer=run_id, sequence=1)`.
+
+        With `producer` and `sequence`, the call is idempotent, like Kafka's idempotent producer. You can
+        retry the same batch on any node, even if this one has lost its disk. The retry has the same event
+        ids, and every reader drops it as a duplicate.
+
+        Unlike `publish`, it bypasses the local graph. The events reach only readers of the store, and do not
+        inherit the taints of their parents. An empty batch only declares the route.
+
+        :param records: up to 4,096 pairs of a value and its options, which are those of `Graph.publish`
+        :param producer: an id that no other sequence of events on this route has, such as a new UUID
+        :param sequence: the number of the first event. A producer numbers its events consecutively from 1,
+            and readers count skipped numbers as lost
+        :param timeout: how long to wait for the broker
+        :raises EncodeError, TooLarge: if a value does not match the schema, or the batch is too large.
+            Nothing is stored
+        :raises Fenced: if this node remembers other values with these sequence numbers. Nothing is stored
+        :raises QueueFull: if the outbox is full. Nothing is stored
+        :raises TransportTimeout, StoreUnavailable: if the broker does not respond, or is full. The batch may
+            still be stored
+        :raises WiringError: if the route has no `retention`, or an argument is invalid
+        :raises MeshfoldError: the same errors as `share`
+        """
+        return self._routes.append(check_route(r), list(records), producer, sequence, timeout)
+
     def share(
         self,
         r: Route[Any],
@@ -524,6 +561,28 @@ class Node:
         :raises WiringError: if `capacity` is less than 1
         """
         return self._routes.stream(r, capacity)
+
+    def follow(
+        self, r: Route[T], *, since: Literal["first", "now"] = "now", cursor: str | None = None
+    ) -> AsyncGenerator[FollowedBatch[T]]:
+        """Read a route with `retention` in batches, each with a cursor from which any node can resume.
+
+        Unlike `stream`, it drops nothing when you are slow, and unlike `on`, it saves no offset. Use it for
+        clients that keep their own position. Close the iterator before the node stops, for example with
+        `contextlib.aclosing`. The first batch is empty, and has the cursor of the starting point.
+
+        The events of each producer are in order. Resuming leaves no gap. It repeats an event only if that was
+        stored twice, and its producer is not among the 32 most recent ones of the cursor. A node that shares
+        the route reads its own events even while it is offline, as far back as its outbox has them.
+
+        :param since: where to start without a cursor. `now` can include the events of the last moment
+        :param cursor: the cursor of the last batch that the client has processed
+        :raises WiringError: if the route has placeholders or no `retention`, or the cursor is invalid
+        :raises GrantDenied: if this node has no permission to read the route
+        :raises SchemaMismatch: at the first event of a newer schema version
+        :raises TransportTimeout, NoQuorum: if the voters do not respond at the start
+        """
+        return self._routes.follow(check_route(r), since, cursor)
 
     def pipe(self, r: Route[T]) -> Pipeline[T, Consumer]:
         """Start building a pipeline whose inputs and outputs are routes of the mesh. See `Graph.pipe`.
@@ -804,7 +863,12 @@ class Node:
         return cast("ServeDecorator[Request, Response]", decorate)
 
     def call(
-        self, call: CallRoute[Request, Response], request: Request, *, timeout: Duration = "10s"
+        self,
+        call: CallRoute[Request, Response],
+        request: Request,
+        *,
+        timeout: Duration = "10s",
+        traceparent: str | None = None,
     ) -> Reply[Response]:
         """Call a function that a node serves, and return its response: `await node.call(quote, order)`.
 
@@ -813,6 +877,7 @@ class Node:
 
         :param timeout: the deadline for the call, up to one hour, including the wait for a server. Inside a
             served function, the deadline of that function also applies
+        :param traceparent: the W3C trace context of the caller. Defaults to the active OpenTelemetry span
         :raises Exception: the exception that the function raised, with its message and its plain attributes.
             It has the same class if this process has that class. Otherwise it has the nearest base class, or
             is a `CallFailed`
@@ -832,7 +897,9 @@ class Node:
             )
         client = self._running().calls.client
         value = typed_value(call.request, request, "the request")
-        return self._reply(client.call(call, value, min(timeout_s, time_left_s()), active_traceparent()))
+        return self._reply(
+            client.call(call, value, min(timeout_s, time_left_s()), traceparent or active_traceparent())
+        )
 
     def request(
         self,
@@ -846,6 +913,7 @@ class Node:
         time: Instant | None = None,
         correlation: str | None = None,
         parents: Iterable[Event[Any] | str] = (),
+        traceparent: str | None = None,
     ) -> Reply[WriteResponse[T]]:
         """Send a write request, such as a new setpoint, to the owner of a request route,
         and return the outcome.
@@ -863,6 +931,7 @@ class Node:
         :param token: the fencing token of a leadership, if the route is shared with a fence
         :param key: the partition key of the event. Like `time`, `correlation` and `parents`, it has the same
             meaning as in `Graph.publish`
+        :param traceparent: a W3C trace context that the event continues, within this site
         :raises GrantDenied: if this node has no grant with WRITE_REQUEST on the route
         :raises TransportTimeout: if no node shares the route, or if no response arrives. In the second case
             the value may or may not have been written
@@ -889,6 +958,7 @@ class Node:
                 time=None if time is None else instant_ns(time, "time"),
                 correlation=correlation,
                 parents=parents,
+                traceparent=traceparent,
             )
         )
 
@@ -1162,6 +1232,13 @@ class Node:
         from meshfold_mesh.node.admin import NodeAdmin
 
         return NodeAdmin(self._lifecycle, self)
+
+    @property
+    def tokens(self) -> NodeTokens:
+        """The bearer tokens of the mesh, for clients that are not members."""
+        from meshfold_mesh.node.node_tokens import NodeTokens
+
+        return NodeTokens(self._lifecycle)
 
     # Internals
 

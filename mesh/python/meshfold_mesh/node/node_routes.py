@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 from meshfold_consensus import Fence, Token
 from meshfold_core.durations import Duration, to_seconds
@@ -24,12 +24,15 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route, check_route
-from meshfold_mesh.base.reply import Reply
+from meshfold_mesh.base.reply import Reply, iterate_in
 from meshfold_mesh.live.base import LEVELS, Bridge, Level, Publisher
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.node.processing.pipeline_runner import is_private
 from meshfold_mesh.node.session import Session
 from meshfold_mesh.telemetry.app_spans import active_traceparent
+
+if TYPE_CHECKING:
+    from meshfold_mesh.log.subscriptions.follower import FollowedBatch
 
 __all__ = ("NodeRoutes",)
 
@@ -122,6 +125,45 @@ class NodeRoutes:
             return published
 
         return self._lifecycle.reply(finish())
+
+    def append(
+        self,
+        r: Route[T],
+        records: list[tuple[T, Envelope]],
+        producer: str | None,
+        sequence: int | None,
+        timeout: Duration,
+    ) -> Reply[list[Event[T]]]:
+        """See `Node.append`."""
+        from meshfold_mesh.node.appender import check_append
+
+        session = self._lifecycle.running()
+        check_append(r, len(records), producer, sequence)
+        timeout_s = to_seconds(timeout, "timeout")
+        if traceparent := active_traceparent():
+            records = [(value, {"traceparent": traceparent, **envelope}) for value, envelope in records]
+
+        async def append() -> list[Event[T]]:
+            return await session.appender.append(r, records, producer, sequence, timeout_s)
+
+        return self._lifecycle.reply(append())
+
+    def follow(
+        self, r: Route[T], since: Literal["first", "now"], cursor: str | None
+    ) -> AsyncGenerator[FollowedBatch[T]]:
+        """See `Node.follow`."""
+        from meshfold_mesh.log.subscriptions.follower import Follower
+
+        check_choice("since", since, ("first", "now"))
+        if not r.has_history or r.placeholders:
+            fix = 'use a route with retention="7d" and without placeholders, or use `stream`'
+            raise WiringError(f"{r.text} cannot be followed with a cursor", fix=fix, item=r.text)
+        session = self._lifecycle.running()
+        if not session.trust.allows(Action.OWN, r):
+            session.trust.require(Action.PAYLOAD_OPEN, r)
+        is_shared = session.store.shared(r.address) is not None
+        follower = Follower(session.store.routes.log, session.diagnostics.refusals, r, is_shared=is_shared)
+        return iterate_in(session.scope.loop, follower.batches(since, cursor))
 
     def read(
         self,

@@ -87,7 +87,9 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.options import ConsumerOptions
     from meshfold_mesh.live.handler_spec import HandlerSpec
     from meshfold_mesh.log.options import ReadOptions
+    from meshfold_mesh.node.appender import Appender
     from meshfold_mesh.node.processing.calls import Calls
+    from meshfold_mesh.node.tokens.authenticator import Authenticator
     from meshfold_mesh.sites.parts import LinkParts
 
 __all__ = ("Session",)
@@ -484,6 +486,24 @@ class Session:
         # Two threads may reach this point at the same time.
         calls: Calls = vars(self).setdefault("calls", made)
         return calls
+
+    @cached_property
+    def appender(self) -> Appender:
+        """The writer of `Node.append`. Use it in the node's event loop."""
+        from meshfold_mesh.node.appender import Appender
+
+        return Appender(
+            self.me.graph, self.store.routes, self.diagnostics.recorder, self._stages.work.child("append")
+        )
+
+    @cached_property
+    def authenticator(self) -> Authenticator:
+        """The bearer tokens. Use it in the node's event loop."""
+        from meshfold_mesh.node.tokens.authenticator import Authenticator
+
+        return Authenticator(
+            self.me, self.diagnostics.audit, self.voter_client, self._stages.services.child("tokens")
+        )
 
     def shared(self, route: Route[Any]) -> Publisher | None:
         """Return the open publisher of a route, or None.

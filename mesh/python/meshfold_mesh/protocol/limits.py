@@ -13,6 +13,10 @@ from meshfold_core.errors import QueueFull, TooLarge
 from meshfold_mesh.protocol.paging import ROUTES_MAX
 
 __all__ = (
+    "API_OPEN_REQUESTS",
+    "API_PRODUCERS",
+    "API_RESOURCES",
+    "API_WORK",
     "CONSUMERS",
     "FAILOVER_CONSUMERS",
     "HEARTBEAT_BYTES",
@@ -152,6 +156,23 @@ INVALID_BYTES: Final = _of_role(
     )
 )
 
+
+# A bearer token, at each node that serves the HTTP API.
+
+#: A request costs 10 units, and one more for each KiB. Operations that involve other nodes cost more.
+API_WORK: Final = _of_role(
+    Limit("api_work", "work units", 40_000, per_s=20_000, fix="send fewer requests, with larger batches")
+)
+API_OPEN_REQUESTS: Final = _of_role(
+    Limit("api_open_requests", "open requests and streams", 128, total=512, fix="close some of its streams")
+)
+API_RESOURCES: Final = _of_role(
+    Limit("api_resources", "routes and consumers", 64, fix="use keys instead of routes", error=TooLarge)
+)
+#: Every consumer of a route keeps the sequence numbers of each producer in its checkpoint.
+API_PRODUCERS: Final = _of_role(
+    Limit("api_producers", "new producer ids", 256, per_s=1, fix="use one producer id for many batches")
+)
 
 # Another site.
 

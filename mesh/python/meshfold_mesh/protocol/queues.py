@@ -5,6 +5,7 @@ Every query is idempotent.
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -14,6 +15,7 @@ from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Recor
 from meshfold_mesh.protocol.consumers import DeadLetterRow
 
 __all__ = (
+    "BATCH_MEMBER",
     "DELAY_S_MAX",
     "JOBS_MAX",
     "JOB_BYTES_MAX",
@@ -50,6 +52,8 @@ REASON_CHARS_MAX: Final = 500
 DELAY_S_MAX: Final = 366 * 86_400.0
 #: The seconds without a query after which a worker loses its leases.
 SILENT_S: Final = 6.0
+#: The name of a member that leases one batch: its lease in milliseconds, and a secret. It belongs to no node.
+BATCH_MEMBER: Final = re.compile(r"\Abatch:([0-9]{1,8}):[0-9a-f]{32}\Z")
 
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
 #: A `Schema.description`.
@@ -80,6 +84,8 @@ class LeaseQuery(MemberQuery, frozen=True):
     #: it has
     waiting: _Tickets = []
     running: _Tickets = []
+    #: for a batch member: the address of the jobs that it expects
+    route: str = ""
 
 
 class LeaveQuery(MemberQuery, frozen=True):

@@ -179,6 +179,7 @@ class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
     time: Annotated[int, msgspec.Meta(ge=TIME_NS_MIN, le=TIME_NS_MAX)] | None = None
     correlation: str | None = None
     parents: list[str] = []
+    traceparent: str | None = None
     #: `election:number` of the writer's leadership; empty if it claims none
     token: str = ""
     #: a voter's signature, which proves that the writer won the token

@@ -8,17 +8,21 @@ import time
 from collections.abc import Generator
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar, cast
 
 from meshfold_core.model.arguments import check_size
 from meshfold_core.model.route import Route
+from meshfold_core.schema import Schema
 from meshfold_mesh.base.converters import Converters, sent_description
 from meshfold_mesh.protocol.invocations import TypedValue
 from meshfold_mesh.protocol.records import VALUE_BYTES_MAX
 
-__all__ = ("ValueReader", "serving_for", "time_left_s", "typed_value")
+__all__ = ("UNDECODED", "ValueReader", "serving_for", "time_left_s", "typed_value")
 
 T = TypeVar("T")
+
+#: The response schema of a caller that does not know it. The call returns the described `TypedValue`.
+UNDECODED: Final[Schema[Any]] = Schema.bytes("undecoded")
 
 
 def typed_value(route: Route[Any], value: object, what: str) -> TypedValue:
@@ -45,6 +49,8 @@ class ValueReader(Generic[T]):
 
     def read(self, value: TypedValue) -> T:
         """Return a value in this schema. Raises `SchemaMismatch` or `DecodeError` if it does not fit."""
+        if self.route.schema is UNDECODED:
+            return cast("T", value)
         return self.route.schema.decode(self._converters.find(value.schema_id, value.description)(value.data))
 
 

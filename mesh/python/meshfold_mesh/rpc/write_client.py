@@ -147,6 +147,7 @@ class WriteClient:
         time: int | None,
         correlation: str | None,
         parents: Iterable[Event[Any] | str],
+        traceparent: str | None = None,
     ) -> WriteResponse[T]:
         """Send a write request to the owner of `r`. See `Node.request`."""
         check_request_route(r)
@@ -163,6 +164,7 @@ class WriteClient:
             key=key,
             time=time,
             correlation=correlation,
+            traceparent=traceparent and traceparent[:55],
             parents=[parent if isinstance(parent, str) else parent.id for parent in parents]
             if parents
             else [],

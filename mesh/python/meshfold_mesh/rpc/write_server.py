@@ -236,6 +236,7 @@ class WriteServer:
                 key=write.key,
                 correlation=write.correlation,
                 parents=write.parents,
+                traceparent=write.traceparent,
             )
             self._ends_ms[event.id] = self._publishing_end_ms
             if len(self._ends_ms) > ENDS_MAX:

@@ -92,14 +92,17 @@ class Recorder:
         self._thread.start()
 
     @contextmanager
-    def including(self, graph: Graph) -> Generator[None]:
-        """Also record the spans of another graph within the block. That graph never starts a trace."""
+    def including(self, graph: Graph, *, continues_traces: bool = False) -> Generator[None]:
+        """Also record the spans of another graph within the block. That graph never starts a trace.
+
+        :param continues_traces: whether it samples the events that are published with a sampled `traceparent`
+        """
         if self._thread is None:
             yield
             return
         tracing = Tracing(graph)
         settings = self.settings
-        tracing.start(0.0, 0, settings.spans_per_s)
+        tracing.start(0.0, settings.roots_per_s if continues_traces else 0, settings.spans_per_s)
         with self._buffer.including(tracing):
             yield
 

@@ -23,6 +23,7 @@ from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
 from meshfold_mesh.voter.grants.login_revoker import LoginRevoker
 from meshfold_mesh.voter.grants.rule_grants import RuleGrants
 from meshfold_mesh.voter.grants.rule_handlers import RuleHandlers
+from meshfold_mesh.voter.grants.token_handlers import TokenHandlers
 from meshfold_mesh.voter.issuer_renewal import IssuerRenewal
 from meshfold_mesh.voter.key_handlers import KeyHandlers
 from meshfold_mesh.voter.members.admissions import Admissions
@@ -117,6 +118,7 @@ class VoterServices:
         ReplicaHandlers(me, trust, connection.subjects, leader, control, grants)
         self._rule_grants = RuleGrants(me.clock, trust.directory, control, grants)
         RuleHandlers(me.clock, trust.book, leader, control, grants, self._rule_grants)
+        TokenHandlers(me.clock, trust.book, leader, control)
         self._serve_links(leader)
         self._upgrades = UpgradeHandlers(me, trust, leader, control)
         self.keys = KeyHandlers(

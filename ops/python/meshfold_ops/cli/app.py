@@ -16,7 +16,9 @@ from meshfold_core.errors import ConfigError, MeshfoldError
 from meshfold_core.logs import printable_traceback
 from meshfold_core.model.registry import ExitCode
 from meshfold_ops.cli import (
+    api,
     backup,
+    calls,
     consumers,
     control,
     doctor,
@@ -40,6 +42,7 @@ from meshfold_ops.cli import (
     service,
     status,
     store,
+    tokens,
     top,
     trace,
     ui,
@@ -105,6 +108,9 @@ app.command()(backup.backup)
 app.command()(backup.restore)
 app.add_typer(service.app, name="service")
 app.add_typer(new.app, name="new")
+app.command()(api.api)
+app.command("call")(calls.call_function)
+app.add_typer(tokens.app, name="token")
 app.command()(ui.ui)
 app.command()(top.top)
 app.command()(status.status)

@@ -77,6 +77,7 @@ def review_gateway(file: Path, modules: list[str] | None, config: Path | None) -
     used = {end for link in plan.links for end in (link.source, link.sink)}
     used |= {entry.into for entry in plan.document.sources.values()}
     used |= {entry.of for entry in plan.document.sinks.values()}
+    used.update(plan.routes if plan.api else ())
     findings["warnings"] += [f"nothing uses the route {name}" for name in plan.routes if name not in used]
     allow: dict[str, list[str]] = {}
     for effect, target in plan.needs:

@@ -459,7 +459,9 @@ def run(
     ] = None,
     app_name: Annotated[
         str | None,
-        typer.Option("--app", help="app to run: sampler, reader, a gateway file, or package.module:function"),
+        typer.Option(
+            "--app", help="app to run: sampler, reader, api, a gateway file, or package.module:function"
+        ),
     ] = None,
     read: Annotated[
         list[str] | None, typer.Option("--read", help="route to read from the mesh; can be repeated")

@@ -24,6 +24,7 @@ from meshfold_mesh.node import Node
 from meshfold_mesh.node.apps.app_version import find_app_version
 from meshfold_mesh.node.apps.runner import App, load_app, run_node
 from meshfold_mesh.protocol.report import Report
+from meshfold_ops.cli.api_app import api_app
 from meshfold_ops.cli.support import configure_logs, say
 from meshfold_security import Identity
 from meshfold_security.join import TOKEN_TEXT_MAX
@@ -35,12 +36,18 @@ __all__ = ("find_node_folder", "run_in_foreground")
 
 
 def run_in_foreground(
-    config: Path | None, options: dict[str, Any], wait_s: float, *, announces: bool = True
+    config: Path | None,
+    options: dict[str, Any],
+    wait_s: float,
+    *,
+    announces: bool = True,
+    as_json: bool = False,
 ) -> None:
     """Run a node until SIGTERM, SIGINT or SIGHUP.
 
     :param wait_s: seconds to wait for the server, as `wait` of `Node.open`, also while it joins
     :param announces: whether commands on this machine find the mesh through this process
+    :param as_json: whether the app `api` prints its URL as JSON
     :raises ConfigError: for invalid settings, an unusable folder or an invalid token
     :raises MeshfoldError: if the node cannot join or start
     """
@@ -49,7 +56,10 @@ def run_in_foreground(
     if settings.dir is None:
         raise ConfigError("a node needs a state directory", fix="set one with --dir", item="dir")
     gateway = _gateway_of(settings.app, config, options)
-    app = _with_traceback(load_app(settings.app, settings.read) if gateway is None else gateway.run)
+    if settings.app == "api":
+        app = api_app(settings, as_json=as_json)
+    else:
+        app = _with_traceback(load_app(settings.app, settings.read) if gateway is None else gateway.run)
     # Read the version now, because the app may be upgraded on disk while this process waits for the mesh.
     options = options | {"app_version": settings.app_version or find_app_version(settings.app or "")}
     # Process 1 of a container ignores signals without a handler.

@@ -11,12 +11,12 @@ __all__ = ("TASKS", "ByTask", "summarize")
 
 #: All top-level commands, in the order in which the help lists them.
 TASKS: Final = {
-    "Development": ("up", "new", "ui", "network", "pack"),
+    "Development": ("up", "new", "ui", "call", "network", "pack"),
     "Monitoring": ("status", "top", "route", "query"),
     "Troubleshooting": ("doctor", "exceptions", "why", "effects", "trace", "audit"),
     "Consumers and storage": ("consumer", "queue", "store", "leader", "control"),
-    "Nodes and sites": ("init", "invite", "join", "node", "voter", "service", "link", "upgrade"),
-    "Access control": ("plan", "apply", "export", "grant", "key", "expiry"),
+    "Nodes and sites": ("init", "invite", "join", "node", "voter", "service", "api", "link", "upgrade"),
+    "Access control": ("plan", "apply", "export", "grant", "token", "key", "expiry"),
     "Backup and recovery": ("backup", "restore", "recover"),
     "Other commands": ("version", "schema", "completion"),
 }

@@ -65,7 +65,7 @@ from meshfold_ops.cli.options import Invocation, on_mesh
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("app",)
+__all__ = ("app", "parse_json")
 
 #: The schemas that `route publish` can give a new route. `bytes` is missing because JSON cannot express it.
 SCHEMAS: dict[str, type] = {"float": float, "int": int, "bool": bool, "str": str, "json": dict}
@@ -410,7 +410,7 @@ def publish(
     """Publish values to a route that you own, or send write requests to the owner of a request route.
 
     Lines from stdin are published as they arrive. An invalid line stops the command, and the error gives its
-    number. Durable routes are not supported.
+    number. On a durable route, an event's id is printed when the broker has stored it.
 
     Exits with 1 if a device rejects a request or does not respond in time.
 
@@ -422,17 +422,17 @@ def publish(
             f"unknown schema type {schema!r}", fix=f"use one of {', '.join(SCHEMAS)}", item="--schema"
         )
     if value != "-":
-        _value(value, "the value")
+        parse_json(value, "the value")
 
     async def operation(node: Node) -> _Published:
         rows: list[dict[str, str]] = []
         r: Route[Any] | None = None
         async with contextlib.AsyncExitStack() as stack:
             async for where, text in _texts(value):
-                item = _value(text, where)
+                item = parse_json(text, where)
                 if r is None:
                     r = await _outgoing(node, route, schema, item)
-                    if r.addr.variant != "request":
+                    if r.addr.variant != "request" and not r.has_history:
                         stack.push_async_callback((await node.share(r).ready()).close)
                 try:
                     rows.append(await _put(node, r, item, key))
@@ -452,6 +452,13 @@ def publish(
 
 async def _put(node: Node, r: Route[Any], item: Any, key: str | None) -> dict[str, str]:
     """Publish `item`, or send it to the owner of a request route. Return what the command prints about it."""
+    from meshfold_connectors.api.values import from_json
+
+    item = from_json(r.schema, item)
+    if r.has_history:
+        return {"event": (await node.append(r, [(item, {"key": key})]))[0].id}
+    if r.latest:
+        return {"event": (await node.publish(r, item, key=key, until="broker")).id}
     if r.addr.variant != "request":
         return {"event": (await node.graph.apublish(r, item, key=key)).id}
     response = await node.request(r, item, key=key)
@@ -475,7 +482,9 @@ async def _texts(value: str) -> AsyncIterator[tuple[str, str]]:
             yield f"line {number}", line
 
 
-def _value(text: str, where: str) -> Any:
+def parse_json(text: str, where: str) -> Any:
+    """Parse a JSON argument. Raises `ConfigError` if it is invalid."""
+
     def constant(name: str) -> Any:
         raise ValueError(f"{name} is not a JSON number")
 
@@ -496,13 +505,11 @@ async def _outgoing(node: Node, text: str, schema: str | None, first: Any) -> Ro
 
     A new route gets the given schema, or that of the first value.
     """
+    from meshfold_connectors.api.lookup import stored_declaration
+
     address = Address.parse(text)
-    if address.variant != "request" and await stored_if_known(node, address.text):
-        raise ConfigError(
-            f"{address.short} is durable, and this command does not store events",
-            fix="publish from a program that declares the route with retention= or latest=True",
-            item=address.short,
-        )
+    if address.variant != "request" and (stored := await stored_if_known(node, address.text)):
+        return stored_declaration(address, stored)
     if known := (await catalog_of(node, address)).routes:
         return known[0].as_route()
     if "/" in text and (known := (await catalog_of(node, _requests_of(address))).routes):

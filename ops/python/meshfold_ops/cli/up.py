@@ -12,6 +12,7 @@ import typer
 
 from meshfold_core.errors import ConfigError
 from meshfold_ops.cli import ui
+from meshfold_ops.cli.api_app import api_of
 from meshfold_ops.cli.interrupts import exit_on_interrupt
 from meshfold_ops.cli.options import AsJson, HealthListen, LogFormat, LogLevel
 from meshfold_ops.cli.support import configure_logs, emit, parse_duration, say
@@ -53,6 +54,9 @@ def up(
     ] = None,
     health_listen: HealthListen = None,
     with_ui: Annotated[bool, typer.Option("--ui", help="also serve the web console")] = False,
+    with_api: Annotated[
+        bool, typer.Option("--api", help="also serve the HTTP API on loopback, and print a curl command")
+    ] = False,
     empty: Annotated[
         bool, typer.Option("--empty", help="run only the server and the voters, for your own programs")
     ] = False,
@@ -103,7 +107,10 @@ def up(
             show=show if live else None,
             otlp=otlp,
             health_listen=health_listen,
-            beside=partial(ui.console_of, listen_on(ui.ANY_PORT)) if with_ui else None,
+            beside=[
+                *([partial(ui.console_of, listen_on(ui.ANY_PORT))] if with_ui else []),
+                *([api_of] if with_api else []),
+            ],
         )
         return await supervisor.run()
 

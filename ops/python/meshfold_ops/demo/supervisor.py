@@ -11,7 +11,7 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -70,7 +70,7 @@ class Supervisor:
 
     :param say: prints a message
     :param show: updates the live view
-    :param beside: creates a service that runs while the mesh is ready
+    :param beside: create the services that run while the mesh is ready
     """
 
     def __init__(
@@ -84,7 +84,7 @@ class Supervisor:
         sync_interval: str,
         otlp: str | None = None,
         health_listen: str | None = None,
-        beside: Callable[[Context], contextlib.AbstractAsyncContextManager[None]] | None = None,
+        beside: Sequence[Callable[[Context], contextlib.AbstractAsyncContextManager[None]]] = (),
     ) -> None:
         self._members = members
         self._beside = beside
@@ -131,7 +131,9 @@ class Supervisor:
                 )
             async with Node.open("operator", context=self._demo.context.path) as operator:
                 self._operator = operator
-                async with self._beside(self._demo.context) if self._beside else contextlib.nullcontext():
+                async with contextlib.AsyncExitStack() as services:
+                    for service in self._beside:
+                        await services.enter_async_context(service(self._demo.context))
                     await self._watch(operator)
                 summary = await (self._finish if self._members.is_demo else self._summary)(operator)
                 self._operator = None

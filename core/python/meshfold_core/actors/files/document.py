@@ -37,7 +37,7 @@ __all__ = (
 
 FORMAT: Final = "meshfold-network/1"
 #: The tables that only a node can run.
-GATEWAY_KEYS: Final = ("routes", "sources", "sinks")
+GATEWAY_KEYS: Final = ("routes", "sources", "sinks", "api")
 #: The types of generic ports that have a name. Others are written as descriptors.
 _TYPES: Final[dict[str, Any]] = {
     "float": float,

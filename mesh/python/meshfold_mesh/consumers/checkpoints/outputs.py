@@ -26,7 +26,7 @@ from meshfold_mesh.log.writing.attribution import RouteAttribution
 from meshfold_mesh.log.writing.writer import RouteWriter
 from meshfold_native import batch_events
 
-__all__ = ("Outputs",)
+__all__ = ("BATCH_BYTES_MAX", "Outputs")
 
 #: A larger batch cannot be encrypted and sent.
 BATCH_BYTES_MAX: Final = 60 * 1024 * 1024

@@ -9,13 +9,16 @@ from typing import Final, TypeVar
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.protocol.queues import SettleResponse
 
-__all__ = ("ResponseCache",)
+__all__ = ("BATCHES", "ResponseCache")
 
 Answer = TypeVar("Answer", bound=SettleResponse | int)
 
 #: The size limit of the cached responses, and the overhead that is counted for each name.
 ANSWERS_BYTES_MAX: Final = 1024 * 1024
 NAME_BYTES: Final = 512
+#: The prefix of batch members, which never leave, and the number of their responses that are cached.
+BATCHES: Final = "batch:/"
+BATCHES_MAX: Final = 64
 _PREFIX: Final = "answer "
 _CACHED: Final = Codec("queue.cached_response", tuple[int, SettleResponse | int])
 
@@ -37,6 +40,9 @@ class ResponseCache:
         """Replace the requester's cached response, and return the new one."""
         self.forget(asker)
         self.parts[_PREFIX + asker] = _CACHED.encode((number, answer))
+        if asker.startswith(BATCHES):
+            for name in [name for name in self.parts if name.startswith(_PREFIX + BATCHES)][:-BATCHES_MAX]:
+                del self.parts[name]
         while sum(map(len, self.parts.values())) + NAME_BYTES * len(self.parts) > ANSWERS_BYTES_MAX:
             self._evict()
         return answer

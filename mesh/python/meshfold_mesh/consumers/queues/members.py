@@ -5,6 +5,8 @@ reported that the user's code has received it. When a consumer leaves, only its 
 attempt. A consumer that went silent may have started other jobs without reporting them, so those become
 *doubtful*. The start of a doubtful job is committed before the user's code receives it, so a job that crashes
 every process still runs out of attempts.
+
+A batch member sends no further requests. Its jobs are started at once, and its name contains its timeout.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from meshfold_core.record_codec import Codec
-from meshfold_mesh.protocol.queues import SILENT_S
+from meshfold_mesh.protocol.queues import BATCH_MEMBER, SILENT_S
 from meshfold_native import JobTable
 
 __all__ = ("QueueMembers",)
@@ -50,7 +52,7 @@ class QueueMembers:
     def committed(self, now: int) -> None:
         """Record the end of that commit. If it stalled, the timeouts of all consumers restart."""
         if self._is_stalled(now):
-            self._heard = dict.fromkeys(self._heard, now)
+            self._heard |= {consumer: now for consumer in self._heard if not BATCH_MEMBER.match(consumer[1])}
         self._committing_since = None
 
     def _is_stalled(self, now: int) -> bool:
@@ -84,7 +86,9 @@ class QueueMembers:
     def remove_silent(self, now: int) -> None:
         """Remove the consumers that have been silent for too long."""
         if not self._is_stalled(now):
-            for consumer in [consumer for consumer, at in self._heard.items() if now - at >= SILENT_NS]:
+            for consumer in [
+                consumer for consumer, at in self._heard.items() if now - at >= _timeout_ns(consumer[1])
+            ]:
                 self._remove(consumer, self._started, now, doubtful=True)
 
     def _remove(
@@ -96,3 +100,8 @@ class QueueMembers:
                 self._table.release(ticket, 0, doubtful, now)
             self.end(ticket)
         self._table.leave(*consumer, now)
+
+
+def _timeout_ns(member: str) -> int:
+    batch = BATCH_MEMBER.match(member)
+    return SILENT_NS if batch is None else int(batch[1]) * 10**6

@@ -13,7 +13,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.pipelines.task import Clearing, Task, TaskContext, TaskSpec
-from meshfold_mesh.consumers.queues.answers import ResponseCache
+from meshfold_mesh.consumers.queues.answers import BATCHES, ResponseCache
 from meshfold_mesh.consumers.queues.cancellations import Cancellations
 from meshfold_mesh.consumers.queues.conversion import conversion_error, converted
 from meshfold_mesh.consumers.queues.members import QueueMembers
@@ -21,6 +21,7 @@ from meshfold_mesh.consumers.queues.settings import DELAYED_MAX, QueueSettings
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.consumers import QueueDetails
 from meshfold_mesh.protocol.queues import (
+    BATCH_MEMBER,
     JOB_BYTES_MAX,
     REASON_CHARS_MAX,
     TASK,
@@ -313,6 +314,18 @@ class QueueTask(Task):
         self._members.hear(consumer, self._now)
         return new
 
+    def start_batch(self, query: MemberQuery, tickets: Collection[int]) -> None:
+        """Start these jobs of a batch member, and release its others. A member without jobs leaves."""
+        for ticket, *_ in self._table.held(query.group, query.member):
+            if ticket not in tickets:
+                self._table.release(ticket, 0, False, self._now)
+        self._members.start(tickets)
+        self._leave_if_done(query)
+
+    def _leave_if_done(self, query: MemberQuery) -> None:
+        if BATCH_MEMBER.match(query.member) and not self._table.held(query.group, query.member):
+            self._members.leave((query.group, query.member), (), self._now)
+
     def leave(self, query: LeaveQuery) -> None:
         """Remove a consumer, and return its jobs. Idempotent."""
         self._answers.forget(query.member)
@@ -360,7 +373,11 @@ class QueueTask(Task):
 
         :raises WouldBlock: if too many results wait for a commit; nothing was changed
         """
-        if (known := self._answers.recall(query.member, query.number, SettleResponse)) is not None:
+        # The requests of a batch member are not numbered in order.
+        asker = (
+            f"{BATCHES}{query.member}/{query.number}" if BATCH_MEMBER.match(query.member) else query.member
+        )
+        if (known := self._answers.recall(asker, query.number, SettleResponse)) is not None:
             return known
         if self._result_bytes > RESULT_BYTES:
             raise WouldBlock(f"{self.settings.name} is busy with other results", route=self.settings.name)
@@ -389,7 +406,8 @@ class QueueTask(Task):
                 answer.refused.append(ticket)
         if self.settings.results is not None:
             derive_all(self._graph, self.settings.results, results, self.settings.name, ())
-        return self._answers.remember(query.member, query.number, answer)
+        self._leave_if_done(query)
+        return self._answers.remember(asker, query.number, answer)
 
     def _acknowledge(
         self, outcome: Outcome, attempt: int, job: Event[Any], query: SettleQuery, results: list[Event[Any]]

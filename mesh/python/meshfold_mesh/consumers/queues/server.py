@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 from typing import Final, TypeVar
 
 from msgspec import structs
 
-from meshfold_core.errors import GrantDenied, NotLeader, SchemaMismatch
+from meshfold_core.errors import GrantDenied, NotLeader, SchemaMismatch, WiringError
 from meshfold_core.model.registry import Action
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.consumers.queues.queue_task import QueueTask
@@ -16,6 +17,7 @@ from meshfold_mesh.consumers.task_consumer import TaskConsumer
 from meshfold_mesh.member.consumer_names import require_consumer_grant
 from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.queues import (
+    BATCH_MEMBER,
     QUEUE_CANCEL,
     QUEUE_LEASE,
     QUEUE_LEAVE,
@@ -76,6 +78,10 @@ class QueueServer:
         another.
         """
         require_consumer_grant(self._book, sender, query.queue, Action.WRITE_REQUEST, Action.OWN)
+        if batch := BATCH_MEMBER.match(query.member):
+            # Listings show the names of members, and must not reveal the secret.
+            digest = hashlib.sha256(query.member.encode()).hexdigest()[:32]
+            return structs.replace(query, member=f"batch:{batch[1]}:{digest}")
         return structs.replace(query, member=f"{sender.name}/{query.member.replace('/', '-')}")
 
     def _require_jobs(self, sender: Identity, task: QueueTask) -> None:
@@ -101,7 +107,10 @@ class QueueServer:
                 fix="declare the queue in the same way on all nodes",
                 route=task.settings.jobs.text,
             )
-        joined = task.join(query)
+        is_batch = BATCH_MEMBER.match(query.member) is not None
+        if is_batch:
+            _check_fetch(task, query)
+        joined = task.join(query) and not is_batch
         leased = _lease_or_refill(runner, task, query)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(POLL_S):
@@ -109,6 +118,8 @@ class QueueServer:
                     await task.changed.wait()
                     runner.step()
                     leased = _lease_or_refill(runner, task, query)
+        if is_batch:
+            task.start_batch(query, {lease.ticket for lease in leased.leases})
         if joined or leased.leases:
             await runner.commit()
         return leased
@@ -146,6 +157,16 @@ class QueueServer:
         after = task.purged
         await runner.commit()
         return QueuePurged(before, after, finished)
+
+
+def _check_fetch(task: QueueTask, query: LeaseQuery) -> None:
+    settings = task.settings
+    if query.route != settings.jobs.address:
+        fix = "use a different name for each route"
+        raise WiringError(f"{query.queue} consumes another route", fix=fix, item=query.queue)
+    if (mode := settings.config.delivery_mode) != "mpmc_unique":
+        fix = "use `consumer()`, or a queue with mpmc_unique"
+        raise WiringError(f"the jobs of a queue with {mode} cannot be fetched", fix=fix, item=query.queue)
 
 
 def _lease_or_refill(runner: GraphRunner, task: QueueTask, query: LeaseQuery) -> LeaseResponse:

@@ -17,13 +17,15 @@ from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.base.supervised import State
 from meshfold_mesh.consumers.consumer import Consumer, TaskStatus
 from meshfold_mesh.consumers.queues.consumer import QueueConsumer
+from meshfold_mesh.consumers.queues.delay import checked_seconds
+from meshfold_mesh.consumers.queues.fetching import FetchedJob, Fetcher
 from meshfold_mesh.consumers.queues.host_client import HostClient
 from meshfold_mesh.consumers.queues.settings import QueueSettings
 from meshfold_mesh.consumers.task_consumer import TaskConsumer
 from meshfold_mesh.member.consumer_names import require_consumer_grant
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.queues import JOBS_MAX, MemberQuery, QueueSnapshot
+from meshfold_mesh.protocol.queues import JOBS_MAX, REASON_CHARS_MAX, MemberQuery, Outcome, QueueSnapshot
 
 __all__ = ("WorkQueue",)
 
@@ -54,6 +56,7 @@ class WorkQueue(Consumer, Generic[T]):
         self._scope = scope
         self._host = host
         self._settings = settings
+        self._fetcher = Fetcher(host, settings)
         self._lock = threading.Lock()
         self._consumers: list[QueueConsumer[T]] = []
         self.name = settings.name
@@ -145,6 +148,53 @@ class WorkQueue(Consumer, Generic[T]):
                 QueueConsumer(self._host, settings, who, prefetch, job_timeout, self._scope)
             )
             return self._consumers[-1]
+
+    def fetch(
+        self, limit: int = 100, *, group: str | None = None, wait: Duration = 0, lease: Duration = "30s"
+    ) -> Reply[list[FetchedJob[T]]]:
+        """Lease a batch of jobs for a fixed time, and return them in the order of the queue.
+
+        Unlike the jobs of `consumer`, they do not depend on this node. Any node of the queue can `ack` or
+        `nack` them by their receipts, so this method suits stateless servers behind a load balancer.
+
+        :param limit: the maximum number of jobs, up to 1,024. A batch also ends at about 256 KiB
+        :param group: the consumer group. Defaults to the queue's first group
+        :param wait: how long to wait for the first job, in steps of half a second
+        :param lease: the time after which an unacknowledged job has failed its attempt, from 1 s to 12 h. A
+            failover of the queue restarts this time
+        :raises WiringError: if an argument is invalid, the group has 1,024 unfinished batches, the delivery
+            mode is not `mpmc_unique`, or the queue runs with another route
+        :raises GrantDenied: in the same cases as `consumer`
+        :raises SchemaMismatch: if this node cannot read the jobs
+        :raises TransportTimeout: if no node runs the queue for 20 s
+        """
+        fetching = self._fetcher.fetch(group, limit, to_seconds(wait, "wait"), to_seconds(lease, "lease"))
+        return Reply(fetching, self._scope.loop)
+
+    def ack(self, receipts: Iterable[str]) -> Reply[list[str]]:
+        """Acknowledge fetched jobs, and wait for the commit. It is safe to retry.
+
+        Return the receipts that had no effect, because their jobs were already settled or had expired leases.
+
+        :raises WiringError: if a receipt is malformed. Nothing is acknowledged
+        :raises GrantDenied, TransportTimeout: in the same cases as `fetch`
+        """
+        return Reply(self._fetcher.settle(list(receipts), Outcome(0, "ack")), self._scope.loop)
+
+    def nack(
+        self,
+        receipts: Iterable[str],
+        *,
+        retryable: bool = True,
+        reason: str = "",
+        delay: Duration | None = None,
+    ) -> Reply[list[str]]:
+        """Fail the attempts of fetched jobs. See `Job.nack` for the options, and `ack` for the result."""
+        delay_s = None if delay is None else checked_seconds(delay)
+        outcome = Outcome(
+            0, "retry" if retryable else "dead_letter", None, reason[:REASON_CHARS_MAX], delay_s
+        )
+        return Reply(self._fetcher.settle(list(receipts), outcome), self._scope.loop)
 
     def snapshot(self, timeout: Duration = 10.0) -> Reply[QueueSnapshot]:
         """Return the current state of the queue.

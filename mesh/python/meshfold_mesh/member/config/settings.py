@@ -56,6 +56,9 @@ _PATHS: Final = (
     "cert",
     "key",
     "join_token_file",
+    "api_cert",
+    "api_key",
+    "api_pages",
 )
 
 _log = get_logger("meshfold.mesh")
@@ -84,7 +87,7 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     key: str | None = None
     #: file that holds a join token, used when `dir` holds no identity
     join_token_file: str | None = None
-    #: what runs on the node: `sampler`, `reader`, a gateway file, or `package.module:function` of your own
+    #: what runs on the node: `sampler`, `reader`, `api`, a gateway file, or `package.module:function`
     app: str | None = None
     #: the app version that `meshfold status` shows; by default, the version of its module or package
     app_version: str | None = None
@@ -92,6 +95,13 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     read: list[str] = msgspec.field(default_factory=list)
     #: the address for health checks and metrics, such as `127.0.0.1:8080`; by default, they are not served
     health_listen: str | None = None
+    #: the options of the app `api`; see `meshfold api --help`
+    api_listen: str = "127.0.0.1:8090"
+    api_cert: str | None = None
+    api_key: str | None = None
+    api_insecure: bool = False
+    api_pages: str | None = None
+    api_origins: list[str] = msgspec.field(default_factory=list)
     log_level: str = "warning"
     log_format: str = "text"
 
@@ -158,6 +168,12 @@ _VARIABLES: Final = {
     "MESHFOLD_READ": "read",
     "MESHFOLD_HTTP": "health_listen",
     "MESHFOLD_HEALTH_LISTEN": "health_listen",
+    "MESHFOLD_API_LISTEN": "api_listen",
+    "MESHFOLD_API_CERT": "api_cert",
+    "MESHFOLD_API_KEY": "api_key",
+    "MESHFOLD_API_INSECURE": "api_insecure",
+    "MESHFOLD_API_PAGES": "api_pages",
+    "MESHFOLD_API_ORIGINS": "api_origins",
     "MESHFOLD_LOG_LEVEL": "log_level",
     "MESHFOLD_LOG_FORMAT": "log_format",
 }
@@ -292,9 +308,9 @@ def _variables(environ: Mapping[str, str]) -> dict[str, str]:
 
 def _parse_variable(variable: str, text: str) -> str | bool | list[str]:
     setting = _VARIABLES[variable]
-    if setting == "read":
+    if setting in ("read", "api_origins"):
         return [part for part in text.split(",") if part]
-    if setting != "temporary_state":
+    if setting not in ("temporary_state", "api_insecure"):
         return text
     if text.lower() not in _BOOLEANS:
         raise ConfigError(

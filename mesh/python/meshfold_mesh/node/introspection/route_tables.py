@@ -112,6 +112,12 @@ class RouteTables:
         for place, route in enumerate(tables.route_names(), 1):
             if authorizer.may_read(route):
                 yield route, tables.rows_of(route)
+            elif (
+                route
+                and "routes" in asked.sections
+                and authorizer.sees(Action.WRITE_REQUEST, Address.parse(route))
+            ):
+                yield route, tables.schema_of(route)
             if not place % TURN_ROUTES:
                 await asyncio.sleep(0)
 
@@ -159,6 +165,18 @@ class _Tables:
         if asked.only_plaintext:
             names = [name for name in names if name in self._routes and self._routes[name].secrecy == "none"]
         return sorted({name for name in names if name > asked.after})
+
+    def schema_of(self, name: str) -> Rows:
+        """Return only what a caller needs to know of a route, without its counters."""
+        routes = [msgspec.structs.replace(row, published=0) for row in self._route_rows(name)]
+        return Rows(
+            routes,
+            [],
+            [],
+            [],
+            [],
+            schemas={row.schema_id: self._routes[name].schema.descriptor() for row in routes},
+        )
 
     def rows_of(self, name: str) -> Rows:
         """Return the wanted sections of one route."""

@@ -1,4 +1,4 @@
-"""Static file serving for `WebFeed`.
+"""Static file serving for the HTTP API.
 
 Symbolic links are followed only within the served folder, so a request can never read a file outside it.
 """
@@ -47,8 +47,6 @@ class Pages(StaticFiles):
         return "", None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http":
-            return await send({"type": "websocket.close"})
         response = await self.get_response(self.get_path(scope), scope)
         with contextlib.ExitStack() as held:
             if isinstance(response, FileResponse):

@@ -1,0 +1,101 @@
+"""Batches of 100 records through the HTTP API, beside a Starlette endpoint that publishes with nats-py.
+
+The CPU time is that of the servers, the broker and the voter, without the client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+from typing import Final
+
+import httpx
+import nats
+import uvicorn
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import JSONResponse
+from starlette.routing import Route
+
+import meshfold as mf
+from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member
+from benchmarks.workloads.kiln import Reading, reading
+from meshfold.connectors import HttpApi
+
+__all__ = ("measure",)
+
+RECORDS: Final = 100
+WARM_UP: Final = 5
+READINGS: Final = mf.route("api/kiln/readings", Reading, retention="1d")
+
+
+class Ours(Member):
+    """An API node."""
+
+    async def serve(self) -> str:
+        await self.node.append(READINGS, [])
+        self._serving = HttpApi("127.0.0.1:0").serving(self.node)
+        return f"{await self._serving.__aenter__()}/v1/routes/{READINGS.text}/events"
+
+
+class Peer:
+    """Publishes without authentication, validation or encryption, and waits for the acknowledgements."""
+
+    async def serve(self, url: str) -> str:
+        stream = (await nats.connect(url)).jetstream(timeout=WAIT_S)
+        await stream.add_stream(name="readings", subjects=["readings"])
+
+        async def publish(request: Request) -> JSONResponse:
+            events = (await request.json())["events"]
+            messages = events if request.path_params["unit"] == "record" else [events]
+            pending = [
+                await stream.publish_async("readings", json.dumps(message).encode()) for message in messages
+            ]
+            return JSONResponse([(await ack).seq for ack in pending])
+
+        app = Starlette(routes=[Route("/{unit}", publish, methods=["POST"])])
+        listener = socket.create_server(("127.0.0.1", 0))
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._task = asyncio.create_task(
+            uvicorn.Server(uvicorn.Config(app, log_level="error")).serve([listener])
+        )
+        return f"http://127.0.0.1:{listener.getsockname()[1]}"
+
+
+def _us_per_batch(bench: Bench, name: str, url: str, token: str, batches: int) -> float:
+    events = [{"key": value.machine, "value": vars(value)} for value in map(reading, range(RECORDS))]
+    with httpx.Client(
+        headers={"Authorization": f"Bearer {token}"}, trust_env=False, timeout=WAIT_S
+    ) as client:
+
+        def send(numbers: range) -> None:
+            for number in numbers:
+                body = {"events": events, "producer": "kiln", "sequence": 1 + number * RECORDS}
+                client.post(url, json=body).raise_for_status()
+
+        send(range(WARM_UP))
+        with bench.measuring(f"http-api-{name}") as usage:
+            send(range(WARM_UP, WARM_UP + batches))
+    return usage.us_each(batches)
+
+
+def measure(*, quick: bool) -> list[Comparison]:
+    """Measure the cost of a batch. The peer sends one message for each record, or one for the batch."""
+    batches = 2 if quick else 500
+    with Bench() as bench:
+        url = bench.member("api", Ours).call("serve")
+        with bench.mesh().node("operator") as operator:
+            token = operator.tokens.create("kiln").result()
+        ours = _us_per_batch(bench, "meshfold", url, token, batches)
+    with Bench() as bench:
+        url = bench.role("api", Peer).call("serve", bench.plain_broker())
+        each, whole = (
+            _us_per_batch(bench, unit, f"{url}/{unit}", token, batches) for unit in ("record", "batch")
+        )
+    return [
+        Comparison("HTTP publish, 100 records: CPU", "µs/batch", ours, "Starlette + nats-py", each),
+        Comparison(
+            "the same, but the peer sends one message: CPU", "µs/batch", ours, "Starlette + nats-py", whole
+        ),
+    ]

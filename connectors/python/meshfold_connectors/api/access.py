@@ -1,0 +1,113 @@
+"""Authenticates requests, and charges them to the budgets of their tokens."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+from collections.abc import Generator, Sequence
+from http import HTTPStatus
+from typing import Final
+
+from starlette.requests import Request
+
+from meshfold_core.errors import GrantDenied
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.tokens.principal import Principal
+from meshfold_mesh.protocol.limits import API_OPEN_REQUESTS, API_PRODUCERS, API_RESOURCES, API_WORK
+
+__all__ = ("Access", "is_loopback")
+
+#: The producer ids of each token that are not charged again.
+PRODUCERS_MAX: Final = 1024
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether a host name or address is only reachable from this machine."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+class Access:
+    """The access control of one server.
+
+    :param public: the routes that requests without a token may read
+    """
+
+    def __init__(self, node: Node, public: Sequence[str]) -> None:
+        authenticator = self._tokens = node.tokens.authenticator
+        self._anonymous = authenticator.anonymous(public) if public else None
+        self.work = authenticator.budget(API_WORK)
+        self._open_requests = authenticator.budget(API_OPEN_REQUESTS)
+        self._resources = authenticator.budget(API_RESOURCES)
+        self._new_producers = authenticator.budget(API_PRODUCERS)
+        #: the party that was charged for each resource
+        self._holders: dict[str, str] = {}
+        self._producers: dict[str, dict[str, None]] = {}
+
+    async def authenticate(self, request: Request) -> Principal:
+        """Return the principal of a request. It raises the errors of `NodeTokens.authenticate`."""
+        scheme, _, secret = request.headers.get("authorization", "").partition(" ")
+        if scheme.lower() != "bearer":
+            # A browser's `EventSource` cannot set a header.
+            secret = request.query_params.get("access_token", "") if request.method == "GET" else ""
+        try:
+            if secret:
+                return await self._tokens.authenticate(secret.strip())
+            if self._anonymous is not None and _is_local(request):
+                return self._anonymous
+            fix = "send `Authorization: Bearer TOKEN`; `meshfold token create` creates one"
+            raise GrantDenied("the request has no token", fix=fix)
+        except GrantDenied as error:
+            error.fields["http_status"] = HTTPStatus.UNAUTHORIZED
+            raise
+
+    def charge(self, principal: Principal, work: int) -> None:
+        """Charge work that is about to be done.
+
+        :raises WouldBlock: if earlier work has used up the budget
+        """
+        if delay_s := self.work.delay_s(principal.name):
+            error = self.work.error(principal.name)
+            error.fields["retry_after_s"] = delay_s
+            raise error
+        self.work.add(principal.name, work)
+
+    @contextlib.contextmanager
+    def open_request(self, principal: Principal, weight: int) -> Generator[None]:
+        """Count a request as open during the block. Raises `WouldBlock` if the token has too many."""
+        self._open_requests.charge(principal.name, weight)
+        try:
+            yield
+        finally:
+            self._open_requests.release(principal.name, weight)
+
+    def hold(self, principal: Principal, resource: str) -> None:
+        """Charge a route or a consumer to its first user. Raises `TooLarge` if that has too many."""
+        if resource not in self._holders:
+            self._resources.charge(principal.name)
+            self._holders[resource] = principal.name
+
+    def release(self, resource: str) -> None:
+        """Undo `hold`."""
+        if (party := self._holders.pop(resource, None)) is not None:
+            self._resources.release(party)
+
+    def admit_producer(self, principal: Principal, producer: str) -> str:
+        """Return a producer id that no other token can use. Raises `WouldBlock` after too many new ones."""
+        known = self._producers.setdefault(principal.name, {})
+        if producer not in known:
+            self._new_producers.charge(principal.name)
+        known[producer] = known.pop(producer, None)
+        if len(known) > PRODUCERS_MAX:
+            del known[next(iter(known))]
+        return f"{principal.name}/{producer}"
+
+
+def _is_local(request: Request) -> bool:
+    """Guard against DNS rebinding, with which another site points its own name at this machine."""
+    try:
+        return is_loopback(request.url.hostname or "")
+    except ValueError:
+        return False

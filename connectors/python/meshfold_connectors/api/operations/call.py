@@ -1,0 +1,38 @@
+"""Calls services, and sends write requests."""
+
+from __future__ import annotations
+
+from meshfold_connectors.api.context import RequestContext
+from meshfold_connectors.api.json_calls import call_with_json
+from meshfold_connectors.api.messages import CallRequest, CallResponse, WriteRequest, WriteResponse
+from meshfold_connectors.api.values import from_json, or_none
+
+__all__ = ("call", "write")
+
+
+async def call(context: RequestContext, body: CallRequest) -> CallResponse:
+    """Call a function that a node serves.
+
+    It runs at most once. If it raises an exception of its own, the status is 424.
+    """
+    route = await context.route("calls", "call")
+    return CallResponse(
+        await call_with_json(context.node, route, body.value, body.timeout, context.traceparent)
+    )
+
+
+async def write(context: RequestContext, body: WriteRequest) -> WriteResponse:
+    """Ask the owner of a device to write a value, such as a setpoint.
+
+    It is written at most once. Check `state`, because a refusal by the device also has the status 200.
+    """
+    route = await context.route("calls", "write")
+    response = await context.node.request(
+        route,
+        from_json(route.schema, body.value),
+        timeout=body.timeout,
+        key=or_none(body.key),
+        parents=or_none(body.parents) or (),
+        traceparent=context.traceparent,
+    )
+    return WriteResponse(response.write, response.owner, response.state, response.value)

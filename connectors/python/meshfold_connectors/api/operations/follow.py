@@ -1,0 +1,101 @@
+"""Streams the events of a route."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncGenerator, Sequence
+from typing import Any, Final
+
+from meshfold_connectors.api.context import RequestContext
+from meshfold_connectors.api.event_stream import EventStreamResponse, StreamItem
+from meshfold_connectors.api.messages import FollowQuery
+from meshfold_connectors.api.operations.read import latest_events
+from meshfold_connectors.api.values import or_none
+from meshfold_core.errors import WiringError
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+
+__all__ = ("follow",)
+
+#: The events of a live route that wait for one client, and the payload bytes after which a message ends.
+BUFFER_EVENTS: Final = 4096
+MESSAGE_BYTES: Final = 256 * 1024
+#: The work units of looking up the latest values.
+LATEST_WORK: Final = 500
+
+
+async def follow(context: RequestContext, query: FollowQuery) -> EventStreamResponse:
+    """Stream the events of a route as server-sent events.
+
+    The data of each message is an `EventBatch`, which can be empty. On a route with retention, messages have
+    an id, and `Last-Event-ID` resumes after it without a gap, on any API node. On other routes, a slow client
+    misses the oldest events. A message of the type `problem` has a `Problem`, and ends the stream.
+    """
+    return EventStreamResponse(context, _items(context, query))
+
+
+async def _items(context: RequestContext, query: FollowQuery) -> AsyncGenerator[StreamItem]:
+    route = await context.route("reads")
+    key = or_none(query.key)
+    async with contextlib.aclosing((_stored if route.has_history else _live)(context, route, query)) as items:
+        async for item in items:
+            context.count(events=len(item.events))
+            yield item._replace(events=[event for event in item.events if key in (None, event.key)])
+
+
+class _Snapshot:
+    """The latest events with which a stream begins. The stream starts earlier, so it can overlap them."""
+
+    def __init__(self, events: Sequence[Event[Any]]) -> None:
+        self.events = events
+        self._seqs = {(event.key, event.producer, event.incarnation): event.seq for event in events}
+
+    def newer(self, events: Sequence[Event[Any]]) -> Sequence[Event[Any]]:
+        if not self._seqs:
+            return events
+        return [
+            event
+            for event in events
+            if event.seq > self._seqs.get((event.key, event.producer, event.incarnation), 0)
+        ]
+
+
+async def _snapshot(context: RequestContext, route: Route[Any], query: FollowQuery) -> _Snapshot:
+    if query.since != "latest":
+        return _Snapshot([])
+    context.charge(LATEST_WORK)
+    return _Snapshot(await latest_events(context, route, or_none(query.key)))
+
+
+async def _stored(
+    context: RequestContext, route: Route[Any], query: FollowQuery
+) -> AsyncGenerator[StreamItem]:
+    cursor = context.request.headers.get("last-event-id") or None
+    following = context.node.follow(route, since="first" if query.since == "first" else "now", cursor=cursor)
+    async with contextlib.aclosing(following) as batches:
+        start = await anext(batches)
+        snapshot = _Snapshot([]) if cursor else await _snapshot(context, route, query)
+        yield StreamItem(snapshot.events, 0, start.cursor)
+        async for batch in batches:
+            if batch.events or batch.missed:
+                yield StreamItem(snapshot.newer(batch.events), batch.missed, batch.cursor)
+
+
+async def _live(context: RequestContext, route: Route[Any], query: FollowQuery) -> AsyncGenerator[StreamItem]:
+    if query.since == "first":
+        raise WiringError(f"{route.text} has no retention", fix="use since=now or since=latest", item="since")
+    context.hold(route)
+    with contextlib.closing(context.node.stream(route, capacity=BUFFER_EVENTS)) as stream:
+        # The stream of a `latest` route begins with the latest values itself.
+        snapshot = _Snapshot([]) if route.latest else await _snapshot(context, route, query)
+        yield StreamItem(snapshot.events)
+        reported = 0
+        async for event in stream:
+            events = [event]
+            size_bytes = event.payload_size
+            while size_bytes < MESSAGE_BYTES and (more := stream.poll()):
+                events += more
+                size_bytes += more[0].payload_size
+            dropped = stream.dropped
+            yield StreamItem(snapshot.newer(events), dropped - reported)
+            reported = dropped

@@ -1,0 +1,102 @@
+"""Returns the latest and the past events of a route, as JSON, CSV or Arrow."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+from collections.abc import Sequence
+from typing import Any, Final
+
+from starlette.responses import Response
+
+from meshfold_connectors.api import messages
+from meshfold_connectors.api.context import RequestContext
+from meshfold_connectors.api.messages import EventPage, HistoryQuery, LatestQuery
+from meshfold_connectors.api.values import event_message, or_none, or_unset, time_ns
+from meshfold_core.errors import NoQuorum, TransportClosed, TransportTimeout
+from meshfold_core.history.gap import Gap
+from meshfold_core.history.writer import write_events
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+
+__all__ = ("TABLE_TYPES", "history", "latest", "latest_events")
+
+TABLE_TYPES: Final = {"csv": "text/csv", "arrow": "application/vnd.apache.arrow.file"}
+TIMEOUT_S: Final = 30.0
+#: The seconds that a gateway waits for the store, before it reads its outboxes.
+STORE_S: Final = 5.0
+
+
+async def latest_events(context: RequestContext, route: Route[Any], key: str | None) -> list[Event[Any]]:
+    """Return the newest event of each key, or of one. A live route has those that its producers retain."""
+    node = context.node
+    if route.is_durable:
+        events = await _stored_latest(context, route, key)
+    else:
+        context.hold(route)
+        await node.read(route).ready(TIMEOUT_S)
+        events = node.graph.latest_by_key(route)
+    return [event for event in events.values() if key in (None, event.key)]
+
+
+async def _stored_latest(
+    context: RequestContext, route: Route[Any], key: str | None
+) -> dict[str | None, Event[Any]]:
+    node = context.node
+    offline = context.services.offline.get(route.address)
+    if offline is None:
+        return await node.latest(route, key=key, timeout=TIMEOUT_S)
+    if node.diagnostics.transport.connected:
+        with contextlib.suppress(NoQuorum, TransportClosed, TransportTimeout):
+            return await node.latest(route, key=key, timeout=STORE_S)
+    return await offline.events(TIMEOUT_S)
+
+
+async def latest(context: RequestContext, query: LatestQuery) -> EventPage | Response:
+    """Return the latest event of each key, sorted by key."""
+    route = await context.route("reads")
+    events = await latest_events(context, route, or_none(query.key))
+    context.count(events=len(events))
+    after = or_none(query.cursor) or ""
+    events = sorted((event for event in events if _cursor_of(event) > after), key=_cursor_of)
+    cursor = _cursor_of(events[query.limit - 1]) if len(events) > query.limit else None
+    return await _page(route, events[: query.limit], (), cursor, query.format)
+
+
+def _cursor_of(event: Event[Any]) -> str:
+    return "0" if event.key is None else "1" + event.key.encode().hex()
+
+
+async def history(context: RequestContext, query: HistoryQuery) -> EventPage | Response:
+    """Return the stored events from `since` up to, but not including, `until`, in the order of storage.
+
+    Repeat the request with the returned cursor until there is none.
+    """
+    route = await context.route("reads")
+    page = await context.node.history_page(
+        route,
+        since=time_ns(query.since),
+        until=time_ns(query.until),
+        key=or_none(query.key),
+        cursor=or_none(query.cursor),
+        limit=query.limit,
+        timeout=TIMEOUT_S,
+    )
+    context.count(events=len(page.events))
+    return await _page(route, page.events, page.gaps, page.cursor, query.format)
+
+
+async def _page(
+    route: Route[Any], events: Sequence[Event[Any]], gaps: Sequence[Gap], cursor: str | None, form: str
+) -> EventPage | Response:
+    if form == "json":
+        return EventPage(
+            list(map(event_message, events)),
+            [messages.Gap(gap.reason, str(gap)) for gap in gaps],
+            or_unset(cursor),
+        )
+    file = io.BytesIO()
+    await asyncio.to_thread(write_events, file, form, route, events, gaps)
+    headers = {"Meshfold-Gaps": str(len(gaps))} | ({} if cursor is None else {"Meshfold-Cursor": cursor})
+    return Response(file.getvalue(), headers=headers, media_type=TABLE_TYPES[form])

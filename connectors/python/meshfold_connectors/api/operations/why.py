@@ -1,0 +1,39 @@
+"""Explains an event."""
+
+from __future__ import annotations
+
+from meshfold_connectors.api.context import RequestContext
+from meshfold_connectors.api.messages import Cause, WhyQuery
+from meshfold_connectors.api.values import or_unset
+from meshfold_core.history.gap import time_text
+from meshfold_core.model.address import Address
+from meshfold_mesh.node.tokens.principal import Principal
+from meshfold_mesh.protocol import lineage
+
+__all__ = ("why",)
+
+
+async def why(context: RequestContext, query: WhyQuery) -> Cause:
+    """Return the causes of an event, as far as the caller may read their routes."""
+    tree = await context.node.diagnostics.why(context.request.path_params["id"], offset=query.offset)
+    return _visible(context.principal, tree)
+
+
+def _visible(principal: Principal, cause: lineage.Cause) -> Cause:
+    address = None if cause.route is None else Address.parse(cause.route)
+    if address is None or "/" not in address.short or not principal.allows("reads", address.short):
+        return Cause(cause.event, known=False, truncated=False, causes=[])
+    principal.require("reads", address.short)
+    return Cause(
+        id=cause.event,
+        known=cause.known,
+        truncated=cause.truncated,
+        causes=[_visible(principal, parent) for parent in cause.causes],
+        route=address.short,
+        time=or_unset(None if cause.time is None else time_text(cause.time)),
+        operator=or_unset(cause.operator),
+        key=or_unset(cause.key),
+        preview=or_unset(cause.value),
+        missing=or_unset(cause.missing),
+        direct=cause.direct,
+    )

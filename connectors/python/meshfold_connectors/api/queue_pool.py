@@ -1,0 +1,103 @@
+"""The queues behind the named consumers. A node declares one while its clients use it."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import Any, Final, Literal
+
+from meshfold_connectors.api.access import Access
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import WiringError
+from meshfold_core.model.route import Route
+from meshfold_mesh.consumers.queues.work_queue import WorkQueue
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.tokens.principal import Principal
+
+__all__ = ("QueuePool",)
+
+#: The seconds without a request after which a queue is closed. Its checkpoint stays at the broker.
+IDLE_S: Final = 900.0
+
+
+@dataclass(slots=True)
+class _Declared:
+    queue: WorkQueue[Any]
+    route: Route[Any]
+    is_host: bool
+    used_s: float = 0.0
+
+    def serves(self, route: Route[Any], *, as_host: bool) -> bool:
+        return self.route == route and self.is_host >= as_host and not self.queue.closed
+
+
+class QueuePool:
+    """The queues of one server."""
+
+    def __init__(self, node: Node, access: Access, scope: Scope) -> None:
+        self._node = node
+        self._access = access
+        self._now = scope.loop.time
+        self._declared: dict[str, _Declared] = {}
+        self._changing = asyncio.Lock()
+        scope.defer(lambda: self._close_idle(0))
+        scope.every("closing idle consumers", IDLE_S / 4, lambda: self._close_idle(IDLE_S), at_once=False)
+
+    async def get(
+        self, principal: Principal, name: str, route: Route[Any], since: Literal["first", "last"]
+    ) -> WorkQueue[Any]:
+        """Return a queue. This node offers to run it only for a principal that `runs` the name.
+
+        :raises MeshfoldError: the errors of `Principal.require` and `Node.queue`
+        """
+        as_host = principal.allows("runs", name) or not principal.allows("consumes", name)
+        principal.require("runs" if as_host else "consumes", name)
+        declared = self._declared.get(name)
+        if declared is None or not declared.serves(route, as_host=as_host):
+            async with self._changing:
+                declared = await self._declare(principal, name, route, since, as_host=as_host)
+        declared.used_s = self._now()
+        return declared.queue
+
+    async def _declare(
+        self,
+        principal: Principal,
+        name: str,
+        route: Route[Any],
+        since: Literal["first", "last"],
+        *,
+        as_host: bool,
+    ) -> _Declared:
+        if (known := self._declared.get(name)) is not None:
+            if known.serves(route, as_host=as_host):
+                return known
+            if known.is_host and known.route.addr != route.addr:
+                raise WiringError(
+                    f"{name} consumes another route", fix="use a different name for each route", item=name
+                )
+            as_host |= known.is_host
+            await self._close(name)
+        self._access.hold(principal, f"consumer {name}")
+        try:
+            queue = self._node.queue(name, route, since=since, host=as_host)
+        except BaseException:
+            self._access.release(f"consumer {name}")
+            raise
+        self._declared[name] = _Declared(queue, route, as_host)
+        return self._declared[name]
+
+    async def discard(self, name: str) -> None:
+        """Close a queue whose declaration the host has rejected, so that this node does not take it over."""
+        async with self._changing:
+            if name in self._declared and not self._declared[name].queue.running:
+                await self._close(name)
+
+    async def _close(self, name: str) -> None:
+        self._access.release(f"consumer {name}")
+        await self._declared.pop(name).queue.close()
+
+    async def _close_idle(self, idle_s: float) -> None:
+        async with self._changing:
+            for name, declared in list(self._declared.items()):
+                if self._now() - declared.used_s >= idle_s:
+                    await self._close(name)

@@ -1,0 +1,122 @@
+"""`HttpApi`: the settings of a server, and its start and stop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+from collections.abc import AsyncGenerator, Iterable, Sequence
+from typing import Any, Final
+
+from meshfold_connectors.allowed_path import AllowedPath, PathSetting
+from meshfold_connectors.api.access import Access, is_loopback
+from meshfold_connectors.api.app import create_app
+from meshfold_connectors.api.context import Services
+from meshfold_connectors.api.lookup import address_of
+from meshfold_connectors.api.offline_latest import OfflineLatest
+from meshfold_connectors.api.pages import Pages
+from meshfold_connectors.api.queue_pool import QueuePool
+from meshfold_connectors.api.route_cache import RouteCache
+from meshfold_connectors.endpoint import Reach
+from meshfold_connectors.tls import Tls
+from meshfold_core.actors.effects import split_address
+from meshfold_core.asgi import serve_asgi
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.connection_guard import ConnectionGuard
+from meshfold_core.errors import ConfigError
+from meshfold_core.model.route import Route
+from meshfold_mesh.node import Node
+
+__all__ = ("HttpApi",)
+
+#: The seconds within which a client must authenticate, or make progress in loading a page.
+TIMEOUT_S: Final = 30.0
+#: The seconds for which requests may continue when the server stops.
+GRACE_S: Final = 5
+
+
+class HttpApi:
+    """Serves a mesh over HTTP, as `meshfold api` does. It requires the extra `ui` or `web`.
+
+    The node encrypts and decrypts for its clients, so it sees their events in plaintext.
+
+    >>> from meshfold.connectors import HttpApi
+    >>> HttpApi("127.0.0.1:8090").reaches
+    [Reach(effect='listen', target='127.0.0.1:8090')]
+
+    :param listen: the address to listen on, as `HOST:PORT`. Port 0 selects a free port
+    :param tls: the server's `cert` and `key`, which are read at the start. With `ca`, clients must also
+        present a certificate from that authority
+    :param insecure: allow plain HTTP outside loopback, as behind a proxy that terminates TLS
+    :param pages: a folder of static files to serve at `/`. They require no token
+    :param origins: other origins whose pages may use the API (CORS), such as `https://panel.local`
+    :param public: routes that can be read without a token. It requires a loopback address
+    :raises ConfigError: if TLS is required and missing, or `public` is used outside loopback
+    :raises WiringError: if the address or a route is invalid
+    """
+
+    def __init__(
+        self,
+        listen: str,
+        *,
+        tls: Tls | None = None,
+        insecure: bool = False,
+        pages: PathSetting | None = None,
+        origins: Sequence[str] = (),
+        public: Sequence[str] = (),
+    ) -> None:
+        self._host, port = split_address(listen)
+        self._port = port or 0
+        self.reaches = [Reach("listen", listen), *([] if pages is None else [Reach("files", str(pages))])]
+        if tls is not None and tls.cert is None:
+            raise ConfigError("a server needs cert and key", item="tls")
+        if public and not is_loopback(self._host):
+            fix = "remove `public`, and give the clients a token"
+            raise ConfigError(f"anyone who can reach {listen} could read the events", fix=fix, item="public")
+        if tls is None and not insecure and not is_loopback(self._host):
+            fix = "give it a TLS certificate and key, or set `insecure` if a proxy terminates TLS"
+            raise ConfigError(f"tokens and events would reach {listen} in plaintext", fix=fix, item="tls")
+        self._tls = tls
+        self._pages = None if pages is None else AllowedPath.of(pages)
+        self._origins = tuple(origins)
+        self._public = [address_of(route, "route").short for route in public]
+
+    @contextlib.asynccontextmanager
+    async def serving(self, node: Node, routes: Iterable[Route[Any]] = ()) -> AsyncGenerator[str]:
+        """Serve during the block, and yield the base URL. Enter it in the event loop of a connected node.
+
+        :param routes: routes that need no lookup in the mesh. Clients can follow those that the node shares,
+            and get their latest values, even while it is offline
+        :raises ConfigError: if the address, the TLS files or the folder of pages cannot be used
+        """
+        async with Scope("http api", node.graph.problems) as scope:
+            access = Access(node, self._public)
+            cache = RouteCache(node, scope, routes)
+            offline = {address: OfflineLatest(node, route) for address, route in cache.declared.items()}
+            services = Services(node, access, cache, QueuePool(node, access, scope), offline, asyncio.Event())
+            try:
+                url = self._start(scope, services)
+            except OSError as error:
+                fix = "check that the port is free, and that the TLS files and the pages exist"
+                raise ConfigError(f"cannot serve the HTTP API: {error}", fix=fix, item="listen") from None
+            scope.defer(services.stopping.set)
+            yield url
+
+    def _start(self, scope: Scope, services: Services) -> str:
+        app = create_app(services, None if self._pages is None else Pages(self._pages), self._origins)
+        options: dict[str, Any] = {}
+        if self._tls is not None:
+            ca, cert, key = self._tls.file_names()
+            options = {"ssl_certfile": cert, "ssl_keyfile": key, "ssl_ca_certs": ca}
+            options["ssl_cert_reqs"] = ssl.CERT_NONE if ca is None else ssl.CERT_REQUIRED
+        is_ipv6 = ":" in self._host
+        listener = socket.create_server(
+            (self._host, self._port), family=socket.AF_INET6 if is_ipv6 else socket.AF_INET
+        )
+        # Accepted connections inherit it. Otherwise a body would wait for the acknowledgement of its headers.
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        guard = ConnectionGuard(TIMEOUT_S, services.node.graph.problems)
+        serve_asgi(scope, app, listener, guard, grace_s=GRACE_S, **options)
+        host = f"[{self._host}]" if is_ipv6 else self._host
+        return f"{'http' if self._tls is None else 'https'}://{host}:{listener.getsockname()[1]}"

@@ -1,0 +1,96 @@
+"""The JSON form of values. Bytes, Protobuf, NumPy, tensor and Arrow values are their encoding in base64."""
+
+from __future__ import annotations
+
+import base64
+from datetime import datetime
+from typing import Any, Final, TypeVar
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+from meshfold_connectors.api import messages
+from meshfold_core.durations import instant_ns
+from meshfold_core.errors import DecodeError, EncodeError, WiringError
+from meshfold_core.history.gap import time_text
+from meshfold_core.model.event import Event
+from meshfold_core.schema import Schema
+
+__all__ = ("event_message", "from_json", "json_schema", "or_none", "or_unset", "time_ns", "to_json")
+
+T = TypeVar("T")
+
+_NOT_FINITE: Final = ("NaN", "Infinity", "-Infinity")
+_SCALARS: Final[dict[str, dict[str, Any]]] = {
+    "float": {"anyOf": [{"type": "number"}, {"enum": _NOT_FINITE}]},
+    "int": {"type": "integer", "format": "int64"},
+    "bool": {"type": "boolean"},
+    "str": {"type": "string"},
+}
+
+
+def or_none(value: T | UnsetType) -> T | None:
+    """Return None for an omitted field."""
+    return None if isinstance(value, UnsetType) else value
+
+
+def or_unset(value: T | None) -> T | UnsetType:
+    """Omit a field that is None."""
+    return UNSET if value is None else value
+
+
+def time_ns(time: datetime | UnsetType) -> int | None:
+    """Return a time in nanoseconds. Raises `WiringError` if that exceeds 64 bits."""
+    if isinstance(time, UnsetType):
+        return None
+    if not 1678 <= time.year <= 2261:
+        raise WiringError(f"{time} is out of range", fix="use the years 1678 to 2261", item="time")
+    return instant_ns(time, "time")
+
+
+def json_schema(descriptor: dict[str, Any]) -> dict[str, Any]:
+    """Return the JSON Schema of the values that a `Schema.descriptor` describes."""
+    kind = str(descriptor.get("kind"))
+    if kind == "json":
+        shape = descriptor.get("shape")
+        return shape if isinstance(shape, dict) else {}
+    return _SCALARS.get(kind) or {
+        "type": "string",
+        "contentEncoding": "base64",
+        "x-meshfold-schema": descriptor,
+    }
+
+
+def from_json(schema: Schema[Any], value: Any) -> Any:
+    """Return the value for parsed JSON. Publishing validates it.
+
+    :raises EncodeError: if it cannot be converted to the type of the schema
+    """
+    if schema.kind == "float" and value in _NOT_FINITE:
+        return float(value)
+    if schema.kind in _SCALARS or (schema.kind == "json" and getattr(schema.codec, "declared", None) is None):
+        return value
+    try:
+        return schema.decode(
+            msgspec.json.encode(value) if schema.kind == "json" else base64.b64decode(value, validate=True)
+        )
+    except (DecodeError, TypeError, ValueError) as error:
+        raise EncodeError(
+            f"the value is invalid: {error}", fix="see the JSON Schema of the route", schema=schema.name
+        ) from None
+
+
+def to_json(schema: Schema[Any], data: bytes) -> Any:
+    """Return an encoded value as something that msgspec writes as JSON."""
+    if schema.kind == "json":
+        return msgspec.json.decode(data)
+    return schema.plain(schema.decode(data)) if schema.kind in _SCALARS else base64.b64encode(data).decode()
+
+
+def event_message(event: Event[Any]) -> messages.Event:
+    """Return an event as the API sends it."""
+    payload = event.payload
+    value = None if payload is None else to_json(event.route.schema, payload)
+    return messages.Event(
+        event.id, time_text(event.time), value, list(event.taints), event.traceparent, or_unset(event.key)
+    )

@@ -1,0 +1,272 @@
+"""Each operation of the HTTP API, on two API nodes of a real mesh."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import csv
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+
+import pyarrow.ipc
+import pytest
+import pytest_asyncio
+
+import meshfold as mf
+from connectors.tests.support.api_client import ApiClient, values_of
+from connectors.tests.support.api_mesh import LIGHT, ApiMesh, Order, api_mesh
+from connectors.tests.support.certificates import Certificates
+from meshfold.connectors import HttpApi
+from meshfold_mesh.catalog.routes import stored_state
+from meshfold_mesh.protocol.limits import API_OPEN_REQUESTS, API_WORK
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+TRACE = {"traceparent": f"00-{'ab' * 16}-{'cd' * 8}-01"}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def api(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ApiMesh]:
+    async with api_mesh(tmp_path_factory.mktemp("api")) as running:
+        yield running
+
+
+async def numbers(api: ApiMesh, stream: str, *values: int) -> str:
+    """Create a route with these events, and return its path."""
+    path = f"routes/shop/sales/{stream}"
+    await api.clients[0].submit(path, method="PUT", schema="int")
+    events = [
+        {"value": value, "key": f"k{value % 2}", "time": f"2026-03-0{value}T00:00:00Z"} for value in values
+    ]
+    await api.clients[0].submit(f"{path}/events", events=events)
+    return path
+
+
+async def test_a_batch_is_validated_and_stored_once(api: ApiMesh) -> None:
+    a, b = api.clients
+    orders = mf.route("shop/sales/orders", Order, retention="1d")
+    cause = await api.shop.publish(orders, Order("tea", 1), until="broker")
+    path = "routes/shop/sales/orders/events"
+    event = {
+        "value": {"item": "jam", "count": 2},
+        "key": "k",
+        "time": "1970-01-01T00:00:01Z",
+        "parents": [cause.id],
+    }
+    problem = await a.submit(path, 422, events=[event, {"value": {"item": "jam"}}])
+    assert (problem["code"], problem["detail"][:7]) == ("core.encode", "event 1")
+    body = {"events": [event], "producer": "p", "sequence": 1}
+    first, retry = [(await client.post(path, json=body)).json() for client in (a, b)]
+    await a.submit(path, 409, events=[event, event], producer="p", sequence=1)
+    (stored,) = (event for event in await api.shop.history(orders) if event.id != cause.id)
+    assert first == retry == {"ids": [stored.id], "stored": True}
+    assert (stored.value, stored.key, stored.time) == (Order("jam", 2), "k", 10**9)
+    assert stored.parents == [cause.id]
+    async with ApiClient(api.urls[0], await api.operator.tokens.create("other", "till")) as other:
+        assert (await other.post(path, json=body)).json()["ids"] != first["ids"]
+    state = await stored_state(api.operator, orders.text)
+    assert state is not None and state.retention.age_s == 86_400
+    await a.submit("routes/shop/sales/orders", 409, "PUT", schema="int")
+    await a.submit(path, events=[event])
+
+
+async def test_a_follower_resumes_on_another_node(api: ApiMesh) -> None:
+    a, b = api.clients
+    await numbers(api, "followed", 1, 2)
+    async with a.follow("shop/sales/followed", since="first") as messages:
+        assert values_of(await anext(messages)) == []
+        last = await anext(messages)
+    await numbers(api, "followed", 3, 4)
+    async with b.follow("shop/sales/followed", last["id"], key="k0") as messages:
+        assert [values_of(last), values_of(await anext(messages)), values_of(await anext(messages))] == [
+            [1, 2],
+            [],
+            [4],
+        ]
+    assert (
+        await b.get("routes/shop/sales/followed/follow", headers={"Last-Event-ID": "x"})
+    ).status_code == 400
+
+
+@pytest.mark.parametrize("latest", [False, True])
+async def test_routes_without_retention(api: ApiMesh, latest: bool) -> None:
+    a, b = api.clients
+    route = mf.route(f"shop/sales/scan-{latest:d}", bytes, latest=latest)
+    await api.shop.publish(route, b"\xff", key="a", until="broker" if latest else None)
+    path = f"routes/{route.text}/events"
+    await a.submit(path, 400, events=[{"value": "AA=="}], producer="p", sequence=1)
+    await a.submit(path, 422, events=[{"value": "AQ=="}, {"value": "?"}])
+    seen: list[str] = []
+    async with b.follow(route.text, since="latest") as messages:
+        while not seen:
+            seen += values_of(await anext(messages))
+        assert (await a.submit(path, events=[{"value": "AA=="}]))["stored"] == latest
+        while len(seen) < 2:
+            seen += values_of(await anext(messages))
+    assert seen == ["/w==", "AA=="]
+
+
+async def test_a_consumer_fetches_on_one_node_and_settles_on_the_other(api: ApiMesh) -> None:
+    a, b = api.clients
+    path = await numbers(api, "jobs", 1, 2, 3) + "/consumers/billing"
+    one, two, three = (
+        job["receipt"] for job in (await a.submit(f"{path}/fetch", wait=30, lease=600))["deliveries"]
+    )
+    await b.submit(await numbers(api, "other", 1) + "/consumers/billing/fetch", 400)
+    assert await b.submit(f"{path}/ack", receipts=[one]) == {"expired": []}
+    await b.submit(f"{path}/reject", receipts=[two], retry=False, reason="no such item")
+    await b.submit(f"{path}/reject", receipts=[three], delay=0)
+    (again,) = (await b.submit(f"{path}/fetch", wait=30))["deliveries"]
+    assert (again["event"]["value"], again["attempt"]) == (3, 2)
+    assert await a.submit(f"{path}/ack", receipts=[three, again["receipt"]]) == {"expired": [three]}
+    snapshot = await api.operator.admin.queue("billing").snapshot(30)
+    assert (snapshot.depth, snapshot.dead) == (0, 1)
+
+
+async def test_calls_and_writes(api: ApiMesh) -> None:
+    a = api.clients[0]
+    path = "calls/shop/prices/quote"
+    for count in (2, 3):
+        assert await a.submit(path, value={"item": "tea", "count": count}) == {"value": {"each": 6 / count}}
+    assert "ZeroDivisionError" in (await a.submit(path, 424, value={"item": "tea", "count": 0}))["detail"]
+    await a.submit(path, 422, value="tea")
+    await a.submit("calls/shop/light/none", 404, value=None)
+    requests = api.shop.graph.stream(LIGHT.request)
+    written = (
+        await a.post("writes/shop/light/level", json={"value": 80, "timeout": 50}, headers=TRACE)
+    ).json()
+    assert (written["owner"], written["value"], (await anext(requests)).trace.hex()) == (
+        "shop",
+        70,
+        "ab" * 16,
+    )
+
+
+async def test_a_token_gets_only_what_both_its_role_and_the_node_allow(api: ApiMesh) -> None:
+    a = api.clients[0]
+    for name in ("shop/staff/wages", "shop/stock/count"):
+        await api.shop.publish(mf.route(name, int, retention="1d"), 1, until="broker")
+    listed = {route["route"]: route for route in (await a.read("routes"))["routes"]}
+    assert listed["shop/prices/quote"]["schema"]["required"] == ["count", "item"]
+    assert (listed["shop/stock/count"]["permissions"], listed["shop/light/level"]["kind"]) == (
+        ["reads"],
+        "write",
+    )
+    assert "shop/staff/wages" not in listed
+    for route in ("shop/staff/wages", "shop/staff/none", "hub/any/thing"):
+        for verb in ("", "/latest", "/events", "/follow"):
+            await a.read(f"routes/{route}{verb}", 403)
+        await a.submit(f"routes/{route}/consumers/billing/fetch", 403)
+    await a.submit("routes/shop/stock/count/events", 403, events=[{"value": 1}])
+    await a.submit("routes/shop/stock/count", 403, "PUT", schema="int")
+    await a.submit("routes/shop/stock/count/consumers/payroll/fetch", 403)
+    await a.submit("calls/shop/staff/hire", 403, value=1)
+    await a.submit("writes/shop/door/lock", 403, value=1)
+    for pattern in ("shop/*/wages", "shop/sales/>", "shop/{any}/wages", "shop/sales/a.b"):
+        await a.read(f"routes/{pattern}/latest", 400)
+    for token in ("", "guessed"):
+        async with ApiClient(api.urls[0], token) as stranger:
+            await stranger.read("routes", 401)
+            assert (await stranger.read("openapi.json"))["openapi"] == "3.1.0"
+    assert (await a.post("calls/shop/prices/quote", content=b"[" * 100_000)).status_code == 400
+    await a.submit("calls/shop/prices/quote", 413, value="x" * 2**20)
+
+
+async def test_a_token_is_throttled_alone_and_its_streams_end_with_it(
+    api: ApiMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        "meshfold_connectors.api.access.API_OPEN_REQUESTS", replace(API_OPEN_REQUESTS, amount=1)
+    )
+    monkeypatch.setattr("meshfold_connectors.api.access.API_WORK", replace(API_WORK, amount=500, per_s=0.01))
+    monkeypatch.setattr("meshfold_connectors.api.event_stream.KEEPALIVE_S", 0.1)
+    path = await numbers(api, "ticks", 1)
+    token = await api.operator.tokens.create("greedy", "viewer")
+    async with (
+        HttpApi("127.0.0.1:0").serving(api.shop) as url,
+        ApiClient(url, token) as greedy,
+        ApiClient(url, api.token) as other,
+        greedy.follow("shop/sales/ticks") as messages,
+    ):
+        await anext(messages)
+        assert "budgets.api_open_requests" in (await greedy.read(f"{path}/latest", 429))["fix"]
+        response = await greedy.get(path)
+        assert response.status_code == 429 and int(response.headers["retry-after"]) > 1000
+        await other.read(path)
+        assert "token:greedy" in str(await api.shop.diagnostics.report())
+        await api.operator.tokens.revoke("greedy")
+        assert "token" in [message async for message in messages][-1]["detail"]
+
+
+async def test_history_and_latest_values_come_in_pages_and_formats(api: ApiMesh) -> None:
+    a, b = api.clients
+    path = await numbers(api, "past", 1, 2, 3, 4, 5, 6, 7)
+    selection = {"key": "k1", "since": "2026-03-02T00:00:00Z", "limit": 2}
+    page = await a.read(f"{path}/events", 200, **selection)
+    last = await b.read(f"{path}/events", 200, **selection, cursor=page["cursor"])
+    assert (values_of(page), values_of(last), "cursor" in last) == ([3, 5], [7], False)
+    table = await a.get(f"{path}/latest", params={"format": "csv", "limit": 1})
+    assert [(row["key"], row["value"]) for row in csv.DictReader(table.iter_lines())] == [("k0", "6")]
+    table = await b.get(
+        f"{path}/latest", params={"format": "arrow", "cursor": table.headers["meshfold-cursor"]}
+    )
+    assert pyarrow.ipc.open_file(table.content).read_all()["value"].to_pylist() == [7]
+    # This node has seen none of the events, as after a restart.
+    async with b.follow("shop/sales/past", since="latest") as messages:
+        assert sorted(values_of(await anext(messages))) == [6, 7]
+
+
+async def test_why_hides_the_causes_that_a_token_may_not_read(api: ApiMesh) -> None:
+    a, b = api.clients
+    routes = [mf.route(f"shop/{family}/cause", int, retention="1d") for family in ("stock", "staff")]
+    visible, hidden = [(await api.shop.publish(route, 1, until="broker")).id for route in routes]
+    path = await numbers(api, "effect", 1)
+    (effect,) = (await a.submit(f"{path}/events", events=[{"value": 2, "parents": [visible, hidden]}]))["ids"]
+    causes = {cause["id"]: cause for cause in (await b.read(f"events/{effect}/why"))["causes"]}
+    assert causes[visible]["route"] == "shop/stock/cause"
+    assert (
+        causes[hidden]
+        == await b.read(f"events/{hidden}/why")
+        == {"id": hidden, "known": False, "truncated": False, "causes": []}
+    )
+
+
+async def test_idle_strangers_displace_neither_a_stream_nor_a_request(api: ApiMesh) -> None:
+    await numbers(api, "flooded", 1)
+    async with ApiClient(api.urls[1], api.token) as client, client.follow("shop/sales/flooded") as messages:
+        idle = [await asyncio.open_connection("127.0.0.1", client.base_url.port) for _ in range(300)]
+        with contextlib.suppress(ConnectionError):
+            assert await idle[0][0].read() == b""
+        await client.submit("routes/shop/sales/flooded/events", events=[{"value": 2}])
+        while values_of(await anext(messages))[-1:] != [2]:
+            pass
+        for _, writer in idle:
+            writer.close()
+
+
+async def test_tls_pages_origins_and_public_routes(
+    api: ApiMesh, certificates: Certificates, tmp_path: Path
+) -> None:
+    path = await numbers(api, "public", 1)
+    (tmp_path / "pages").mkdir()
+    (tmp_path / "pages/index.html").write_text("hello")
+    server = HttpApi(
+        "127.0.0.1:0",
+        tls=certificates.server,
+        pages=tmp_path / "pages",
+        origins=["https://panel.local"],
+        public=["shop/sales/public"],
+    )
+    async with (
+        server.serving(api.shop) as url,
+        ApiClient(url, verify=certificates.client.client_context()) as client,
+    ):
+        assert (await client.get(url)).text == "hello"
+        await client.read(path)
+        await client.read("nothing", 404)
+        await client.submit(f"{path}/events", 403, events=[{"value": 1}])
+        assert (await client.read(path, access_token=api.token))["permissions"] == ["reads", "publishes"]
+        assert (await client.get(path, headers={"Host": "rebound.example"})).status_code == 401
+        for origin, allowed in (("https://panel.local", True), ("https://other.example", False)):
+            response = await client.get(path, headers={"Origin": origin})
+            assert ("access-control-allow-origin" in response.headers) == allowed

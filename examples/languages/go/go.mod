@@ -1,0 +1,5 @@
+module stage
+
+go 1.24
+
+require github.com/oapi-codegen/runtime v1.10.1

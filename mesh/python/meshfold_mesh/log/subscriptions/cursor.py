@@ -1,0 +1,82 @@
+"""Cursors: reader offsets that a client holds, and that are small enough for an HTTP header.
+
+The position in the stream prevents gaps. The sequence numbers only prevent duplicates, so a cursor keeps
+just the newest of them. A cursor grants no access, so it is validated but not signed.
+"""
+
+from __future__ import annotations
+
+import base64
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import structs
+
+from meshfold_core.errors import FrameRejected, WiringError
+from meshfold_core.model.route import Route
+from meshfold_core.record_codec import Codec
+from meshfold_mesh.log.offset import TIMES, PassedCount, ReaderOffset, SequenceRanges
+from meshfold_mesh.protocol.call import Count
+from meshfold_mesh.protocol.store import StreamOffset
+
+__all__ = ("decode_cursor", "encode_cursor")
+
+SOURCES_MAX: Final = 32
+RANGES_MAX: Final = 3
+_Clock = Annotated[int, msgspec.Meta(ge=0)]
+
+
+class _Cursor(msgspec.Struct, array_like=True):
+    """The fields of a `ReaderOffset` of one route."""
+
+    route: bytes
+    stream_offset: StreamOffset
+    since_ns: Count
+    sources: dict[bytes, tuple[list[tuple[_Clock, _Clock]], Count, _Clock, _Clock]]
+    passed: tuple[str, Count, Count, Count, Count] | None
+    ahead: Count
+    rows: dict[str, tuple[Count, Count]]
+
+
+_CURSOR: Final = Codec("log.follow_cursor", _Cursor)
+
+
+def encode_cursor(route: Route[Any], offset: ReaderOffset) -> str:
+    """Return the cursor of an offset."""
+    sources = [(name[8:], seen) for name, seen in offset.sources.items() if name[8:16] != TIMES]
+    passed = offset.passed.get(route.address)
+    cursor = _Cursor(
+        route.addr.tag,
+        offset.stream_offset,
+        offset.since_ns or 0,
+        {
+            name: (seen.ranges[-RANGES_MAX:], seen.entry_seq, seen.first_hlc, seen.last_hlc)
+            for name, seen in sources[-SOURCES_MAX:]
+        },
+        None if passed is None else structs.astuple(passed),
+        max(0, offset.ahead.get(route.address, 0)),
+        offset.rows,
+    )
+    return base64.urlsafe_b64encode(_CURSOR.encode(cursor)).decode().rstrip("=")
+
+
+def decode_cursor(route: Route[Any], text: str) -> ReaderOffset:
+    """Return the offset of a cursor.
+
+    :raises WiringError: if it is not a cursor of the route
+    """
+    try:
+        cursor = _CURSOR.decode_untrusted(base64.urlsafe_b64decode(text + "=="))
+    except (ValueError, FrameRejected):
+        cursor = None
+    if cursor is None or cursor.route != route.addr.tag:
+        fix = "pass a cursor that you received for this route, unchanged"
+        raise WiringError(f"this is not a cursor of {route.text}", fix=fix, item="cursor")
+    return ReaderOffset(
+        cursor.stream_offset,
+        cursor.since_ns,
+        {cursor.route + name: SequenceRanges(*seen) for name, seen in cursor.sources.items()},
+        {} if cursor.passed is None else {route.address: PassedCount(*cursor.passed)},
+        rows=cursor.rows,
+        ahead={route.address: cursor.ahead} if cursor.ahead else {},
+    )

@@ -1,0 +1,106 @@
+"""Implements `Node.follow`, which reads a durable route for a caller that keeps the offset itself."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator
+from dataclasses import dataclass
+from typing import Any, Final, Generic, Literal, TypeVar
+
+from meshfold_core.errors import DecodeError, NoQuorum, SchemaMismatch, TransportClosed, TransportTimeout
+from meshfold_core.model.clocks import SystemClock
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.live.intake import Intake
+from meshfold_mesh.log.durable_log import DurableLog
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.log.offset import ReaderOffset
+from meshfold_mesh.log.subscriptions.cursor import decode_cursor, encode_cursor
+from meshfold_mesh.member.refusals import Refusals
+
+__all__ = ("FollowedBatch", "Follower")
+
+T = TypeVar("T")
+
+#: The seconds that a producer of the route waits for the voters, before it starts by its own clock.
+VOTERS_S: Final = 2.0
+
+
+@dataclass(frozen=True, slots=True)
+class FollowedBatch(Generic[T]):
+    """Consecutive events from `Node.follow`."""
+
+    events: list[Event[T]]
+    #: pass it to `Node.follow`, on any node, to resume after these events
+    cursor: str
+    #: the events since the previous batch that have expired, are lost, or cannot be decrypted or decoded
+    missed: int
+    #: whether no later event was stored when these were read
+    caught_up: bool
+
+
+class Follower(Generic[T]):
+    """One reading of a route.
+
+    :param is_shared: whether this node shares the route, in which case its outboxes are read too
+    """
+
+    def __init__(self, log: DurableLog, refusals: Refusals, route: Route[T], *, is_shared: bool) -> None:
+        self._log = log
+        self._route = route
+        self._intake = Intake(route, refusals)
+        self._is_shared = is_shared
+
+    async def batches(
+        self, since: Literal["first", "now"], cursor: str | None
+    ) -> AsyncGenerator[FollowedBatch[T]]:
+        """See `Node.follow`."""
+        route = self._route
+        offset = await self._start(since) if cursor is None else decode_cursor(route, cursor)
+        yield FollowedBatch([], encode_cursor(route, offset), 0, False)
+        missed = 0
+        was_caught_up = False
+        async with self._log.follow([route], offset, own=self._is_shared) as reader:
+            while True:
+                batch = await reader.poll(join=True)
+                events: list[Event[T]] = []
+                if batch is not None and batch.schema_id != SNAPSHOT_SCHEMA:
+                    events = await self._valid_events(batch)
+                    offset.missed += batch.count - batch.seen - len(events)
+                if events or offset.missed > missed or (reader.caught_up and not was_caught_up):
+                    was_caught_up = reader.caught_up
+                    yield FollowedBatch(
+                        events, encode_cursor(route, offset), offset.missed - missed, was_caught_up
+                    )
+                    missed = offset.missed
+
+    async def _start(self, since: Literal["first", "now"]) -> ReaderOffset:
+        if self._is_shared and since == "now":
+            return ReaderOffset(since_ns=SystemClock.wall_ns())
+        if self._is_shared and not await self._is_online():
+            # Evicted rows are only at the broker.
+            outboxes = [rows for rows in self._log.outboxes.readable if rows.address == self._route.addr]
+            evicted_ms = max((rows.evicted[1] + 1 for rows in outboxes if rows.evicted[0]), default=0)
+            return ReaderOffset(since_ns=evicted_ms * 10**6)
+        state = await self._log.state(self._route) if since == "now" else None
+        return ReaderOffset() if state is None else ReaderOffset(state.newest)
+
+    async def _is_online(self) -> bool:
+        with contextlib.suppress(TimeoutError, NoQuorum, TransportClosed, TransportTimeout):
+            async with asyncio.timeout(VOTERS_S if self._log.policy_sync.hears_voters else 0):
+                await self._log.state(self._route)
+                return True
+        return False
+
+    async def _valid_events(self, batch: Batch) -> list[Event[Any]]:
+        try:
+            events, invalid = self._intake.events(batch)
+        except DecodeError:
+            return []
+        except SchemaMismatch as error:
+            if await self._log.awaits_newer_program(batch):
+                raise
+            events, invalid = self._intake.incompatible_events(batch, error)
+        return [event for event in events if event.seq not in invalid]

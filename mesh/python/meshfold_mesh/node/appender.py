@@ -1,0 +1,217 @@
+"""Implements `Node.append`: atomic batches, and idempotent producers that are independent of any node.
+
+The id of a producer determines the `Origin` of its events, and the caller supplies their sequence numbers. A
+retry therefore has the same event ids on every node, and readers drop it like any other duplicate. No writer
+needs state for this.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import EncodeError, Fenced, QueueFull, TooLarge, TransportTimeout, WiringError
+from meshfold_core.graph import Graph
+from meshfold_core.model.envelope import Envelope
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.consumers.checkpoints.outputs import BATCH_BYTES_MAX, Outputs
+from meshfold_mesh.log.entry import EntryHeader, Origin
+from meshfold_mesh.log.options import ShareOptions
+from meshfold_mesh.log.routes import DurableRoutes
+from meshfold_mesh.log.writing.writer import RouteWriter
+from meshfold_mesh.telemetry.recorder import Recorder
+from meshfold_native import Batch, restore
+
+__all__ = ("Appender", "check_append")
+
+T = TypeVar("T")
+
+EVENTS_MAX: Final = 4096
+SEQUENCE_MAX: Final = 2**53
+#: The producers whose batches a node remembers, and the batches of each: the first and the newest ones.
+PRODUCERS_MAX: Final = 4096
+BATCHES_MAX: Final = 8
+
+
+def check_append(route: Route[Any], count: int, producer: str | None, sequence: int | None) -> None:
+    """Validate the arguments of `Node.append`."""
+    if not route.has_history or route.placeholders:
+        fix = 'use a route with retention="7d" and without placeholders, or use `publish`'
+        raise WiringError(f"events cannot be appended to {route.text}", fix=fix, item=route.text)
+    if (producer is None) != (sequence is None) or not (sequence is None or 1 <= sequence <= SEQUENCE_MAX):
+        fix = "pass both `producer` and a `sequence` that starts at 1, or neither"
+        raise WiringError(
+            "the producer or its sequence number is missing or invalid", fix=fix, item="sequence"
+        )
+    if count > EVENTS_MAX:
+        raise TooLarge(
+            f"the batch has {count} events", fix=f"append at most {EVENTS_MAX} at a time", item=route.text
+        )
+
+
+@dataclass(slots=True)
+class _Output:
+    scope: Scope
+    writer: RouteWriter
+
+    def fits(self, route: Route[Any]) -> bool:
+        known = self.writer.route
+        return known is route or (known == route and ShareOptions.of(known) == ShareOptions.of(route))
+
+
+class Appender:
+    """The outboxes of the routes to which a node appends."""
+
+    def __init__(self, graph: Graph, durable: DurableRoutes, recorder: Recorder, scope: Scope) -> None:
+        self._graph = graph
+        self._durable = durable
+        self._recorder = recorder
+        self._scope = scope
+        self._outputs: dict[str, _Output] = {}
+        self._opening = asyncio.Lock()
+        #: the origin of batches without a producer, and its next sequence number on each route
+        self._origin = Origin.logical(b"appended by " + graph.producer, graph.incarnation)
+        self._sequences: dict[str, int] = {}
+        #: by producer and route, then by the first and last sequence number
+        self._digests: dict[tuple[str, str], dict[tuple[int, int], bytes]] = {}
+
+    async def append(
+        self,
+        route: Route[T],
+        records: Sequence[tuple[T, Envelope]],
+        producer: str | None,
+        sequence: int | None,
+        timeout_s: float,
+    ) -> list[Event[T]]:
+        """See `Node.append`."""
+        self._durable.log.require_ownership(route)
+        try:
+            async with asyncio.timeout(timeout_s):
+                writer = await self._writer(route)
+                events = self._add(writer, route, records, producer, sequence) if records else []
+                await self._wait_until_stored(writer)
+        except TimeoutError:
+            raise TransportTimeout(
+                f"the broker has not stored the events of {route.text} within {timeout_s:g} s",
+                fix="they may still be stored, so retry only with the same producer and sequence number",
+                subject=route.text,
+                timeout_s=timeout_s,
+            ) from None
+        return events
+
+    async def _writer(self, route: Route[Any]) -> RouteWriter:
+        """Return a writer that can take a batch now."""
+        output = self._outputs.get(route.address)
+        if output is None or not output.fits(route):
+            output = await self._open(route)
+        writer = output.writer
+        await writer.outbox.until(lambda: writer.sender.started or writer.refusal or output.scope.closing)
+        await poll_until(lambda: not writer.awaits_key)
+        if output.scope.closing and not self._scope.closing:
+            return await self._writer(route)
+        if error := writer.refusal:
+            raise error.with_traceback(None)
+        if writer.outbox.is_full:
+            raise QueueFull(f"the outbox of {route.text} is full", fix="try again later", route=route.text)
+        return writer
+
+    async def _open(self, route: Route[Any]) -> _Output:
+        # A declaration that the voters reject must not replace a working writer.
+        options = ShareOptions.of(route)
+        await self._durable.log.declare(route, options.delivery, options.retention)
+        async with self._opening:
+            if (known := self._outputs.get(route.address)) is not None:
+                if known.fits(route):
+                    return known
+                await self._outputs.pop(route.address).scope.close()
+            scope = self._scope.child(route.text)
+            try:
+                outputs = Outputs(self._graph, self._durable, scope, "Node.append", [route], send_early=True)
+                await outputs.open()
+            except BaseException:
+                await scope.close()
+                raise
+            output = self._outputs[route.address] = _Output(scope, outputs.writers[route.address])
+            return output
+
+    def _add(
+        self,
+        writer: RouteWriter,
+        route: Route[T],
+        records: Sequence[tuple[T, Envelope]],
+        producer: str | None,
+        sequence: int | None,
+    ) -> list[Event[T]]:
+        origin = self._origin if producer is None else _origin_of(producer)
+        events, batch = self._encode(
+            route, records, origin, sequence or self._sequences.get(route.address, 1)
+        )
+        if producer is None:
+            self._sequences[route.address] = batch.last_seq + 1
+        else:
+            self._check_retry(route, producer, batch)
+        writer.staged.append(writer.seal(batch, EntryHeader(0, origin), route.schema.id))
+        self._durable.committer.wake()
+        return events
+
+    def _encode(
+        self, route: Route[T], records: Sequence[tuple[T, Envelope]], origin: Origin, sequence: int
+    ) -> tuple[list[Event[T]], Batch]:
+        """Number and validate the events in a temporary graph, so that an error leaves nothing behind."""
+        events: list[Event[T]] = []
+        graph = Graph(producer=origin.producer, incarnation=origin.incarnation)
+        with graph, self._recorder.including(graph, continues_traces=True):
+            restore(graph, route, [], sequence)
+            tap = graph.links.tap(route, capacity=EVENTS_MAX, own=True)
+            try:
+                events.extend(graph.publish(route, value, **envelope) for value, envelope in records)
+            except EncodeError as error:
+                raise EncodeError(
+                    f"event {len(events)}: {error.what}", fix=error.fix, **error.fields
+                ) from None
+            batch = tap.drain(EVENTS_MAX, BATCH_BYTES_MAX)
+        if batch is None or batch.count < len(events) or len(batch.payload) > BATCH_BYTES_MAX:
+            raise TooLarge("the batch has more than 60 MiB", fix="split it", item=route.text)
+        return events, batch
+
+    def _check_retry(self, route: Route[Any], producer: str, batch: Batch) -> None:
+        """Reject a reused sequence number, because readers would drop its events as duplicates."""
+        key = producer, route.address
+        digests = self._digests[key] = self._digests.pop(key, {})
+        digest = hashlib.sha256(batch.payload).digest()
+        numbers = batch.first_seq, batch.last_seq
+        overlaps = any(first <= batch.last_seq and batch.first_seq <= last for first, last in digests)
+        if overlaps and digests.get(numbers) != digest:
+            raise _reused(route, batch.first_seq)
+        digests[numbers] = digest
+        if len(digests) > BATCHES_MAX:
+            del digests[sorted(digests)[1]]
+        if len(self._digests) > PRODUCERS_MAX:
+            del self._digests[next(iter(self._digests))]
+
+    async def _wait_until_stored(self, writer: RouteWriter) -> None:
+        outbox = writer.outbox
+        row = outbox.last
+        await outbox.until(lambda: outbox.sent >= row or writer.refusal)
+        if outbox.sent < row and (error := writer.refusal):
+            raise error.with_traceback(None)
+
+
+def _origin_of(producer: str) -> Origin:
+    digest = hashlib.sha256(b"MF1 producer\0" + producer.encode()).digest()
+    return Origin(digest[:8], digest[8:16])
+
+
+def _reused(route: Route[Any], sequence: int) -> Fenced:
+    return Fenced(
+        f"this producer has already used the sequence number {sequence} for other events of {route.text}",
+        fix="advance it by the size of each batch, and use a new producer id when you restart at 1",
+        name=route.text,
+        token=sequence,
+    )

@@ -1,0 +1,72 @@
+"""`Principal`: an authenticated client, with the permissions of its role."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, Literal, cast
+
+from meshfold_core.errors import GrantDenied
+from meshfold_core.model.registry import Action
+from meshfold_mesh.protocol.tokens import TokenRole
+from meshfold_mesh.rules.roles import Permission
+from meshfold_mesh.rules.verbs import Verb, capabilities_of
+from meshfold_security.capability import pattern_covers
+
+__all__ = ("PARTY_PREFIX", "ClientVerb", "Principal")
+
+#: The name of a node cannot begin with this.
+PARTY_PREFIX: Final = "token:"
+ClientVerb = Literal["publishes", "reads", "calls", "runs", "consumes"]
+#: A capability with any of these actions allows the verb.
+_ACTIONS: Final[dict[ClientVerb, Action]] = {
+    "publishes": Action.OWN,
+    "reads": Action.PAYLOAD_OPEN,
+    "calls": Action.WRITE_REQUEST,
+    "runs": Action.OWN,
+    "consumes": Action.WRITE_REQUEST | Action.OWN,
+}
+
+
+class Principal:
+    """A client, as `NodeTokens.authenticate` returns it. Use it for one request. It is thread-safe."""
+
+    def __init__(
+        self, token: str, role_name: str, role: TokenRole, audit: Callable[[str, str, str, bool, str], None]
+    ) -> None:
+        #: `token:NAME`, as in the audit log and in the warnings about budgets
+        self.name = PARTY_PREFIX + token
+        self.role = role_name
+        self._audit = audit
+        self._capabilities = [
+            capability
+            for verb, target in role.permissions
+            for capability in Permission(cast("Verb", verb), target).capabilities(token)
+        ]
+
+    def allows(self, verb: ClientVerb, target: str) -> bool:
+        """Return whether the role has a permission: `principal.allows("reads", "kiln/thermal/celsius")`.
+
+        :param target: a route, a call or the name of a consumer, as in `rules.toml`
+        :raises WiringError: if the target is invalid
+        """
+        pattern = capabilities_of(verb, target)[0].pattern
+        actions = _ACTIONS[verb]
+        return any(
+            pattern_covers(held.pattern, pattern) and held.actions & actions for held in self._capabilities
+        )
+
+    def require(self, verb: ClientVerb, target: str) -> None:
+        """Check a permission as `allows` does, and record the decision in the node's audit log.
+
+        :raises GrantDenied: if the role lacks the permission
+        """
+        is_allowed = self.allows(verb, target)
+        self._audit(self.name, verb, target, is_allowed, f"role {self.role}" if self.role else "no role")
+        if not is_allowed:
+            raise GrantDenied(
+                f"{self.name} lacks the permission `{verb}` for {target}",
+                fix=f'the token and the serving node both need `{verb} = ["{target}"]` in rules.toml',
+                principal=self.name,
+                action=verb,
+                route=target,
+            )

@@ -1,0 +1,166 @@
+"""What lets any node serve a client: `append`, `follow`, fetched jobs and tokens."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any
+
+import pytest
+
+import meshfold as mf
+from meshfold.core.errors import (
+    ConfigError,
+    EncodeError,
+    Fenced,
+    GrantDenied,
+    GrantExpired,
+    TransportTimeout,
+    WiringError,
+)
+from meshfold.mesh import Node
+from meshfold.testing import SimulatedMesh
+from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
+from meshfold_mesh.protocol.tokens import TOKEN_TABLE, TokenTableQuery
+
+RULES = """
+[roles.server]
+publishes = ["shop/>"]
+runs = ["*"]
+[roles.till]
+publishes = ["shop/{self}/*"]
+reads = ["bank/>"]
+[nodes]
+server = ["a", "b", "c"]
+"""
+pytestmark = pytest.mark.mesh(rules=RULES)
+ORDERS = mf.route("shop/sales/orders", int, retention="1d")
+
+
+async def append(node: Node, *values: Any, producer: str = "till") -> list[str]:
+    """Append numbers, each of which is its own sequence number."""
+    events = await node.append(
+        ORDERS, [(value, {}) for value in values], producer=producer, sequence=values[0]
+    )
+    return [event.id for event in events]
+
+
+async def read(node: Node, cursor: str | None = None) -> tuple[list[int], str, int]:
+    """Return the values up to the end of the route, the cursor there, and the number of missed events."""
+    values: list[int] = []
+    missed = 0
+    async with contextlib.aclosing(node.follow(ORDERS, since="first", cursor=cursor)) as batches:
+        async for batch in batches:
+            values += (event.value for event in batch.events)
+            missed += batch.missed
+            if batch.caught_up:
+                break
+    return values, batch.cursor, missed
+
+
+async def test_a_retry_on_another_node_is_no_second_event(simulated_mesh: SimulatedMesh) -> None:
+    a, b, c = await simulated_mesh.start("a", "b", "c")
+    handled: list[int] = []
+    c.on(ORDERS, name="handler")(lambda value: handled.append(value))
+    ids = await append(a, 1, 2)
+    values, cursor, _ = await read(a)
+    simulated_mesh.kill("a")
+    assert await append(b, 1, 2) == ids
+    with pytest.raises(EncodeError, match="event 1"):
+        await append(b, 3, "four")
+    with pytest.raises(Fenced):
+        await append(b, 2, 3)
+    await append(b, 3, 4)
+    await simulated_mesh.until(lambda: 4 in handled)
+    stored = [event.value for event in await c.history(ORDERS)]
+    assert handled == stored == values + (await read(b, cursor))[0] == [1, 2, 3, 4]
+
+
+async def test_a_cursor_survives_data_loss_and_stays_small(simulated_mesh: SimulatedMesh) -> None:
+    a, b = await simulated_mesh.start("a", "b")
+    await append(a, 1)
+    _, cursor, _ = await read(a)
+    await append(a, 2)
+    simulated_mesh.wipe_broker()
+    await simulated_mesh.advance("30s")
+    await append(a, 5)
+    values, cursor, missed = await read(b, cursor)
+    assert (values, missed) == ([2, 5], 2)
+    await asyncio.gather(*(append(a, 1, producer=str(number)) for number in range(100)))
+    values, cursor, _ = await read(b, cursor)
+    assert (len(values), (await read(a, cursor))[0]) == (100, [])
+    assert len(cursor) < 2500
+    with pytest.raises(WiringError, match="not a cursor"):
+        await read(a, cursor[8:])
+
+
+async def test_a_producer_follows_its_route_while_it_is_offline(simulated_mesh: SimulatedMesh) -> None:
+    a, b = await simulated_mesh.start("a", "b")
+    await a.publish(ORDERS, 1, until="broker")
+    with simulated_mesh.disconnect("a"):
+        a = await simulated_mesh.restart("a")
+        await a.publish(ORDERS, 2)
+        values, cursor, _ = await read(a)
+    await a.publish(ORDERS, 3, until="broker", timeout="2m")
+    assert (values, (await read(b, cursor))[0]) == ([1, 2], [3])
+
+
+async def test_fetched_jobs_outlive_their_node_and_expire(simulated_mesh: SimulatedMesh) -> None:
+    a, b = await simulated_mesh.start("a", "b")
+    await append(b, 1, 2, 3)
+    first = await a.queue("billing", ORDERS).ready()
+    one, two, three = await first.fetch(wait=10, lease=20)
+    second = b.queue("billing", ORDERS)
+    simulated_mesh.kill("a")
+    assert await second.ack([one.receipt]) == await second.ack([one.receipt]) == []
+    assert await second.nack([two.receipt], retryable=False, reason="no such item") == []
+    assert await second.fetch(wait=10) == []
+    (again,) = await second.fetch(wait=20)
+    assert (again.event.id, again.attempt) == (three.event.id, 2)
+    assert await second.ack([three.receipt, again.receipt]) == [three.receipt]
+    snapshot = await second.snapshot()
+    assert (snapshot.depth, snapshot.groups[0].members) == (0, ())
+    assert [letter.reason for letter in snapshot.dead_letters] == ["consumers, attempt 1: no such item"]
+    checkpoints = RouteStateQuery("state.internal.consumers.billing.queue.state")
+    await simulated_mesh.advance("10s")
+    before = await b.admin.query(DURABLE_STATE, checkpoints)
+    assert await second.fetch(wait=10) == []
+    assert before.state and await b.admin.query(DURABLE_STATE, checkpoints) == before, (
+        "polling writes nothing"
+    )
+
+
+async def test_a_token_follows_its_role_and_works_offline(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    a, stranger = await mesh.start("a", "stranger")
+    secret = (await mesh.command("token create till-1 --role till")).out.strip()
+    brief = (await mesh.command("token create till-2 --role till --for 1s")).out.strip()
+    assert "needs a role" in (await mesh.command("token create all", check=False)).err
+    assert "already exists" in (await mesh.command("token create till-1 --role till", check=False)).err
+    with pytest.raises(GrantDenied):
+        await a.tokens.create("mine", "server")
+    with pytest.raises(ConfigError):
+        a.tokens.create("a/b")
+    assert (await stranger.admin.query(TOKEN_TABLE, TokenTableQuery())).roles["till"].permissions == []
+
+    till = await a.tokens.authenticate(secret)
+    assert till.allows("publishes", "shop/till-1/sales")
+    assert not till.allows("publishes", "shop/till-2/sales")
+    assert not till.allows("reads", "bank/all/accounts"), "the node may not read it"
+    with mesh.disconnect("a"):
+        a = await mesh.restart("a")
+        assert (await a.tokens.authenticate(secret)).name == "token:till-1"
+        with pytest.raises(GrantExpired):
+            await a.tokens.authenticate(brief)
+        with pytest.raises(TransportTimeout):
+            await a.tokens.authenticate("guessed")
+    await mesh.apply(RULES.replace("{self}/*", "{self}/refunds"))
+    await mesh.advance("40s")
+    with pytest.raises(GrantDenied):
+        (await a.tokens.authenticate(secret)).require("publishes", "shop/till-1/sales")
+    await mesh.command("token revoke till-1")
+    await mesh.advance("5s")
+    with pytest.raises(GrantDenied, match="revoked"):
+        await a.tokens.authenticate(secret)
+    assert "token:till-1" in (await mesh.command("audit log --node a")).out
+    assert secret not in (await mesh.command("token ls --json")).out

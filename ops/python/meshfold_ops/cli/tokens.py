@@ -1,0 +1,65 @@
+"""`meshfold token`: manage the bearer tokens of the HTTP API."""
+
+from __future__ import annotations
+
+import time
+from typing import Annotated
+
+import typer
+
+from meshfold_mesh.protocol.tokens import TokenInfo, TokenList
+from meshfold_ops.cli.options import Invocation, on_mesh
+
+__all__ = ("app",)
+
+app = typer.Typer(no_args_is_help=True, help="Create, list and revoke the bearer tokens of the HTTP API.")
+
+Name = Annotated[str, typer.Argument(help="name of the token, as the audit log shows it")]
+
+
+@app.command()
+@on_mesh
+def create(
+    call: Invocation,
+    name: Name,
+    role: Annotated[str | None, typer.Option(help="role in rules.toml; optional in an open mesh")] = None,
+    ttl: Annotated[str, typer.Option("--for", help="time until the token expires")] = "90d",
+) -> None:
+    """Create a token, and print its secret.
+
+    The mesh stores only a hash, so the secret cannot be shown again.
+
+    Example: meshfold token create billing --role billing --for 30d
+    """
+    secret = call.run(lambda node: node.tokens.create(name, role, ttl=ttl))
+    call.emit({"name": name, "token": secret}, lambda _: [secret])
+
+
+@app.command("ls")
+@on_mesh
+def ls(call: Invocation) -> None:
+    """List the tokens, with their roles and expiry dates.
+
+    Example: meshfold token ls
+    """
+    tokens = call.run(lambda node: node.tokens.all())
+    call.emit(TokenList(tokens), lambda _: list(map(_line, tokens)) or ["no tokens"])
+
+
+def _line(token: TokenInfo) -> str:
+    from meshfold_mesh.rules.roles import date_text
+
+    verb = "expires" if token.expires_ms > 1000 * time.time() else "expired"
+    return f"{token.name:<24} {token.role or '(no role)':<20} {verb} {date_text(token.expires_ms)}"
+
+
+@app.command()
+@on_mesh
+def revoke(call: Invocation, name: Name) -> None:
+    """Revoke a token.
+
+    API nodes reject it within five seconds, or as soon as they can reach the voters again.
+
+    Example: meshfold token revoke billing
+    """
+    call.emit(call.run(lambda node: node.tokens.revoke(name)), lambda _: [f"revoked {name}"])

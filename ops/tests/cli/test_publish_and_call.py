@@ -1,0 +1,34 @@
+"""`meshfold route publish` on durable routes, and `meshfold call`."""
+
+from __future__ import annotations
+
+import json
+
+import meshfold as mf
+from meshfold.testing import SimulatedMesh
+
+
+async def test_a_command_stores_valid_values_and_keeps_the_retention(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    counts = mf.route("kiln/line/counts", list[int], retention="1h")
+    kiln = await mesh.start("kiln")
+    await kiln.publish(counts, [1], until="broker")
+    assert "publishes" in (await mesh.command("route publish kiln/line/counts [0]", check=False)).err
+    await mesh.command("grant issue operator kiln/> --action publishes")
+    await mesh.command("route publish kiln/line/counts [2] --key a")
+    assert "Expected `int`" in (await mesh.command("route publish kiln/line/counts [2.5]", check=False)).err
+    assert [(event.key, event.value) for event in await kiln.history(counts)] == [(None, [1]), ("a", [2])]
+    assert (
+        json.loads((await mesh.command("route show kiln/line/counts --json")).out)["retention"]["age_s"]
+        == 3600
+    )
+
+
+async def test_a_command_calls_a_function(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    await (
+        (await mesh.start("math")).serve(mf.call("math/numbers/inverse", int, float))(lambda x: 1 / x).ready()
+    )
+    await mesh.command("grant issue operator math/> --action calls")
+    assert (await mesh.command("call math/numbers/inverse 4")).out == "0.25\n"
+    assert "ZeroDivisionError" in (await mesh.command("call math/numbers/inverse 0", check=False)).err
