@@ -57,7 +57,9 @@ async def test_a_failover_pipeline_is_found_by_its_name_and_its_failures_outlast
         ]
         assert (await command(mesh, "leader", "ratio")).out.startswith("a leads ratio")
         await store(edge, shared, [0, 1])
-        await eventually(lambda: parts_of(a).consumer_runtime.task_rows()[0].counters["failed"])
+        await eventually(
+            lambda: parts_of(a).consumer_runtime.task_rows(with_progress=False)[0].counters["failed"]
+        )
         await first.close()
         await eventually(lambda: second.running)
         await eventually(lambda: second.counters["failed"] >= 4)
