@@ -59,7 +59,8 @@ impl Brief {
         let lineage = &item.lineage;
         let simple = lineage.parents.is_empty() && lineage.trace.is_none() && !lineage.mixed;
         let local = item.id.seq != 0 && related(&item.id, id) && related(&lineage.causality, id);
-        simple && local && !lineage.sampled && item.key.is_none() && item.is_usual()
+        let is_lazy = matches!(item.value, Value::Forwarded(_));
+        simple && local && !is_lazy && !lineage.sampled && item.key.is_none() && item.is_usual()
     }
 
     /// Return the brief of the result of an item that `fits`.

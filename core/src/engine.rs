@@ -46,6 +46,7 @@ mod event_time;
 mod held;
 mod history;
 mod install;
+mod lazy;
 mod mail;
 mod make;
 mod newest;
@@ -198,6 +199,7 @@ struct Route {
     rank: u32,
     next_seq: u64,
     next_link: u64,
+    forwarded: lazy::ForwardedPayloads,
     history: History,
     history_max: usize,
     history_bytes_max: usize,
@@ -380,6 +382,7 @@ impl Engine {
             rank: 0,
             next_seq: 1,
             next_link: 1,
+            forwarded: lazy::ForwardedPayloads::default(),
             history: History::default(),
             history_max: HISTORY_DEFAULT,
             history_bytes_max: usize::MAX,
@@ -591,7 +594,7 @@ impl Engine {
         if self.room() == 0 {
             return Err(Refused::Full);
         }
-        let mut item = Item::enter(source, Value::None, 0);
+        let mut item = Item::enter(source, Value::forwarded(source), 0);
         item.mark(taints);
         let above = self.above(sink, item.taints);
         if above != 0 {

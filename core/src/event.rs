@@ -236,6 +236,12 @@ impl Extra {
 }
 
 impl Event {
+    /// Whether the event has a reference in place of its payload.
+    #[inline]
+    pub fn is_lazy(&self) -> bool {
+        self.payload.is_none() && self.payload_ref.is_some()
+    }
+
     /// Return the fields of `Extra` to change them. Creates them if necessary.
     pub fn extra_mut(&mut self) -> &mut Extra {
         Arc::make_mut(self.extra.get_or_insert_default())

@@ -3,7 +3,7 @@
 //! Generated from core/registry.toml by tools/registry.py: change that file instead.
 
 /// Names of all taints; a taint's bit is its position here.
-pub const TAINTS: [&str; 38] = [
+pub const TAINTS: [&str; 41] = [
     "TIME_PERFECT",
     "TIME_ESTIMATED",
     "TIME_REPAIRED",
@@ -42,6 +42,9 @@ pub const TAINTS: [&str; 38] = [
     "PRIVACY_PUBLIC",
     "PRIVACY_REDACTED",
     "PRIVACY_SENSITIVE",
+    "STATE_COMPLETE",
+    "STATE_RECOMPUTED",
+    "STATE_PARTIAL",
 ];
 
 /// The bit of `TIME_PERFECT`.
@@ -120,9 +123,15 @@ pub const PRIVACY_PUBLIC: u64 = 1 << 35;
 pub const PRIVACY_REDACTED: u64 = 1 << 36;
 /// The bit of `PRIVACY_SENSITIVE`.
 pub const PRIVACY_SENSITIVE: u64 = 1 << 37;
+/// The bit of `STATE_COMPLETE`.
+pub const STATE_COMPLETE: u64 = 1 << 38;
+/// The bit of `STATE_RECOMPUTED`.
+pub const STATE_RECOMPUTED: u64 = 1 << 39;
+/// The bit of `STATE_PARTIAL`.
+pub const STATE_PARTIAL: u64 = 1 << 40;
 
 /// For each domain, its perfect value and all its values as bits, in the registry's order.
-pub const TAINT_DOMAINS: [(u64, u64); 9] = [
+pub const TAINT_DOMAINS: [(u64, u64); 10] = [
     (TIME_PERFECT, TIME_PERFECT | TIME_ESTIMATED | TIME_REPAIRED | TIME_PROCESSING | TIME_UNKNOWN),
     (ORDER_STRICT, ORDER_STRICT | ORDER_KEYED | ORDER_RESEQUENCED | ORDER_POSSIBLY_OUT_OF_ORDER),
     (DELIVERY_COMPLETE, DELIVERY_COMPLETE | DELIVERY_SAMPLED | DELIVERY_COALESCED | DELIVERY_DROPPED | DELIVERY_DUPLICATED),
@@ -132,6 +141,7 @@ pub const TAINT_DOMAINS: [(u64, u64); 9] = [
     (COHERENCE_STABLE, COHERENCE_STABLE | COHERENCE_WRITE_PENDING | COHERENCE_ECHO_UNMATCHED | COHERENCE_STALE_REPORTED | COHERENCE_CONFLICT | COHERENCE_DRIFT),
     (LINEAGE_COMPLETE, LINEAGE_COMPLETE | LINEAGE_TRUNCATED),
     (PRIVACY_PUBLIC, PRIVACY_PUBLIC | PRIVACY_REDACTED | PRIVACY_SENSITIVE),
+    (STATE_COMPLETE, STATE_COMPLETE | STATE_RECOMPUTED | STATE_PARTIAL),
 ];
 
 /// Why an accepted event is not delivered on an edge.

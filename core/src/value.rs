@@ -73,9 +73,12 @@ pub enum Value {
     Event(Arc<Event>, Codec, u32),
     /// An object of the caller.
     Object(Object),
-    /// The payload is not available here, because it is stored elsewhere or only metadata was sent. An operator that
-    /// needs the value fails.
+    /// Only the metadata of the event was sent. An operator that needs the value fails.
     Gone,
+    /// The unopened lazy payload of this event. Operators can pass it on, but fail if they need the value.
+    Lazy(Arc<Event>),
+    /// The same, after the caller has checked that it has the schema of the route that it is sent to.
+    Forwarded(Arc<Event>),
 }
 
 impl From<Number> for Value {
@@ -132,14 +135,30 @@ impl Value {
     #[must_use]
     pub fn open(&self) -> Self {
         match self {
-            Self::Event(event, codec, route) => {
-                Self::decode(*codec, event.payload.as_ref(), *route as usize)
-            }
+            Self::Event(event, codec, route) => Self::of(event, *codec, *route as usize),
             _ => self.clone(),
         }
     }
 
     /// Return the value of an event on a route.
+    #[inline]
+    pub fn of(event: &Event, codec: Codec, route: usize) -> Self {
+        if event.is_lazy() {
+            return Self::Lazy(Arc::new(event.clone()));
+        }
+        Self::decode(codec, event.payload.as_ref(), route)
+    }
+
+    /// Return the value for an event that is copied to a route with the same schema. Only a lazy payload needs one.
+    #[inline]
+    pub fn forwarded(event: &Event) -> Self {
+        if event.is_lazy() {
+            return Self::Forwarded(Arc::new(event.clone()));
+        }
+        Self::None
+    }
+
+    /// Decode a payload of a route.
     pub fn decode(codec: Codec, payload: Option<&Payload>, route: usize) -> Self {
         let Some(payload) = payload else {
             return Self::Gone;
@@ -180,6 +199,8 @@ impl Value {
             (Codec::Bool, Self::Bool(truth)) => Some(Payload::copy(&[u8::from(*truth)])),
             (Codec::Str, Self::Str(text)) => Some(Payload::copy(text.as_bytes())),
             (Codec::Bytes, Self::Bytes(bytes)) => Some(bytes.clone()),
+            // The engine replaces this with a reference when it builds the event.
+            (_, Self::Forwarded(_)) => Some(Payload::copy(&[])),
             _ => None,
         }
     }

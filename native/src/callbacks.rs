@@ -1,8 +1,10 @@
 //! Python functions that the graph calls: observers, functions of stages, and wakeups of readers.
 
 use std::slice;
+use std::sync::Arc;
 
 use meshfold_core::engine::{Outcome, SideItem};
+use meshfold_core::event::Event;
 use meshfold_core::value::{UNVALIDATED, Value};
 use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::gc::{PyTraverseError, PyVisit};
@@ -14,7 +16,7 @@ use crate::codec::{decode, encode};
 use crate::graph::GraphBase;
 use crate::observers::call_observer;
 use crate::route::RouteBase;
-use crate::values::{give, instant, take, take_key};
+use crate::values::{give, gone, instant, take, take_key};
 
 /// What to call for an edge or a node.
 pub(crate) enum Callback {
@@ -183,6 +185,15 @@ impl GraphBase {
         Ok(value.into_bound(py))
     }
 
+    /// Pass the lazy payload of an event to a route, which must have the same schema.
+    fn forward(&self, py: Python<'_>, event: &Arc<Event>, sink: &RouteBase) -> PyResult<Outcome> {
+        let source = self.state().route_of(py, event);
+        if source.is_none_or(|source| source.get().schema_id != sink.schema_id) {
+            return Err(gone(py));
+        }
+        Ok(Outcome::Value(Value::Forwarded(event.clone())))
+    }
+
     /// Encode an item of a side output with the schema of its route. `Err` holds the exception.
     pub(crate) fn encode_side(&self, py: Python<'_>, side: &SideItem) -> PyResult<Outcome> {
         let Some(route) = self.route_at(py, side.route as u32) else {
@@ -193,6 +204,7 @@ impl GraphBase {
                 decode(py, route.get(), payload)?;
                 payload.clone()
             }
+            Value::Lazy(event) => return self.forward(py, event, route.get()),
             value => encode(route.get(), &self.given(py, value)?)?,
         };
         Ok(Outcome::Value(Value::encoded(payload)))
@@ -266,6 +278,9 @@ impl Functions {
     }
 
     fn end(&self, py: Python<'_>, graph: &GraphBase, value: &Value) -> PyResult<Outcome> {
+        if let (Value::Lazy(event), Some((_, sink)), None) = (value, &self.sink, &self.observer) {
+            return graph.forward(py, event, sink.get());
+        }
         let value = &graph.given(py, value)?;
         if let Some(observer) = &self.observer {
             call_observer(observer, value)?;

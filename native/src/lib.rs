@@ -37,6 +37,7 @@ mod publish;
 mod queue;
 mod reading;
 mod records;
+mod replay;
 mod retained;
 mod route;
 mod rows;
@@ -131,6 +132,8 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::records::RecordCodec;
     #[pymodule_export]
+    use crate::replay::{renumber_batch, runs_since, taint_batch};
+    #[pymodule_export]
     use crate::retained::{
         keys_evicted, newest, newest_in_batch, pack_newest, retain, retention_of, unpack_retained,
     };
@@ -170,7 +173,7 @@ mod meshfold_native {
     use crate::versions::forget_routes;
     #[pymodule_export]
     use crate::writes::{
-        checkpoint_rows, end_route, frozen, live_until, lives, own, publish_owned,
+        checkpoint_rows, end_route, forwarded_from, frozen, live_until, lives, own, publish_owned,
         publish_reference,
     };
 

@@ -45,6 +45,9 @@ pub(crate) struct Batch {
     payload: Py<PyBytes>,
     #[pyo3(get)]
     mixed_sources: bool,
+    /// The highest event time, ns.
+    #[pyo3(get)]
+    time_max: i64,
     /// The number of sampled events. `trace_bridge` records their hand-over.
     #[pyo3(get)]
     sampled: usize,
@@ -245,7 +248,12 @@ impl Queue {
             }
             Ok(())
         })?;
+        let mut time_max = i64::MIN;
+        for rows in &taken {
+            rows.each(|event, _| time_max = time_max.max(event.time));
+        }
         Ok(Some(Batch {
+            time_max,
             count,
             first_seq: rows.first_seq(),
             last_seq: rows.first_seq() + count as u64 - 1,

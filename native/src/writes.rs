@@ -64,6 +64,19 @@ pub(crate) fn publish_owned(
     graph.publish_one(r, value, Full::Wait, envelope, true)
 }
 
+/// Return the event whose lazy payload an operator has forwarded to a route under this reference.
+#[pyfunction]
+pub(crate) fn forwarded_from(
+    py: Python<'_>,
+    graph: &GraphBase,
+    r: &Bound<'_, RouteBase>,
+    reference: &str,
+) -> PyResult<Option<Event>> {
+    let index = graph.index(py, r)?;
+    let source = graph.state().engine.forwarded_from(index, reference);
+    source.map(|source| graph.event(py, source)).transpose()
+}
+
 /// Publish the metadata of a value whose payload is stored at `reference`.
 #[pyfunction]
 #[pyo3(signature = (graph, r, reference, **envelope), text_signature = "(graph, r, reference, **envelope)")]

@@ -8,6 +8,7 @@ use crate::operator::Item;
 use crate::payload::Payload;
 use crate::registry::LINEAGE_TRUNCATED;
 use crate::taint;
+use crate::value::Value;
 
 impl Engine {
     #[inline]
@@ -112,6 +113,10 @@ impl Engine {
             parents if parents.is_empty() && caused => Parents::One([item.id.range()]),
             parents => parents.into(),
         };
+        let (payload, payload_ref) = match &item.value {
+            Value::Forwarded(source) => (None, Some(self.routes[route].forwarded.add(own, source))),
+            _ => (payload, None),
+        };
         self.routes[route].next_seq += 1;
         Arc::new(Event {
             route: own.route,
@@ -134,7 +139,7 @@ impl Engine {
                 key: item.key.take(),
                 correlation: item.correlation.take(),
                 operator: Some(operator),
-                payload_ref: None,
+                payload_ref,
                 guards: std::mem::take(&mut item.guards),
                 labels: std::mem::take(&mut item.labels),
                 parents,

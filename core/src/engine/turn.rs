@@ -328,7 +328,7 @@ impl Engine {
                 let value = if node.stages.get(stage).is_some_and(|at| at.takes_events) {
                     Value::Event(event.clone(), codec, route as u32)
                 } else {
-                    Value::decode(codec, event.payload.as_ref(), route)
+                    Value::of(event, codec, route)
                 };
                 let from = if replay { 0 } else { by };
                 let mut item = Item::enter(event, value, from);
@@ -356,7 +356,7 @@ impl Engine {
                 return self.arrive_with_key(to.0, event, key, keeps_own);
             }
             let (item, name) = (
-                Item::enter(event, Value::None, 0),
+                Item::enter(event, Value::forwarded(event), 0),
                 self.edges[&edge].label.clone(),
             );
             self.emit(to.0, item, event.payload.clone(), name, true);

@@ -308,7 +308,7 @@ impl Engine {
                             return Batch::Chunk(chunk);
                         }
                         let item = |(row, event): (u32, Arc<Event>)| {
-                            let value = Value::decode(codec, event.payload.as_ref(), route);
+                            let value = Value::of(&event, codec, route);
                             (row, Item::enter(&event, value, arrival.edge))
                         };
                         Batch::Items(events.into_iter().map(item).collect())
@@ -333,7 +333,7 @@ impl Engine {
                     }
                     Load::Events(events) => {
                         let derive = |(row, event): (u32, Arc<Event>)| {
-                            let item = Item::enter(&event, Value::None, 0);
+                            let item = Item::enter(&event, Value::forwarded(&event), 0);
                             let payload = event.payload.clone();
                             (row, self.derive(sink, item, payload, label.clone()))
                         };

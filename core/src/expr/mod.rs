@@ -182,7 +182,7 @@ impl Expr {
     pub fn eval(&self, item: &Item) -> Result<Value, Fault> {
         match self {
             Self::Literal(value) => Ok(value.clone()),
-            Self::Value | Self::Field(_) if matches!(item.value, Value::Gone) => {
+            Self::Value | Self::Field(_) if matches!(item.value, Value::Gone | Value::Lazy(_)) => {
                 Err("the expression needs a payload that is not here")
             }
             Self::Value => Ok(plain(&item.value)),

@@ -414,6 +414,7 @@ impl Chunk {
                     == (first.key.is_some(), &first.clock, &first.correlation)
                 && event.labels == first.labels
                 && event.causality.is_none()
+                && !event.is_lazy()
                 && event.parents.is_empty()
                 && !event.sampled
                 && event.trace.is_none()

@@ -52,18 +52,20 @@ async def test_a_filter_or_map_can_be_added(plant: Plant, stages: Stages) -> Non
 
 
 @pytest.mark.parametrize(
-    "stages",
+    ("stages", "result"),
     [
-        lambda pipe: pipe.window(1, aggregate=sum_()),
-        pytest.param(lambda pipe: total(pipe).window(1, aggregate=sum_()), marks=pytest.mark.soak),
+        (lambda pipe: pipe.window(2, aggregate=sum_()), 12),
+        pytest.param(lambda pipe: total(pipe).window(1, aggregate=sum_()), 13, marks=pytest.mark.soak),
         pytest.param(
-            lambda pipe: pipe.window(5, aggregate=sum_(), partition_by=value), marks=pytest.mark.soak
+            lambda pipe: pipe.window(5, aggregate=sum_(), partition_by=value), 10, marks=pytest.mark.soak
         ),
-        pytest.param(lambda pipe: pipe.scan(sum_()), marks=pytest.mark.soak),
+        pytest.param(lambda pipe: pipe.scan(sum_()), 13, marks=pytest.mark.soak),
     ],
     ids=["smaller window", "further window", "other key", "other kind"],
 )
-async def test_a_changed_stage_is_refused_unless_it_resets_its_state(plant: Plant, stages: Stages) -> None:
+async def test_a_changed_stage_is_refused_unless_it_resets_its_state(
+    plant: Plant, stages: Stages, result: int
+) -> None:
     plant.mesh.allow_failures("cannot continue")
     await plant.workers(program(total))
     await plant.store([1, 2])
@@ -77,7 +79,7 @@ async def test_a_changed_stage_is_refused_unless_it_resets_its_state(plant: Plan
     assert f"{NUMBERS.text} -> {RESULTS.text}" in problems
     assert "purge" not in problems
     await plant.deploy(program(stages, reset_state=True))
-    await plant.has([1, 3, 10])
+    await plant.has([1, 3, result])
     await plant.deploy(program(stages, reset_state=True))
     await plant.is_well()
 
@@ -138,7 +140,7 @@ async def test_other_keys_are_refused_unless_all_partitions_reset_their_state(pl
     await plant.mesh.advance(3)
     assert "`by` gives different keys" in " ".join((await plant.mesh.status()).problems)
     await plant.deploy(by_key(lambda number: f"A{number}", reset_state=True))
-    await plant.has([1] * 6 + [2] * 6 + [1] * 6)
+    await plant.has([1] * 6 + [2] * 6 + [3] * 6)
 
 
 def counting(partitions: int, **options: Any) -> Callable[[Any], object]:
@@ -161,10 +163,10 @@ async def test_the_number_of_partitions_changes_only_with_reset_state(plant: Pla
     await plant.has([1] * 6 + [2] * 6)
     await plant.deploy(counting(3, reset_state=True))
     await plant.store(range(6))
-    await plant.has([1] * 6 + [2] * 6 + [1] * 6)
+    await plant.has([1] * 6 + [2] * 6 + [3] * 6)
     await plant.deploy(counting(3))
     await plant.store(range(6))
-    await plant.has(([1] * 6 + [2] * 6) * 2)
+    await plant.has([1] * 6 + [2] * 6 + [3] * 6 + [4] * 6)
     await plant.is_well()
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from datetime import UTC, datetime
 from typing import Final
 
 from meshfold.testing import SimulatedMesh
@@ -40,6 +41,15 @@ class ConsumerCommands:
         self._history.commands.append(command)
         options = {"redrive": "", "seek": " --to first --yes"}.get(action, " --yes")
         result = await self._mesh.command(f"consumer {action} {consumer}{options}", check=check)
+        command.is_confirmed = result.code == 0
+
+    async def rewind(self, consumer: str, time_ns: int) -> None:
+        """Seek back to the second of an event time."""
+        seconds = time_ns // 10**9
+        command = Command(self._mesh.elapsed_s, consumer, "rewind", time_ns=seconds * 10**9)
+        self._history.commands.append(command)
+        to = datetime.fromtimestamp(seconds, UTC).isoformat()
+        result = await self._mesh.command(f"consumer seek {consumer} --backward --to {to} --yes", check=False)
         command.is_confirmed = result.code == 0
 
     async def look_at_dead_letters(self, consumer: str) -> int:

@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 from typing import Any
 
-from meshfold.core import Event
+from meshfold.core import Event, Taint
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Node, Publisher
 from meshfold_core.concurrency.tasks import first_of
@@ -80,6 +80,8 @@ def _record_result(world: World, consumer: str, event: Event[Result]) -> None:
             result.limit,
             result.revision,
             result.has_alarms,
+            event.time,
+            Taint.STATE_RECOMPUTED in event.taints,
         )
     )
 

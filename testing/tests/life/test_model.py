@@ -129,11 +129,11 @@ def skip_result(history: History, *results: int) -> None:
         change(history, SUMMARIES, number, grams=grams)
 
 
-def read_again(history: History, consumer: str, *, rewound: str = TOTALS) -> None:
+def read_again(history: History, consumer: str, *, rewound: str = TOTALS, is_marked: bool = True) -> None:
     history.commands.append(Command(100, rewound, "seek", is_confirmed=True))
     for name in {consumer, rewound}:
         rows = [row for row in history.handled if row.consumer == name]
-        history.handled += [row._replace(at=102, seq=row.seq + 4) for row in rows]
+        history.handled += [row._replace(at=102, seq=row.seq + 4, is_recomputed=is_marked) for row in rows]
 
 
 def repeat_after_a_fault_of_another(history: History) -> None:
@@ -172,6 +172,12 @@ SPOILERS: dict[str, Callable[[History], object]] = {
     ),
     "not handled: totals, after a backward seek": lambda history: history.commands.append(
         Command(100, TOTALS, "seek", is_confirmed=True)
+    ),
+    "not handled: totals, after a rewind": lambda history: history.commands.append(
+        Command(100, TOTALS, "rewind", is_confirmed=True)
+    ),
+    "two results: totals, unmarked after a seek": lambda history: read_again(
+        history, TOTALS, is_marked=False
     ),
     "own event waited: archive": wait_for_the_broker,
     "repeated: table": repeat_after_a_fault_of_another,

@@ -9,18 +9,18 @@ from enum import IntEnum, IntFlag, StrEnum
 from typing import Final, Literal
 
 __all__ = (
-    "Action",
     "DELIVERY_GUARANTEES",
     "DROP_REASONS",
+    "LAYERS",
+    "PLANES",
+    "REJECT_REASONS",
+    "VARIANT_PLANES",
+    "Action",
     "DeliveryGuarantee",
     "ExitCode",
     "FrameKind",
-    "LAYERS",
     "Overflow",
-    "PLANES",
-    "REJECT_REASONS",
     "Taint",
-    "VARIANT_PLANES",
 )
 
 
@@ -108,6 +108,9 @@ class Taint(StrEnum):
     PRIVACY_PUBLIC = "PRIVACY_PUBLIC"
     PRIVACY_REDACTED = "PRIVACY_REDACTED"
     PRIVACY_SENSITIVE = "PRIVACY_SENSITIVE"
+    STATE_COMPLETE = "STATE_COMPLETE"
+    STATE_RECOMPUTED = "STATE_RECOMPUTED"
+    STATE_PARTIAL = "STATE_PARTIAL"
 
 
 class Overflow(StrEnum):
@@ -221,14 +224,23 @@ REJECT_REASONS: Final = (
     "graph",
 )
 VARIANT_PLANES: Final[dict[str, tuple[str, ...]]] = {
-    "meta": ("read", "state",),
-    "payload": ("read", "state",),
+    "meta": (
+        "read",
+        "state",
+    ),
+    "payload": (
+        "read",
+        "state",
+    ),
     "request": ("write",),
     "desired": ("write",),
     "reported": ("write",),
     "effective": ("write",),
     "ack": ("write",),
-    "event": ("read", "state",),
+    "event": (
+        "read",
+        "state",
+    ),
     "state": ("state",),
     "query_request": ("query",),
     "query_response": ("query",),

@@ -24,6 +24,7 @@ from meshfold_core.operators.engine_spec import (
 from meshfold_core.operators.expressions import Aggregate, Choice, Expr, Ranking, field
 from meshfold_core.operators.joins import IntervalOptions, LatestOptions, LookupOptions, interval_bounds
 from meshfold_core.operators.key_state import KeyState, Process, scan_as_process
+from meshfold_core.operators.named_aggregates import record_stages
 from meshfold_core.operators.operator import Installed, Operator, install
 from meshfold_core.operators.stage import (
     EachKey,
@@ -1176,7 +1177,7 @@ class Pipeline(Generic[T, End]):
 
         The handle is an `Operator` in a graph, and a `Consumer` on a node (see `Node.pipe`). Closing it
         removes the pipeline. Each result has the events that caused it as parents, continues their trace, and
-        inherits their taints.
+        inherits their taints. The named aggregates of a window fill the record type of `sink`.
 
         >>> operator = graph.pipe(celsius).map(lambda value: value + 0.5).into(mirror, name="adjust")
         >>> event = graph.publish(celsius, 21.0)
@@ -1187,8 +1188,8 @@ class Pipeline(Generic[T, End]):
             from the routes
         :param options: only on a node, with a durable input: `retry`, `since`, `failover`, `partitions`,
             `by`, `lease`, `state_bytes` and `reset_state`, as for `Node.pipeline`
-        :raises WiringError: if it would create a cycle, a stage has invalid settings, or an option does not
-            apply
+        :raises WiringError: if it would create a cycle, a stage has invalid settings, an option does not
+            apply, or named aggregates do not match the fields of `sink`
         """
         label = f"{self._label} {self._source.text} -> {sink.text}"
         return self._publish(self._finish(name, label, sink, None), options)
@@ -1277,7 +1278,7 @@ class Pipeline(Generic[T, End]):
         label = name or default_name
         # The result must not keep this pipeline, and with it the graph.
         source = self._source
-        stages = self._stages
+        stages = self._stages if sink is None else (*self._stages, *record_stages(self._stages, sink))
         replay = self._replay
         kind = self._label
 

@@ -18,11 +18,35 @@ from meshfold_core.operators.layers import as_layer, layers_in
 if TYPE_CHECKING:
     from meshfold_core.model.route import Route
 
-__all__ = ("EachKey", "End", "Fold", "Port", "Scan", "Stage", "Stateful", "working_copy")
+__all__ = ("PASSING", "EachKey", "End", "Fold", "Port", "Scan", "Stage", "Stateful", "working_copy")
 
 #: What the end of a pipeline returns: an `Operator` in a graph, and a `Consumer` on a node.
 End = typing_extensions.TypeVar("End", default=Any)
 
+#: The stages whose results are values of their input.
+PASSING: Final = frozenset(
+    [
+        "capacitor",
+        "carry",
+        "coalesce",
+        "debounce",
+        "dedupe",
+        "distinct",
+        "filter",
+        "key",
+        "key_results",
+        "mark",
+        "partition",
+        "repair",
+        "resequence",
+        "resistor",
+        "sample",
+        "silent_for",
+        "start_with",
+        "take",
+        "throttle",
+    ]
+)
 _ABSENT: Final = object()
 _IMMUTABLE: Final = frozenset((type(None), bool, int, float, str, bytes))
 

@@ -27,6 +27,7 @@ from meshfold_core.operators.expression_check import (
     select,
 )
 from meshfold_core.operators.field_types import Use, members
+from meshfold_core.operators.stage import PASSING
 from meshfold_core.operators.views import View, part_at
 from meshfold_core.schema.json_codec import JsonCodec
 from meshfold_native import with_view
@@ -38,30 +39,6 @@ __all__ = ("prepared",)
 
 _Call: TypeAlias = tuple[str, Callable[..., Any]]
 
-#: The stages whose results are values of their input.
-_PASSING: Final = frozenset(
-    [
-        "capacitor",
-        "carry",
-        "coalesce",
-        "debounce",
-        "dedupe",
-        "distinct",
-        "filter",
-        "key",
-        "key_results",
-        "mark",
-        "partition",
-        "repair",
-        "resequence",
-        "resistor",
-        "sample",
-        "silent_for",
-        "start_with",
-        "take",
-        "throttle",
-    ]
-)
 _JOINS: Final = ("join_latest", "lookup_join", "interval_join")
 #: The setting of a stage that is an expression, and what the stage does with it.
 _EXPRESSIONS: Final[dict[str, tuple[str, Use]]] = {
@@ -132,7 +109,7 @@ class _Flow:
         return self._result(number, kind, settings, known)
 
     def _result(self, number: int, kind: str, settings: dict[str, Any], known: Known) -> Known:
-        if kind in _PASSING:
+        if kind in PASSING:
             return known
         if kind in _JOINS:
             return self._joined(number, settings, known)

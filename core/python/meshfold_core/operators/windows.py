@@ -10,6 +10,7 @@ from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.durations import Duration, EventDuration, Instant
 from meshfold_core.errors import WiringError
 from meshfold_core.operators.expressions import Aggregate, Expr
+from meshfold_core.operators.named_aggregates import NamedAggregates
 from meshfold_core.operators.stage import Stage, computed
 
 if TYPE_CHECKING:
@@ -78,14 +79,7 @@ def split_aggregate(aggregate: Any) -> tuple[Any, Callable[[Any], Any] | None]:
             item="aggregate",
         )
     forms = [part.form for part in several]
-    return forms, None if isinstance(aggregate, tuple) else _named(tuple(aggregate))
-
-
-def _named(names: tuple[Any, ...]) -> Callable[[Any], Any]:
-    def named(results: tuple[Any, ...]) -> dict[str, Any]:
-        return dict(zip(names, results, strict=True))
-
-    return named
+    return forms, None if isinstance(aggregate, tuple) else NamedAggregates(tuple(aggregate))
 
 
 def result_stages(function: Callable[[Any], Any] | None, *, bounds: bool) -> tuple[Stage, ...]:

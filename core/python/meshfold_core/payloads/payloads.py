@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Generator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from os import PathLike
@@ -23,6 +25,7 @@ from meshfold_core.payloads.lazy import (
 from meshfold_core.payloads.reader import PayloadReader
 from meshfold_core.payloads.reference import Reference
 from meshfold_core.payloads.sources import FileSource, chunk_of
+from meshfold_native import forwarded_from
 
 if TYPE_CHECKING:
     from meshfold_core.kernel.kernel import Kernel
@@ -54,6 +57,10 @@ class PayloadState:
 
     planes: dict[Route[Any], PayloadPlane] = field(default_factory=dict[Route[Any], PayloadPlane])
     remote: RemotePayloads | None = None
+    #: the graphs of the node's pipelines, with their outputs
+    pipelines: list[tuple[Kernel, Sequence[Route[Any]]]] = field(
+        default_factory=list["tuple[Kernel, Sequence[Route[Any]]]"]
+    )
 
 
 class Payloads:
@@ -147,6 +154,10 @@ class Payloads:
         carrier = self._event(event)
         if carrier.payload is not None:
             return OpenedPayload(carrier, carrier.payload)
+        if (
+            source := self._forwarded_from(carrier.route, carrier.payload_reference, carrier.producer)
+        ) is not None:
+            return OpenedPayload(carrier, self.open(source, wait=wait).data)
         plane = self._plane(carrier.route)
         reference = carrier.payload_reference or ""
         if carrier.producer == self._graph.producer and plane.is_whole(reference):
@@ -179,7 +190,43 @@ class Payloads:
         """
         if Reference.parse(reference).route_tag != r.tag.hex():
             raise PayloadGone(f"{reference} is not a payload of {r.text}", event="", route=r.text)
+        if (source := self._forwarded_from(r, reference)) is not None:
+            return self._source(source)
         return self._plane(r).chunks(self._graph.producer, reference)
+
+    @contextlib.contextmanager
+    def including(self, graph: Kernel, outputs: Sequence[Route[Any]]) -> Generator[None]:
+        """Also serve the payloads that another graph forwards. A node does this for its pipelines."""
+        self._state.pipelines.append(entry := (graph, outputs))
+        try:
+            yield
+        finally:
+            self._state.pipelines.remove(entry)
+
+    def included_route(self, address: str) -> Route[Any] | None:
+        """Return the output with this address among those that were passed to `including`, or None."""
+        return next(
+            (r for _, outputs in self._state.pipelines for r in outputs if r.address == address), None
+        )
+
+    def _forwarded_from(
+        self, r: Route[Any], reference: str | None, producer: bytes | None = None
+    ) -> Event[Any] | None:
+        """Return the event with which a payload entered the operators that have forwarded it."""
+        for graph in (
+            self._graph,
+            *(graph for graph, outputs in tuple(self._state.pipelines) if r in outputs),
+        ):
+            source = forwarded_from(graph, r, reference or "") if producer in (None, graph.producer) else None
+            while source is not None:
+                is_own = source.producer == graph.producer
+                earlier = (
+                    forwarded_from(graph, source.route, source.payload_reference or "") if is_own else None
+                )
+                if earlier is None:
+                    return source
+                source = earlier
+        return None
 
     def use_remote(self, remote: RemotePayloads | None) -> None:
         """Set how the payloads of other producers are fetched. A node does this for its graph."""
@@ -201,6 +248,8 @@ class Payloads:
         remote = self._state.remote
         if event.payload is not None:
             return partial(chunk_of, event.payload)
+        if (source := self._forwarded_from(event.route, reference, event.producer)) is not None:
+            return self._source(source)
         if reference is not None and event.producer == self._graph.producer:
             try:
                 return self.chunks(event.route, reference)

@@ -23,6 +23,11 @@ class Reference(NamedTuple):
     #: hex of the hash of its index. Empty if the payload was not read before it was published
     root: str
 
+    @property
+    def is_forwarded(self) -> bool:
+        """Whether an operator has passed the payload on. The engine then sets the top bit of the number."""
+        return self.number >= 2**63
+
     def __str__(self) -> str:
         return ":".join(map(str, ("lazy", *self)))
 

@@ -40,6 +40,7 @@ from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.handlers.handler_inputs import StoredTicket
 from meshfold_mesh.consumers.handlers.handler_runner import HandlerDefinition, HandlerRunner, Ticket
 from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.live.handler_calls import HandlerCalls
 from meshfold_mesh.live.handler_spec import HandlerSpec
 from meshfold_mesh.log import ReaderOffset
@@ -50,9 +51,6 @@ from meshfold_mesh.protocol.report import ConnectorRow
 __all__ = ("SinkDefinition",)
 
 T = TypeVar("T")
-
-#: After a backward seek or a reset, every offset of the peer is ignored.
-_END_OF_TIME_NS: Final = 2**63 - 1
 
 
 class _PeerOffset(msgspec.Struct, array_like=True):
@@ -323,6 +321,8 @@ class SinkRunner(HandlerRunner):
 
     def _move(self, command: ConsumerCommand) -> CommandResult:
         head = self._state.head
-        until_ns = command.since_ns if command.is_forward else _END_OF_TIME_NS
-        head.overrules_until_ns = max(head.overrules_until_ns, until_ns)
+        if not command.is_forward:
+            head.overrules_until_ns = END_OF_TIME_NS
+        elif command.time_ns is None:
+            head.overrules_until_ns = max(head.overrules_until_ns, command.end_ns)
         return super()._move(command)

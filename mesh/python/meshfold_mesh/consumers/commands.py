@@ -12,12 +12,15 @@ import msgspec
 
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.consumers.skip_rules import SkipRule
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.protocol.consumers import ChangedDeadLetters, CommandResult, ConsumerCommand, InputCount
 
 __all__ = ("AppliedCommands", "input_counts", "moved", "skipped_events")
 
 _PART: Final = "commands"
+#: Maximum number of seeks to an event time that a task has not caught up with. The oldest is dropped.
+SKIP_RULES_MAX: Final = 8
 
 
 class AppliedCommands(msgspec.Struct, array_like=True):
@@ -27,8 +30,8 @@ class AppliedCommands(msgspec.Struct, array_like=True):
     #: The last dead-letter request, and its response.
     request: str = ""
     letters: ChangedDeadLetters = ChangedDeadLetters()
-    #: For a pipeline: how far it had read before a backward seek, by the broker's clock.
-    moved_back_from_ns: int = 0
+    #: They apply until the task has caught up.
+    skip_rules: list[SkipRule] = []
 
     @classmethod
     def of(cls, saved: Mapping[str, bytes]) -> AppliedCommands:
@@ -38,7 +41,32 @@ class AppliedCommands(msgspec.Struct, array_like=True):
     @property
     def parts(self) -> dict[str, bytes]:
         """Its contribution to the next checkpoint."""
-        return {_PART: _APPLIED.encode(self)} if self.seek.id or self.request else {}
+        return {_PART: _APPLIED.encode(self)} if self.seek.id or self.request or self.skip_rules else {}
+
+    @classmethod
+    def inherited(cls, checkpoints: Sequence[Mapping[str, bytes]]) -> AppliedCommands:
+        """Return the unfinished seeks that a new partition takes over from the old ones."""
+        rules = [rule for saved in checkpoints for rule in cls.of(saved).skip_rules]
+        # Of the rules of one seek, that of the slowest partition is safe for all keys.
+        rules.sort(key=lambda rule: -rule.offset.stream_offset.time_ns)
+        return cls(skip_rules=list({(rule.before_ns, rule.is_counted): rule for rule in rules}.values()))
+
+    def update_skip_rules(self, command: ConsumerCommand, processed: ReaderOffset | None = None) -> None:
+        """Apply a seek or a reset to the skip rules.
+
+        :param processed: the offset of a stateless task, which need not read earlier events again
+        """
+        rules = self.skip_rules
+        if command.time_ns is None:
+            rules.clear()
+        elif command.is_forward:
+            rules.append(SkipRule(ReaderOffset(since_ns=command.end_ns), command.time_ns, is_counted=True))
+        else:
+            for rule in rules:
+                rule.before_ns = min(rule.before_ns, command.time_ns)
+            if processed is not None:
+                rules.append(SkipRule(processed.copy(), command.time_ns))
+        del rules[:-SKIP_RULES_MAX]
 
 
 _APPLIED: Final = Codec("consumer.applied_commands", AppliedCommands)
@@ -57,21 +85,25 @@ def input_counts(offset: ReaderOffset, routes: Sequence[Route[Any]]) -> list[Inp
 def moved(offset: ReaderOffset, command: ConsumerCommand) -> ReaderOffset | None:
     """Return the offset after a command, or None for the offset of a new consumer.
 
-    A backward seek never moves forward, and a forward seek never moves back.
+    A forward seek never moves back. A seek to an event time also needs a `SkipRule`.
     """
     if command.action == "reset":
         return None
     if command.action == "seek_backward":
-        return offset.moved_back(command.since_ns)
-    if command.since_ns <= max(offset.stream_offset.time_ns, offset.since_ns or 0):
+        return ReaderOffset(missed=offset.missed)
+    if command.time_ns is not None or command.end_ns <= max(
+        offset.stream_offset.time_ns, offset.since_ns or 0
+    ):
         return offset
-    return offset.skipped_to(command.since_ns)
+    return offset.skipped_to(command.end_ns)
 
 
 def skipped_events(
     offset: ReaderOffset, routes: Sequence[Route[Any]], command: ConsumerCommand
 ) -> int | None:
     """Return how many events a command skips, or None if that is unknown."""
+    if command.is_forward and command.time_ns is not None:
+        return None
     if not command.is_forward or moved(offset, command) is offset:
         return 0
     passed = {count.route: count for count in input_counts(offset, routes)}

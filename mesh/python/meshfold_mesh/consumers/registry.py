@@ -14,6 +14,7 @@ from meshfold_mesh.consumers.admin import ConsumerAdmin
 from meshfold_mesh.consumers.failover.failover_consumer import FailoverConsumer
 from meshfold_mesh.consumers.local_consumer import LocalConsumer
 from meshfold_mesh.consumers.options import ConsumerOptions, name_in_use
+from meshfold_mesh.consumers.recent_losses import recent_losses
 from meshfold_mesh.consumers.runner import TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
 from meshfold_mesh.protocol.report import TaskRow
@@ -96,7 +97,10 @@ class ConsumerRegistry:
 
     def task_rows(self, *, with_progress: bool) -> list[TaskRow]:
         """Return a row for each of them."""
-        return [_row(runner, with_progress=with_progress) for runner in self.runners()]
+        return [
+            _row(runner, self._host.me.clock.now_ms(), with_progress=with_progress)
+            for runner in self.runners()
+        ]
 
     async def close_handlers(self) -> None:
         """Close the handlers and the sinks. Their last calls may still use the other parts of the node."""
@@ -108,7 +112,7 @@ class ConsumerRegistry:
         await all_of([consumer.close() for consumer in list(self._consumers.values())])
 
 
-def _row(runner: TaskRunner, *, with_progress: bool) -> TaskRow:
+def _row(runner: TaskRunner, now_ms: int, *, with_progress: bool) -> TaskRow:
     task = runner.definition
     counters = runner.totals.counters(runner.counters)
     queue = None
@@ -122,6 +126,7 @@ def _row(runner: TaskRunner, *, with_progress: bool) -> TaskRow:
         kind=task.kind,
         failover=not runner.checkpoints.is_local,
         counters={what: counters.get(what, 0) for what in COUNTERS},
+        recent_losses=recent_losses(runner.counters, now_ms),
         gauges=runner.gauges() | {"dead_letters": runner.dead_events()},
         progress=runner.progress(runner.offset()) if with_progress else None,
         oldest_job_s=0.0 if queue is None else max(0.0, queue.oldest_age),

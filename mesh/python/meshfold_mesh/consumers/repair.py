@@ -44,7 +44,7 @@ async def pending_repair(
         command = (await context.voters.ask_once(CONSUMER_PENDING, query, ASK_S)).command
     except MeshfoldError:
         return None
-    if command is None or command.is_forward or (command.action != "reset" and command.since_ns):
+    if command is None or command.is_forward or command.time_ns is not None:
         return None
     return command
 
@@ -59,6 +59,7 @@ async def discard_if_requested(
     if (command := await pending_repair(context, task, failover=not checkpoints.is_local)) is None:
         return None
     kept = {name: part for name, part in checkpoints.state.parts.items() if name == ASSIGNMENT}
+    kept |= task.salvage(context, checkpoints.state.parts)
     await checkpoints.commit(kept, [], Origin.logical(checkpoints.origin_name, os.urandom(8)), 0)
     _log.warning("%s: the checkpoint and its dead letters were discarded by a command", task.name.text)
     return command

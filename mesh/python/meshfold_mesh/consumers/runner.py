@@ -42,7 +42,6 @@ __all__ = (
     "TaskDefinition",
     "TaskRunner",
     "producer_shares",
-    "report_missed",
 )
 
 AskReader = Callable[[str, OffsetQuery], Awaitable[ReadOffset | None]]
@@ -72,6 +71,8 @@ class NewOffset(NamedTuple):
 
     #: None is the beginning of a new consumer
     offset: ReaderOffset | None
+    #: the parts of the checkpoints of the old tasks
+    previous: Sequence[Mapping[str, bytes]] = ()
 
 
 class TaskDefinition(ABC):
@@ -90,6 +91,8 @@ class TaskDefinition(ABC):
     #: and whether that may be dropped if its keys change
     has_state = False
     resets_state = False
+    #: whether its state depends only on its stored inputs
+    is_replayable = False
 
     @abstractmethod
     def open(self, context: RunContext, checkpoints: Checkpoints) -> AbstractAsyncContextManager[TaskRunner]:
@@ -106,6 +109,10 @@ class TaskDefinition(ABC):
 
     def local_counters(self) -> dict[str, Any]:
         """Return the entries of `Consumer.counters` that cover only this process."""
+        return {}
+
+    def salvage(self, context: RunContext, saved: Mapping[str, bytes]) -> dict[str, bytes]:
+        """Return the parts that replace a checkpoint which cannot be restored."""
         return {}
 
     # For a `Handover`
@@ -262,16 +269,3 @@ def producer_shares(context: RunContext, name: TaskName, checkpoints: Checkpoint
     """Return the budgets for the dead-letter store of a task."""
     name_of = context.diagnostics.producers.name_of
     return ProducerShares(checkpoints.limit_bytes, name.consumer, context.me.budgets, name_of)
-
-
-def report_missed(context: RunContext, name: TaskName) -> None:
-    """Warn that a task has missed further events."""
-    context.diagnostics.problems.report(
-        f"missed {name.consumer}",
-        (
-            f"events expired or were lost before {name.consumer} had read them (this is shown until the"
-            " node restarts)"
-        ),
-        fix="`meshfold consumer ls` counts them; increase the retention, or reduce the lag",
-        severity="warning",
-    )

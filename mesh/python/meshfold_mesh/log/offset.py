@@ -262,10 +262,9 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         passed = self.finished(route)
         return None if passed is None else state.events_after(passed.events, passed.generation)
 
-    def moved_back(self, since_ns: int) -> ReaderOffset:
-        """Return the offset after a backward seek to a time. It is never ahead of this one."""
-        next_ns = self.stream_offset.time_ns + 1 if self.stream_offset.seq else self.since_ns or 0
-        return ReaderOffset(since_ns=min(since_ns, next_ns), missed=self.missed)
+    def copy(self) -> ReaderOffset:
+        """Return a deep copy."""
+        return self.decode(self.encode())
 
     def skipped_to(self, since_ns: int) -> ReaderOffset:
         """Return the offset after a forward seek to a time.

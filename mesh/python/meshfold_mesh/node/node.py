@@ -654,8 +654,10 @@ class Node:
             to 60 seconds
         :param state_bytes: with failover, the maximum size of one checkpoint including its outputs, from 1 to
             60 MiB. Defaults to 16 MiB. The broker stores up to four times this amount
-        :param reset_state: discard the saved state of operators that have changed in this version. Without
-            it, the consumer fails with an error that names those operators
+        :param reset_state: discard the saved state of operators that have changed in this version, and
+            rebuild it from the retained input without publishing. Results that depend on expired input are
+            tainted STATE_PARTIAL.
+            Without it, the consumer fails with an error that names those operators
         :raises GrantDenied: if no role of this node `reads` the inputs and `publishes` the outputs or, with
             failover, `runs` the name
         :raises WiringError: if an option is invalid; if the name is already in use on this node; if the

@@ -208,6 +208,7 @@ class Session:
             graph=graph,
             trust=trust,
             requester=requester,
+            voters=self.voter_client,
             members=self.presence.discovery,
             store=self.store,
             link_runner=writes.link_runner,

@@ -93,6 +93,8 @@ class InputCount(Record, frozen=True, array_like=True):
     #: for a task: the number of the last entry that it has read, and the time before which it reads nothing
     seq: Count = 0
     time_ns: Count = 0
+    #: of the stored events: how many are no longer retained
+    expired: Count = 0
 
 
 _Inputs = Annotated[list[InputCount], msgspec.Meta(max_length=INPUTS_MAX)]
@@ -103,14 +105,16 @@ class ConsumerCommand(Record, frozen=True):
 
     id: _Id
     action: SeekAction
-    #: a time on the broker's clock; 0 means the first entry
-    since_ns: Count = 0
+    #: the end of the inputs when the voters received it, on the broker's clock
+    end_ns: Count = 0
     #: for `skip`: the single event to skip, which becomes a dead letter
     event: _Id = ""
     #: for a forward seek past all stored events: how many were stored
     stored: _Inputs = []
     #: the Unix time at which the voters received it
     at_ms: Count = 0
+    #: the event time of a seek. None means the first stored event or, for a forward seek, the end
+    time_ns: Count | None = None
 
     @property
     def is_forward(self) -> bool:
@@ -267,8 +271,8 @@ class SubmitCommand(ChangeRequest, frozen=True):
     consumer: ConsumerName
     id: _Id
     action: SeekAction
-    #: None means after the newest entry
-    since_ns: Count | None = 0
+    #: as in `ConsumerCommand`
+    time_ns: Count | None = None
     event: _Id = ""
 
 

@@ -239,20 +239,21 @@ def _of_losses(report: Report) -> Iterator[Problem]:
     for row in report.tasks:
         counters = Counter(row.counters)
         task = f"{row.consumer}/{row.task}"
-        losses = {
-            "events missed in the store": counters["missed"] - counters["recovered"],
-            "commits lost": counters["lost_commits"],
-        }
-        if lost := ", ".join(f"{count} {what}" for what, count in losses.items() if count > 0):
-            text = f"{name}: {task}: {lost} since the consumer was first declared"
+        if "missed" in row.recent_losses and (missed := counters["missed"] - counters["recovered"]) > 0:
+            text = f"{name}: {task}: events expired or were lost before {row.consumer} had read them"
+            text += f" ({missed} missed in total)"
+            fix = "increase the retention, or reduce the lag that `meshfold consumer ls` shows"
+            yield Problem(ProblemKind.TASKS, name, f"{task} missed", text, fix, "warning")
+        if lost := counters["lost_commits"]:
+            text = f"{name}: {task}: {lost} commits lost since the consumer was first declared"
             yield Problem(
                 ProblemKind.TASKS, name, task, text, "read the logs of the nodes that ran it", "warning"
             )
-        if invalid := counters["invalid"]:
+        if "invalid" in row.recent_losses and (invalid := counters["invalid"]):
             text = f"{name}: {task}: invalid values skipped beyond their producers' budgets: {invalid}"
             fix = "they stay in the route: to read them with a corrected type, use `meshfold consumer seek`"
             yield Problem(ProblemKind.TASKS, name, f"{task} invalid", text, fix, "warning")
-        if late := counters["late"]:
+        if "late" in row.recent_losses and (late := counters["late"]):
             text = f"{name}: {task}: events dropped as late since the consumer was first declared: {late}"
             fix = "to accept such events, increase `idle`, `out_of_orderness` or `grace`"
             yield Problem(ProblemKind.TASKS, name, f"{task} late", text, fix, "warning")

@@ -88,6 +88,8 @@ class TaskRow(Record, frozen=True):
     #: only in an unfiltered report: its progress, and for a queue the age of its oldest job
     progress: TaskProgress | None = None
     oldest_job_s: Measure = 0.0
+    #: which of the counters `missed`, `late` and `invalid` have increased in the last 24 hours
+    recent_losses: Annotated[list[Name], msgspec.Meta(max_length=8)] = []
 
 
 class ConnectorRow(Record, frozen=True):

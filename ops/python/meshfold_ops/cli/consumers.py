@@ -9,6 +9,7 @@ import msgspec
 import typer
 
 from meshfold_core.errors import ConfigError
+from meshfold_core.model.address import Address
 from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.registry import ExitCode
 from meshfold_mesh.protocol.consumers import (
@@ -17,6 +18,7 @@ from meshfold_mesh.protocol.consumers import (
     ChangedDeadLetters,
     CommandResult,
     DeadLetterRow,
+    ListedTask,
     QueueDetails,
     SeekAction,
     task_label,
@@ -213,11 +215,39 @@ def discard(call: Invocation, name: Name, node: OfNode = "", event: Events = Non
     _change_letters(call, name, node, "discard", event)
 
 
+def _retention_warning(task: ListedTask) -> str:
+    """Return what a replay of this consumer lacks, or an empty string."""
+    expired = [
+        f"{count.expired} of {Address.parse(count.route).short}" for count in task.stored if count.expired
+    ]
+    if not expired:
+        return ""
+    effect = "they cannot be replayed"
+    if task.kind == "pipeline":
+        effect = "the rebuilt state can be partial, and results that depend on it are tainted STATE_PARTIAL"
+    return f"events have expired ({', '.join(expired)}), so {effect}"
+
+
 def _seek(
-    call: Invocation, name: str, node: str, action: SeekAction, since_ns: int | None = 0, event: str = ""
+    call: Invocation,
+    name: str,
+    node: str,
+    action: SeekAction,
+    since_ns: int | None = None,
+    event: str = "",
+    *,
+    effect: str = "",
+    yes: bool = True,
 ) -> None:
+    warning = ""
+
     async def operation(client: Node) -> list[CommandResult | None]:
-        return await submit_command(client, await find_consumer(client, name, node), action, since_ns, event)
+        nonlocal warning
+        tasks = await find_consumer(client, name, node)
+        if action in ("seek_backward", "reset"):
+            warning = _retention_warning(tasks[0])
+        confirm(f"{effect}; {warning}" if warning else effect, yes=yes)
+        return await submit_command(client, tasks, action, since_ns, event)
 
     responses = call.run(operation)
     results = [result for result in responses if result is not None]
@@ -246,8 +276,9 @@ def _seek(
         "done": is_applied and not refusal,
         "skipped": skipped,
         "refusal": refusal,
+        "warning": warning,
     }
-    call.emit(outcome, lambda _: [line])
+    call.emit(outcome, lambda _: [f"warning: {warning}", line] if warning else [line])
     raise typer.Exit(ExitCode.DOES_NOT_HOLD if refusal else ExitCode.HOLDS)
 
 
@@ -270,8 +301,8 @@ def skip(
 
 
 def _seek_target(to: str, *, forward: bool, backward: bool) -> tuple[SeekAction, int | None]:
-    """Return the action and the time in ns for the options of `seek`. None is the end of the route."""
-    since_ns = None if to == "now" else 0 if to == "first" else time_ns(to)
+    """Return the action and the event time in ns for the options of `seek`."""
+    since_ns = None if to in ("now", "first") else time_ns(to)
     forward |= to == "now"
     backward |= to == "first"
     # The two directions lose different things, so the direction is never guessed from the offset.
@@ -289,9 +320,11 @@ def _seek_target(to: str, *, forward: bool, backward: bool) -> tuple[SeekAction,
 def seek(
     call: Invocation,
     name: Name,
-    to: Annotated[str, typer.Option("--to", help="`first`, `now`, or a time such as 2030-01-31T08:00Z")],
+    to: Annotated[
+        str, typer.Option("--to", help="`first`, `now`, or an event time such as 2030-01-31T08:00Z")
+    ],
     forward: Annotated[
-        bool, typer.Option("--forward", help="with a time: skip the events that were stored before it")
+        bool, typer.Option("--forward", help="with a time: skip the stored events from before it")
     ] = False,
     backward: Annotated[
         bool, typer.Option("--backward", help="with a time: replay the events since then")
@@ -301,20 +334,18 @@ def seek(
 ) -> None:
     """Move the offset of a consumer.
 
-    Seeking forward skips events and preserves the state. Seeking backward replays events: a pipeline starts
-    with empty state and publishes its results as new events. The offset never moves against the requested
-    direction.
+    Seeking forward skips events and preserves the state. Seeking backward replays events. A pipeline first
+    rebuilds its state from the retained input, and then publishes its results from that time on again, with
+    the taint STATE_RECOMPUTED. Without `--yes`, the command only reports its effect, and whether input has
+    expired.
 
     A stopped consumer applies the command when it next starts.
 
     Example: meshfold consumer seek save --to first --yes
     """
     action, since_ns = _seek_target(to, forward=forward, backward=backward)
-    if action == "seek_forward":
-        confirm(f"{name} will never receive the events that it skips", yes=yes)
-    else:
-        confirm(f"{name} will lose its state and process earlier events again", yes=yes)
-    _seek(call, name, node, action, since_ns)
+    effect = "never receive the events that it skips" if action == "seek_forward" else "process events again"
+    _seek(call, name, node, action, since_ns, effect=f"{name} will {effect}", yes=yes)
 
 
 @app.command()
@@ -326,8 +357,8 @@ def reset(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) -> 
 
     Example: meshfold consumer reset save --yes
     """
-    confirm(f"{name} will lose its offset, its state and its dead letters", yes=yes)
-    _seek(call, name, node, "reset")
+    effect = f"{name} will lose its offset, its state and its dead letters"
+    _seek(call, name, node, "reset", effect=effect, yes=yes)
 
 
 @app.command()

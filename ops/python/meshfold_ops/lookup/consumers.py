@@ -260,13 +260,13 @@ async def change_letters(
 
 
 async def submit_command(
-    node: Node, tasks: Sequence[ListedTask], action: SeekAction, since_ns: int | None = 0, event: str = ""
+    node: Node, tasks: Sequence[ListedTask], action: SeekAction, time_ns: int | None = None, event: str = ""
 ) -> list[CommandResult | None]:
     """Submit a consumer command to the voters. Return the result of each task, or None while it is pending.
 
     :raises MeshfoldError: in the same cases as `NodeAdmin.query`
     """
-    command = SubmitCommand(consumer_of(tasks[0]), secrets.token_hex(8), action, since_ns, event)
+    command = SubmitCommand(consumer_of(tasks[0]), secrets.token_hex(8), action, time_ns, event)
     await node.admin.query(CONSUMER_COMMAND, command)
 
     async def sync(task: ListedTask) -> CommandResult | None:

@@ -31,6 +31,7 @@ from testing.tests.life.world import MOVABLE
 PIPELINES: Final = (PIPELINE, SUMMARIES, TOTALS, BALANCE)
 _WITH_RETRIES: Final = (*PIPELINES, *SINKS, BILLING, STOCK)
 FAILING: Final = (*_WITH_RETRIES, QUEUE)
+REWINDABLE: Final = (PIPELINE, TOTALS)
 SEEKABLE: Final = (*_WITH_RETRIES, TABLE)
 
 
@@ -141,13 +142,31 @@ async def sink_loses_its_peer(plant: Plant, dice: Random) -> None:
 
 
 async def consumer_seeks_backward(plant: Plant, dice: Random) -> None:
-    if (consumer := plant.choose(dice, SEEKABLE)) is None:
+    if (consumer := plant.choose(dice, SEEKABLE)) is None or plant.history.commands_for(consumer, "rewind"):
         return
     await burst(plant, dice, dice.randint(0, 8))
     with plant.trouble("seek", only=consumer):
         await plant.consumers.run("seek", consumer, check=False)
         await plant.mesh.advance(dice.uniform(0, 0.3))
     if dice.random() < 0.3:
+        await plant.restart(*plant.nodes_of(consumer), kill=True)
+
+
+async def pipeline_rewinds_to_a_time(plant: Plant, dice: Random) -> None:
+    """It has to publish the same results from that time on again, marked, and then continue its totals."""
+    if (consumer := plant.choose(dice, REWINDABLE)) is None:
+        return
+    await burst(plant, dice, dice.randint(2, 8))
+    await a_moment(plant, dice)
+    service = plant.world.services[consumer]
+    times = [row.time_ns for row in plant.history.handled if row.consumer == consumer]
+    # A reading that has failed before would change the totals.
+    if not times or service.failures or service.refuses or plant.history.commands_for(consumer, "seek"):
+        return
+    with plant.trouble("rewind", only=consumer):
+        await plant.consumers.rewind(consumer, dice.choice(times))
+        await plant.mesh.advance(dice.uniform(0, 0.3))
+    if dice.random() < 0.5:
         await plant.restart(*plant.nodes_of(consumer), kill=True)
 
 

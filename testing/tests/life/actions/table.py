@@ -89,6 +89,7 @@ _TABLE: Final = (
     Action(consumers.killed_after_a_result, 3, needs_one_of=consumers.PIPELINES),
     Action(consumers.sink_loses_its_peer, 2, needs_one_of=SINKS),
     Action(consumers.consumer_seeks_backward, 5, needs_one_of=consumers.SEEKABLE),
+    Action(consumers.pipeline_rewinds_to_a_time, 4, needs_one_of=consumers.REWINDABLE),
     Action(consumers.consumer_is_added, 2),
     Action(consumers.failover_is_added_or_removed, 8, needs_one_of=MOVABLE),
     # Handlers, backlogs and bad events

@@ -78,6 +78,9 @@ class Handled(NamedTuple):
     #: of the program that computed it
     revision: int = 1
     has_alarms: bool = False
+    #: for a result: its event time, and whether it is tainted as recomputed
+    time_ns: int = 0
+    is_recomputed: bool = False
 
 
 class Failed(NamedTuple):
@@ -101,7 +104,8 @@ class DeadLetter(NamedTuple):
     is_result: bool = False
 
 
-ConsumerAction = Literal["add", "redrive", "discard", "seek"]
+#: `seek` goes back to the first reading, and `rewind` to an event time.
+ConsumerAction = Literal["add", "redrive", "discard", "seek", "rewind"]
 
 
 @dataclass
@@ -115,6 +119,8 @@ class Command:
     consumer: str
     action: ConsumerAction
     is_confirmed: bool = False
+    #: the event time of a rewind
+    time_ns: int = 0
 
 
 class TaskSeen(NamedTuple):

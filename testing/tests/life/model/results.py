@@ -25,6 +25,8 @@ from testing.tests.life.model.violation import CATCH_UP_S, SAVE_S, Violation
 WINDOW: Final = 3
 #: The consumers whose result is the sum of all weights of a kiln so far.
 _SUMMING: Final = (TOTALS, PIPELINE, FILE, BALANCE)
+#: The consumers whose results are recorded with their taints.
+_MARKING: Final = (TOTALS, PIPELINE, BALANCE, SUMMARIES)
 #: Stands for the result of a window that has failed.
 _SKIPPED: Final = -1
 
@@ -43,10 +45,43 @@ def check_results(history: History) -> Iterator[Violation]:
             rows = list(dict.fromkeys(row._replace(at=0.0) for row in rows))
         elif consumer not in SINKS:
             rows = _as_computed(rows)
+        if consumer in _MARKING:
+            yield from _check_recomputed(history, consumer, rows)
+        if history.commands_for(consumer, "rewind"):
+            rows = [row for row in rows if not row.is_recomputed]
         yield from _check_joins(history, consumer, rows)
         for one_pass in _passes(history, consumer, rows):
             yield from _check_once(consumer, one_pass)
             yield from _check_pass(history, consumer, one_pass)
+
+
+def _check_recomputed(history: History, consumer: str, rows: list[Handled]) -> Iterator[Violation]:
+    """Only marked results repeat a reading. A rewind repeats exactly the results from its time on."""
+    first = [row for row in rows if not row.is_recomputed]
+    if history.commands_for(consumer, "seek"):
+        yield from _check_once(consumer, first)
+        return
+    rewinds = history.commands_for(consumer, "rewind")
+    grams = {row.reading: row.grams for row in first}
+    # Own readings and those in a refilled store can be replayed in another order.
+    has_same_order = consumer != PIPELINE and not history.store_damaged_at
+    again = [row for row in rows if row.is_recomputed]
+    for row in again:
+        if all(row.time_ns < rewind.time_ns for rewind in rewinds):
+            yield Violation("two results", consumer, f"no rewind covers reading {row.reading}")
+        elif has_same_order and grams.get(row.reading, row.grams) != row.grams:
+            yield Violation("wrong result", consumer, f"reading {row.reading} was recomputed as {row.grams}")
+    owed = {
+        row.reading
+        for rewind in rewinds
+        for row in history.handled
+        if rewind.is_confirmed
+        and row.consumer == consumer
+        and row.at < rewind.at
+        and row.time_ns >= rewind.time_ns
+    }
+    if missing := owed - {row.reading for row in again}:
+        yield Violation("not handled", consumer, f"reading {min(missing)} was not recomputed")
 
 
 def _passes(history: History, consumer: str, rows: list[Handled]) -> list[list[Handled]]:

@@ -25,6 +25,7 @@ from meshfold_core.logs import get_logger
 from meshfold_core.operators.state_changes import Increment
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.checkpoints.records import SavedParts
+from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
 from meshfold_mesh.consumers.options import ConsumerOptions
@@ -34,6 +35,7 @@ from meshfold_mesh.consumers.partitions.assignment import (
     Assignment,
     EarlierAssignment,
     common_offset,
+    event_numbers,
     has_run,
     task_names,
 )
@@ -56,8 +58,8 @@ class AssignmentChange(NamedTuple):
     partitions: int
     #: The saved rule of each input whose keys have changed, by address.
     moved: Mapping[str, str] = {}
-    #: whether a rule differs, even if it seems to give the same keys
-    is_rewritten: bool = False
+    #: The saved rule of each input whose rule differs, even if it seems to give the same keys.
+    rewritten: Mapping[str, str] = {}
 
     @property
     def moves_keys(self) -> bool:
@@ -81,7 +83,7 @@ class AssignmentChange(NamedTuple):
         raise WiringError(
             f"{task.name.consumer} cannot continue: {change}",
             fix="roll back to the earlier version, or declare the pipeline with reset_state=True,"
-            " so that all partitions start empty",
+            " so that the partitions rebuild their state from the retained events",
             item="by" if self.saved_partitions == self.partitions else "partitions",
         )
 
@@ -93,18 +95,19 @@ async def find_change(
     if (local := context.partitions) is None:
         return AssignmentChange(saved.partitions, 0)
     moved: dict[str, str] = {}
-    is_rewritten = False
+    rewritten: dict[str, str] = {}
     for route in local.partitioner.inputs:
         rule = local.partitioner.rules[route.address]
         earlier = saved.rules.get(route.address)
         if earlier is None or (earlier == rule and not is_function(rule)):
             continue
-        is_rewritten |= earlier != rule
+        if earlier != rule:
+            rewritten[route.address] = earlier
         if SIDE_INPUT in (earlier, rule) or any(
             [await local.samples.differ(route, parts) for parts in checkpoints]
         ):
             moved[route.address] = earlier
-    return AssignmentChange(saved.partitions, local.partitioner.partitions, moved, is_rewritten)
+    return AssignmentChange(saved.partitions, local.partitioner.partitions, moved, rewritten)
 
 
 class _PendingParts(msgspec.Struct, array_like=True):
@@ -168,6 +171,9 @@ class Handover:
         saved = max((Assignment.of(task.saved) for task in used), key=lambda assignment: assignment.epoch)
         change = await find_change(self._context, saved, [task.saved for task in used])
         change.require_permission(self._first)
+        if change.rewritten and (change.moves_keys or await self._can_move_without_loss(saved)):
+            # The samples cannot prove that all keys are the same.
+            change = change._replace(moved={**change.rewritten, **change.moved})
         plan = await (self._plan_move(saved, change) if change.moves_keys else self._plan_same(saved))
         try:
             await all_of(
@@ -186,6 +192,35 @@ class Handover:
         await self._apply({name: pending for name, pending in plan.items() if name not in self._declared})
         await announce(self._declared, self._epoch)
         await self._apply({name: plan[name] for name in self._declared})
+
+    async def _can_move_without_loss(self, saved: Assignment) -> bool:
+        """Return whether the keys can be reassigned without losing state. If not, log a warning.
+
+        :raises WiringError: if the partitions of a pipeline have stopped at different offsets
+        """
+        if not self._first.has_state:
+            return True
+        name = self._options.name
+        old = [self._tasks[task] for task in task_names(saved.partitions)]
+        offsets = [task.definition.offset(task.checkpoints.state.joined()) or ReaderOffset() for task in old]
+        if any(event_numbers(offset) != event_numbers(offsets[0]) for offset in offsets):
+            raise WiringError(
+                f"{name} cannot continue: `by` was edited, and its partitions are at different offsets",
+                fix="run the earlier version until its lag is 0, stop it cleanly, and deploy again",
+                item="by",
+            )
+        states = [await self._context.log.state(route) for route in self._first.inputs]
+        is_complete = not any(state and state.expired_events for state in states) and not any(
+            offset.since_ns or offset.missed for offset in offsets
+        )
+        if self._first.resets_state or (self._first.is_replayable and is_complete):
+            return True
+        _log.warning(
+            "%s cannot rebuild its state, and keeps it: its edited `by` gives recent events the same keys"
+            ". If other keys have changed, rebuild it with `meshfold consumer seek`",
+            name,
+        )
+        return False
 
     @property
     def _rules(self) -> dict[str, str]:
@@ -241,7 +276,7 @@ class Handover:
             )
         if self._first.has_state:
             _log.warning(
-                "%s starts with empty partitions, because its keys are partitioned differently",
+                "%s rebuilds its state, because its keys are partitioned differently",
                 self._options.name,
             )
         letters = await asyncio.to_thread(self._spread_letters)
@@ -258,7 +293,11 @@ class Handover:
                 self._epoch, change.partitions, self._rules, earlier if is_declared else []
             )
             offset = replace(start, missed=missed.get(name, 0)) if start and is_declared else None
-            parts = await task.definition.hand_over(self._context, task.checkpoints, NewOffset(offset))
+            previous = [earlier_task.saved for earlier_task in valid if earlier_task and is_declared]
+            parts = await task.definition.hand_over(
+                self._context, task.checkpoints, NewOffset(offset, previous)
+            )
+            parts |= AppliedCommands.inherited(previous).parts
             plan[name] = _PendingParts(
                 self._epoch, parts | assignment.parts | letters.get(name, {}), keeps_rest=False
             )

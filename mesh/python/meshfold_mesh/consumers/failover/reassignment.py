@@ -95,7 +95,7 @@ class Reassignment:
             return task.partitioner is None and not await self._claims.has_changelog("0")
         change = await find_change(self._context, assignment, [saved])
         change.require_permission(task)
-        return not change.moves_keys and not change.is_rewritten
+        return not change.moves_keys and not change.rewritten
 
     def follow_roster(self, *, is_idle: bool) -> None:
         """Act on the last reports.

@@ -20,7 +20,9 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.batch_decoder import incomplete_input
 from meshfold_mesh.consumers.handlers.handler_state import HandlerState
 from meshfold_mesh.consumers.options import ConsumerOptions
+from meshfold_mesh.consumers.partitions.totals import SKIPPED_BY_TIME
 from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.consumers.skip_rules import skipped_numbers
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.live.intake import Intake, ValidatedEvents
 from meshfold_mesh.log import LogReader, ReaderOffset
@@ -146,7 +148,7 @@ class HandlerInputs:
             self._start.again = []
         before = self._mark()
         if self._seeker is None:
-            batch = await log_reader.poll(join=True)
+            batch = await log_reader.poll(join=not self._state.commands.skip_rules)
             anchored = None if batch is None else (batch, before[0])
         elif await self._seeker.poll(log_reader):
             anchored = self._seeker.start
@@ -188,11 +190,24 @@ class HandlerInputs:
         if self._start.again:
             # An earlier run finished these events, although it did not finish all earlier ones.
             events = [event for event in events if not self._start.has(batch.source, event.seq, event.seq)]
+        events = self._unskipped(batch, events)
         pending = opened.pending = {event.seq for event in events}
         if not pending:
             self._close(opened)
             return None
         return ReadBatch(self._offer(opened, pending, events), events, invalid)
+
+    def _unskipped(self, batch: Batch, events: list[Event[Any]]) -> list[Event[Any]]:
+        if not (rules := self._state.commands.skip_rules):
+            return events
+        numbers, count = skipped_numbers(rules, batch, events)
+        self._state.counters[SKIPPED_BY_TIME] += count
+        return [event for event in events if event.seq not in numbers]
+
+    def expire_skip_rules(self) -> None:
+        """Call it when the handler has caught up. Without the broker, there may be further stored events."""
+        if self._context.log.reachable and self.progress.is_idle:
+            self._state.commands.skip_rules.clear()
 
     def _count_gaps(self, batch: Batch) -> None:
         if batch.missed:

@@ -272,6 +272,7 @@ class HandlerRunner(TaskRunner):
                 self._take(read)
                 self._has_started.set()
             elif inputs.caught_up:
+                inputs.expire_skip_rules()
                 self._has_started.set()
                 if self._guard.finished(0, is_through=inputs.progress.is_idle and not self._redriving):
                     self._state.changed.set()
@@ -509,6 +510,7 @@ class HandlerRunner(TaskRunner):
     def _move(self, command: ConsumerCommand) -> CommandResult:
         offset = self.offset()
         skipped = skipped_events(offset, self.definition.inputs, command)
+        self.commands.update_skip_rules(command, offset)
         if (target := moved(offset, command)) is not offset:
             self._failed_events.clear()
             self._inputs.move_to(target, exact=command.action != "seek_backward")

@@ -29,7 +29,8 @@ from meshfold_mesh.consumers.handlers.saved_offset import SavedOffset
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
-from meshfold_mesh.consumers.runner import RunContext, producer_shares, report_missed
+from meshfold_mesh.consumers.recent_losses import record_losses
+from meshfold_mesh.consumers.runner import RunContext, producer_shares
 from meshfold_mesh.log import Origin, ReaderOffset
 from meshfold_mesh.log.subscriptions.acknowledger import Acknowledger
 from meshfold_mesh.member.consumer_names import TaskName
@@ -232,10 +233,8 @@ class HandlerState:
 
     def _capture(self, *, whole: bool) -> SavedParts:
         offset = self._offset()
-        missed = 0 if offset is None else offset.missed
-        if missed > self.counters["missed"]:
-            report_missed(self._context, self._name)
-        self.counters["missed"] = missed
+        self.counters["missed"] = 0 if offset is None else offset.missed
+        record_losses(self._name, self.counters, self.head.counters, self._context.me.clock.now_ms())
         self.counters[SHARED_LETTERS] = self.dead.shared_events
         self.head.counters = dict(+self.counters)
         return {

@@ -76,6 +76,7 @@ class HandlerPartitionInputs(HandlerInputs):
         if events and events[0].seq <= getattr(self._start.sources.get(batch.source), "last", 0):
             # An earlier run finished these events, although it did not finish all earlier ones.
             events = [event for event in events if not self._start.has(batch.source, event.seq, event.seq)]
+        events = self._unskipped(batch, events)
         if not events:
             self._state.changed.set()
             return None

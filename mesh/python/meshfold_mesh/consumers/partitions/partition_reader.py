@@ -26,11 +26,12 @@ from meshfold_mesh.consumers.partitions.key_samples import KeySamples
 from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, KeyedEvents, Partitioner
 from meshfold_mesh.consumers.partitions.shared_reader import QUEUE_BYTES, ReaderPool, SharedReader
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_events
+from meshfold_mesh.consumers.skip_rules import uncovered
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.client.entry_reader import Lag
 from meshfold_mesh.log.reading.seeker import Seeker
-from meshfold_mesh.protocol.store import SIZE_BYTES, StreamOffset
+from meshfold_mesh.protocol.store import SIZE_BYTES, RouteState, StreamOffset
 
 __all__ = ("PartitionReader", "PartitionSlice", "ProducerTime")
 
@@ -148,9 +149,25 @@ class PartitionReader:
         #: input.
         self._carried = Counter[str | Route[Any]]()
         self._has_caught_up = False
+        #: In a rewind: the offset up to which it returns events and times.
+        self._replay_end: ReaderOffset | None = None
+        #: Whether it also returns the later events that an earlier assignment has processed.
+        self.replays_earlier = False
         self._read_until_s: float | None = None
         #: its offset when it was closed
         self._last_offset: ReaderOffset | None = None
+
+    def replay_until(self, offset: ReaderOffset) -> bool:
+        """Return only processed events from now on. Return whether that includes all of them.
+
+        Beyond the offset, an earlier assignment has processed the events of only some keys. They cannot be
+        replayed if they would advance the event time of the other keys, or need a side input.
+        """
+        self._replay_end = offset
+        partitioner = self.partitioner
+        are_independent = not partitioner.timed_inputs and SIDE_INPUT not in partitioner.rules.values()
+        self.replays_earlier = are_independent and bool(self._assignment.earlier)
+        return are_independent or not self._assignment.earlier
 
     # As a member of a reader
 
@@ -229,7 +246,12 @@ class PartitionReader:
         if not self._queue or not self._is_own(split := self._queue[0]):
             return None
         items = split.shares.get(self.number, split.common.items)
-        if self._assignment.earlier and split.shares:
+        if self._replay_end is not None:
+            new = uncovered(self._replay_end, split.batch)
+            if new and self.replays_earlier:
+                new -= await self._processed_earlier(split)
+            items = without_events(items, new) if new else items
+        elif self._assignment.earlier and split.shares:
             items = without_events(items, await self._processed_earlier(split))
         self._pop()
         if split.time is not None:
@@ -268,7 +290,7 @@ class PartitionReader:
         newest: dict[tuple[Route[Any], bytes], ProducerTime] = {}
         others = list(takewhile(lambda split: not self._is_own(split), self._queue))
         for split in others:
-            if split.time is not None:
+            if split.time is not None and not (self._replay_end and uncovered(self._replay_end, split.batch)):
                 batch = split.batch
                 route = self.partitioner.routes.given(batch.route)
                 time = ProducerTime(
@@ -321,6 +343,11 @@ class PartitionReader:
         """See `LogReader.unreadable`."""
         return self._carried["unreadable"] + self._reader.log_reader.unreadable
 
+    @property
+    def route_states(self) -> dict[str, RouteState]:
+        """See `LogReader.route_states`."""
+        return self._reader.log_reader.route_states
+
     def unseen(self, route: Route[Any]) -> int:
         """See `LogReader.unseen`."""
         return max(0, self._carried[route] + self._reader.log_reader.unseen(route))
@@ -355,7 +382,8 @@ class PartitionReader:
     def committed(self, offset: ReaderOffset) -> None:
         """Record that a checkpoint with an offset is stored."""
         earlier = self._assignment.earlier
-        self._assignment.earlier = [older for older in earlier if not older.is_passed(offset)]
+        if self._replay_end is None:
+            self._assignment.earlier = [older for older in earlier if not older.is_passed(offset)]
         self._group.saved(self.number, offset)
 
     def discard_earlier_assignments(self) -> None:

@@ -13,12 +13,16 @@ from typing import Final
 from msgspec.structs import replace
 
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
+from meshfold_mesh.consumers.recent_losses import LOSS_TIMES
 from meshfold_mesh.protocol.route_rows import FlowRow
 
-__all__ = ("SHARED_LETTERS", "ConsumerTotals")
+__all__ = ("SHARED_LETTERS", "SKIPPED_BY_TIME", "ConsumerTotals")
 
 #: The counter with the events in the shared dead letters of a partition.
 SHARED_LETTERS: Final = "shared_dead_letters"
+#: The part of `skipped` in which a partition counts only the events of its own keys.
+SKIPPED_BY_TIME: Final = "skipped_by_time"
+_HIDDEN: Final = (SHARED_LETTERS, *LOSS_TIMES.values())
 _SEEN_BY_ALL: Final = ("missed", "recovered", "skipped", "invalid")
 _MISSED_REASONS: Final = ("link_loss", "expired", "epoch_unknown")
 
@@ -38,10 +42,12 @@ class ConsumerTotals:
 
     def counters(self, counters: Mapping[str, int]) -> dict[str, int]:
         """Return its counters as they are shown."""
-        shown = {name: count for name, count in counters.items() if name != SHARED_LETTERS}
+        shown = {name: count for name, count in counters.items() if name not in _HIDDEN}
         for name in _SEEN_BY_ALL:
             if shown.get(name):
                 shown[name] = max(0, shown[name] - self._shown_elsewhere(name))
+        if own := shown.pop(SKIPPED_BY_TIME, 0):
+            shown["skipped"] = shown.get("skipped", 0) + own
         return shown
 
     def missed(self, missed: int, recovered: int) -> int:

@@ -13,13 +13,16 @@ from typing import Any, NamedTuple
 from msgspec import structs
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import TooLarge
+from meshfold_core.errors import MeshfoldError, TooLarge
 from meshfold_core.kernel.stream import EventStream
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.partitions.assignment import ASSIGNMENT
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.consumers.pipelines.live_inputs import subscribe
 from meshfold_mesh.consumers.pipelines.partition_inputs import PartitionInputs
 from meshfold_mesh.consumers.pipelines.reader_window import ReaderWindow
+from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
+from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHeader
@@ -93,6 +96,7 @@ class GraphDefinition(TaskDefinition):
         self.state_bytes = spec.state_bytes
         self.partitioner = spec.partitioner
         self.resets_state = spec.resets_state
+        self.is_replayable = spec.is_replayable
         self.live_inputs = spec.live_inputs
         self.remote_ports = spec.remote_ports
         self._last_run = _EndedRun()
@@ -112,7 +116,21 @@ class GraphDefinition(TaskDefinition):
     def offset(self, saved: Mapping[str, bytes]) -> ReaderOffset | None:
         """See `TaskDefinition.offset`."""
         head = TaskHeader.of(self._spec, saved, 0)
-        return head.offset_in(self.inputs, 0) if head.offset else None
+        offset = head.offset_in(self.inputs, 0) if head.offset else None
+        return offset if head.rewind is None else head.rewind.passed
+
+    def salvage(self, context: RunContext, saved: Mapping[str, bytes]) -> dict[str, bytes]:
+        """Keep the offset if it is readable, so that the repeated results are tainted."""
+        now_ns = context.me.clock.physical.now()[0]
+        head = TaskHeader.of(self._spec, {}, now_ns)
+        try:
+            passed = self.offset(saved)
+        except MeshfoldError:
+            return {}
+        if passed is None or saved.keys() <= {*head.parts, ASSIGNMENT}:
+            return {}
+        head.rewind = Rewind(passed, now_ns, None)
+        return head.parts
 
     async def hand_over(
         self, context: RunContext, checkpoints: Checkpoints, offset: NewOffset | None = None
@@ -123,18 +141,36 @@ class GraphDefinition(TaskDefinition):
         outputs = [output for output in checkpoints.state.outputs if output.address in declared]
         await checkpoints.send(outputs, Origin.logical(checkpoints.origin_name, head.incarnation))
         if offset is not None:
-            head.offset = b"" if offset.offset is None else offset.offset.encode()
+            self._plan_rebuild(head, offset, context.me.clock.physical.now()[0])
             head.inputs = [route.address for route in self.inputs]
             head.probe = None
             if self.name.task in ("0", "main"):
                 head.counters["states_dropped"] = head.counters.get("states_dropped", 0) + 1
         return head.parts
 
+    def _plan_rebuild(self, head: TaskHeader, new: NewOffset, now_ns: int) -> None:
+        """Have a task with other keys rewind, up to the offset of the old tasks."""
+        old = [TaskHeader.of(self._spec, saved, 0) for saved in new.previous]
+        head.marks = ResultMarks()
+        head.offset = b""
+        head.rewind = None
+        if new.offset is None:
+            return
+        head.start = next((other.start for other in old if other.offset), b"")
+        head.offset = head.start or ReaderOffset().encode()
+        head.rewind = Rewind(new.offset, now_ns)
+        for other in old:
+            head.rewind.include(other.rewind)
+            if other.offset and any(route.address not in other.inputs for route in self.inputs):
+                head.rewind.add_gap(now_ns)
+            for address, time_ns in other.marks.newest.items():
+                head.marks.newest[address] = min(time_ns, head.marks.newest.get(address, time_ns))
+
     def _follow(self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph) -> TaskInputs:
         spec = self._spec
         head = graph.head
         seeker = None if head.offset or spec.start is None else Seeker.of(spec.start)
-        offset = head.offset_in(spec.inputs, 0 if spec.start is None else spec.start.since_ns)
+        offset = graph.start_offset()
         if context.partitions is None:
             log_reader = context.log.follow(spec.inputs, offset, own=checkpoints.is_local)
             return UnpartitionedInputs(context, graph, log_reader, seeker)
@@ -163,7 +199,8 @@ class GraphDefinition(TaskDefinition):
             contextlib.aclosing(self._follow(context, checkpoints, graph)) as inputs,
             context.scope.child("run") as scope,
         ):
-            if self.live_inputs:
+            # A rewind that publishes nothing would lose the results of live events.
+            if self.live_inputs and not (graph.rewind is not None and graph.rewind.is_silent):
                 streams = self._subscribe(context, scope) if self._streams is None else self._streams
                 await inputs.live.start(
                     context, scope, self.live_inputs, streams, lambda: inputs.reader.read_until_s
@@ -180,7 +217,10 @@ class GraphDefinition(TaskDefinition):
             await _start(graph, steps, scope)
             error = ""
             try:
-                with context.diagnostics.recorder.including(graph.graph):
+                with (
+                    context.diagnostics.recorder.including(graph.graph),
+                    context.me.graph.payloads.including(graph.graph, spec.outputs),
+                ):
                     yield GraphRunner(context, self, checkpoints, graph, inputs, steps)
             except TooLarge as too_large:
                 error = too_large.what if too_large.fields.get("because") == "step" else ""

@@ -17,19 +17,19 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
-from meshfold_mesh.consumers.commands import AppliedCommands, input_counts, moved, skipped_events
+from meshfold_mesh.consumers.commands import AppliedCommands, input_counts
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
 from meshfold_mesh.consumers.pipelines.checkpoint_pace import QUIET_S_MIN, CheckpointPace
-from meshfold_mesh.consumers.pipelines.step_attempts import RESULT_PREFIX
+from meshfold_mesh.consumers.pipelines.rewinder import Rewinder
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHeader
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
-from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner, report_missed
+from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
 from meshfold_mesh.log import ReaderOffset
-from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand, QueueDetails, TaskProgress
+from meshfold_mesh.protocol.consumers import ConsumerCommand, QueueDetails, TaskProgress
 from meshfold_mesh.protocol.node_queries import WAITS_FOR_MAX, OffsetQuery, ReadOffset
 from meshfold_mesh.protocol.route_rows import FlowRow
 
@@ -78,8 +78,8 @@ class GraphRunner(TaskRunner):
         #: the bytes of inputs that the last checkpoint has, and the events that the steps had taken by then
         self._committed_bytes = 0
         self._committed_events = 0
-        #: The offset at which the next run starts, if a seek has moved it.
-        self._moved_to: bytes | None = None
+        self._rewinder = Rewinder(context, graph, inputs, steps)
+        self._rewinder.rebuild_lost_state()
         self._committed_letters = len(graph.dead)
         self.totals = ConsumerTotals(graph.spec.name.task, context.counters_of)
         # Partitions acknowledge together.
@@ -183,12 +183,11 @@ class GraphRunner(TaskRunner):
 
     def redrive(self, letters: Sequence[DeadLetterRecord]) -> list[DeadLetterRecord]:
         """See `TaskRunner.redrive`."""
-        offset = self.offset()
-        read_ns = max(offset.stream_offset.time_ns, offset.since_ns or 0)
-        if letters and read_ns < self.commands.moved_back_from_ns and not self.inputs.caught_up:
+        if letters and self.state.head.rewind is not None:
             name = self.spec.name.consumer
             raise WiringError(
-                f"{name} is reading events again after a backward seek, so a redrive could count them twice",
+                f"{name} is reading events again after a backward seek or a reset of its state,"
+                " so a redrive could count them twice",
                 fix="wait until it has caught up. If its dead-letter store is full,"
                 " discard the dead letters that the backward seek covers",
                 item=name,
@@ -212,36 +211,12 @@ class GraphRunner(TaskRunner):
         return list(letters)
 
     async def seek(self, command: ConsumerCommand) -> None:
-        """See `TaskRunner.seek`. A backward seek and a reset empty the operators."""
-        state = self.state
+        """See `TaskRunner.seek`. A backward seek and a reset begin a rewind."""
         async with self.changing():
-            offset = self.offset()
-            skipped = skipped_events(offset, self.spec.inputs, command)
-            if command.is_forward:
-                state.counters["skipped"] += skipped or 0
-            else:
-                state.clear("all" if command.action == "reset" else "state")
-                self._moved_back(offset, command.since_ns)
-            if command.action == "reset":
-                del state.counters["missed"], state.counters["recovered"]
-            target = moved(offset, command)
-            self._moved_to = b"" if target is None else target.encode()
-            state.commands.seek = CommandResult(command.id, skipped)
-            state.head.probe = None
-            self._steps.stop()
-
-    def _moved_back(self, before: ReaderOffset, since_ns: int) -> None:
-        """Prepare for reprocessing after a backward seek.
-
-        Results that were skipped since that time are recomputed. The dead letter of an event is removed when
-        the event is read again.
-        """
-        self.inputs.moved_back()
-        self.commands.moved_back_from_ns = max(self.commands.moved_back_from_ns, before.stream_offset.time_ns)
-        dead = self.dead
-        dead.cancel_redrives()
-        results = (letter for letter in dead.find() if letter.id.startswith(RESULT_PREFIX))
-        dead.remove(letter for letter in results if letter.at_ms >= since_ns // 10**6)
+            if self._steps.has_stopped:
+                # The next run applies the command.
+                raise self._over()
+            self._rewinder.seek(command)
 
     def offset(self) -> ReaderOffset:
         """See `TaskRunner.offset`."""
@@ -254,12 +229,16 @@ class GraphRunner(TaskRunner):
 
     def progress(self, offset: ReaderOffset) -> TaskProgress:
         """See `TaskRunner.progress`."""
+        rewind = self.state.head.rewind
         return TaskProgress(
             input_counts(offset, self.definition.inputs),
             queued=self.task.backlog(),
-            missed=self.totals.missed(offset.missed, self.state.counters["recovered"]),
+            missed=self.totals.missed(
+                (offset if rewind is None or rewind.is_reset else rewind.passed).missed,
+                self.state.counters["recovered"],
+            ),
             dead=self.dead_events(),
-            caught_up=self.inputs.caught_up,
+            caught_up=self.inputs.caught_up and rewind is None,
         )
 
     def queue_details(self) -> QueueDetails | None:
@@ -364,6 +343,9 @@ class GraphRunner(TaskRunner):
                 was_probing |= await steps.work_on(item, self.commit, max(1, self._room_events()))
             elif self.inputs.caught_up:
                 steps.caught_up()
+            if self.state.rewind is not None:
+                async with steps.between_steps:
+                    self._rewinder.end_if_replayed()
             has_passed_probe = was_probing and self.state.head.probe is None
             if steps.has_stopped or self._is_full() or has_passed_probe or self.inputs.needs_checkpoint:
                 self._commit_in(0.0)
@@ -403,7 +385,8 @@ class GraphRunner(TaskRunner):
     async def _checkpoint(self) -> None:
         """Take one checkpoint. Reading continues while it is stored."""
         # 1. Capture the offset, state, dead letters and outputs. Nothing is awaited, so they are consistent.
-        offset = self.inputs.encoded_offset() if self._moved_to is None else self._moved_to
+        moved_to = self._rewinder.next_offset
+        offset = self.inputs.encoded_offset() if moved_to is None else moved_to
         parts, outputs = self._capture(offset)
         counters = dict(self.state.counters)
         waiting = len(self._waiting)
@@ -420,7 +403,6 @@ class GraphRunner(TaskRunner):
         await self.checkpoints.commit(parts, outputs, self.state.origin, events)
 
         # 3. Notify the waiting callers.
-        self._report_missed(counters)
         self.counters = counters
         self.task.committed(outputs)
         for waiter in self._waiting[:waiting]:
@@ -453,7 +435,3 @@ class GraphRunner(TaskRunner):
             self.state.counters["refused"] += refused
         known = [output for output in outputs if output.address in declared]
         await self.checkpoints.send(known, self.state.origin)
-
-    def _report_missed(self, counters: dict[str, int]) -> None:
-        if counters.get("missed", 0) > self.counters.get("missed", 0):
-            report_missed(self._context, self.spec.name)

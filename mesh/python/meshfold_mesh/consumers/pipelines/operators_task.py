@@ -30,6 +30,7 @@ from meshfold_mesh.consumers.pipelines.task import Clearing, Task, TaskContext, 
 from meshfold_mesh.consumers.pipelines.task_actors import TaskActors
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_native import (
+    OperatorInfo,
     StageInfo,
     has_busy_operator,
     has_results,
@@ -54,6 +55,7 @@ Build = Callable[[Graph], object]
 #: Operators save the values that they need themselves.
 LATEST_BYTES_MAX: Final = 256 * 1024
 _LATEST: Final = "latest "
+_KEPT: Final = "kept "
 #: Maximum number of steps with actor results before the task returns to its inputs.
 RESULT_STEPS_MAX: Final = 16
 
@@ -81,6 +83,7 @@ class OperatorWiring:
     retry: Retry = DEFAULT_RETRY
     #: the ports of its networks that are connected to other nodes
     remote_ports: tuple[RemotePort, ...] = ()
+    has_actors: bool = False
 
     @classmethod
     def of(
@@ -146,12 +149,22 @@ class OperatorWiring:
                 changes_keys,
                 live,
                 remote_ports=remote,
+                has_actors=actors.has_sources,
             )
 
 
 def _sets_key(stage: StageInfo) -> bool:
     functions: list[str] = stage.config.get("functions", []) if stage.kind == "foreign" else []
     return stage.kind == "key" or any(function.startswith("key ") for function in functions)
+
+
+def _discards_late(operator: OperatorInfo) -> bool:
+    """Return whether an operator has had late events, and `late=` does not keep all of them."""
+    if not operator.dropped.get("late"):
+        return False
+    keeping = {side.stage for side in operator.sides if side.name == "late"}
+    timed = {number for number, stage in enumerate(operator.stages) if "clock" in stage.config}
+    return not keeping or not timed <= keeping
 
 
 def _is_public(route: Route[Any]) -> bool:
@@ -207,6 +220,7 @@ def pipeline_spec(
         partitioner=partitioner,
         resets_state=wiring.reset_state,
         start=options.reading(),
+        is_replayable=not (wiring.has_actors or wiring.live_inputs),
     )
 
 
@@ -216,6 +230,8 @@ class OperatorsTask(Task):
     def __init__(self, context: TaskContext, wiring: OperatorWiring) -> None:
         super().__init__(context)
         self._is_cleared = False
+        #: During a rewind: the parts that replace the rebuilt ones at its end.
+        self._kept = {name: data for name, data in context.saved.items() if name.startswith(_KEPT)}
         self._graph = context.graph
         self._counters = context.counters
         self._wiring = wiring
@@ -227,6 +243,7 @@ class OperatorsTask(Task):
         wiring.build(self._graph)
         self._actors = actors = TaskActors(self._graph, hooks, context.saved)
         self.has_workers = actors.has_workers
+        self.has_actors = wiring.has_actors
         #: by their numbers. The queue of a connection does nothing by itself
         self._operator_outputs = {
             info.id: [] if info.sink is None else [info.sink]
@@ -373,7 +390,27 @@ class OperatorsTask(Task):
 
     def clear(self, clearing: Clearing) -> None:
         """Stop saving the state of the operators."""
+        if clearing != "changed":
+            self._kept = {}
+        elif not self._context.is_replay:
+            self._kept = {
+                _KEPT + name: data
+                for name, data in self.save(whole=True).items()
+                if isinstance(data, bytes) and self._operators.is_unchanged(name)
+            }
         self._is_cleared = True
+
+    def unchanged_operators(self) -> list[str] | None:
+        """See `Task.unchanged_operators`."""
+        return self._operators.restored if self._operators.dropped else None
+
+    def restore_unchanged(self) -> None:
+        """See `Task.restore_unchanged`."""
+        self._kept = {name.removeprefix(_KEPT): data for name, data in self._kept.items()}
+
+    def is_idle(self) -> bool:
+        """See `Task.is_idle`."""
+        return not (has_busy_operator(self._graph) or has_results(self._graph))
 
     def save(self, *, whole: bool) -> SavedParts:
         """Return the state.
@@ -397,7 +434,7 @@ class OperatorsTask(Task):
                     item=route.text,
                 )
         self._count()
-        return {} if self._is_cleared else parts
+        return {**self._kept} if self._is_cleared else {**parts, **self._kept}
 
     def _count(self) -> None:
         self._actors.report_drops()
@@ -407,7 +444,8 @@ class OperatorsTask(Task):
                 _log.warning("%s, failure %d: %s: %s", self._graph.name, count, *last[-1])
             self._counters["failed"] += count - self._failures
             self._failures = count
-        if (late := self.late_events()) > self._late:
+        late = sum(info.dropped["late"] for info in self._graph.operators() if _discards_late(info))
+        if late > self._late:
             self._counters["late"] += late - self._late
             self._late = late
         if self._wiring.measure is not None:

@@ -11,10 +11,12 @@ from functools import partial
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader, ProducerTime
+from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import CurrentBatch, TaskInputs
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.work_item import WorkItem
+from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.offset import UnfinishedRange
 from meshfold_native import tell_progress
@@ -34,6 +36,19 @@ class PartitionInputs(TaskInputs):
         self._partition = reader
         #: the batches whose event times are in the last work item
         self._timed_batches = 0
+        rewind = graph.rewind
+        if rewind is not None and not rewind.is_reset and not reader.replay_until(rewind.passed):
+            rewind.add_gap(rewind.began_ns)
+
+    def is_replayed(self, rewind: Rewind) -> bool:
+        """See `TaskInputs.is_replayed`."""
+        reader = self._partition
+        has_more = reader.has_times or (reader.replays_earlier and not self.caught_up)
+        return super().is_replayed(rewind) and (self._is_at_new_event or not has_more)
+
+    def _not_passed(self, rewind: Rewind, batch: Batch) -> set[int]:
+        """Its reader has left them out."""
+        return set()
 
     @property
     def caught_up(self) -> bool:
@@ -111,6 +126,6 @@ class PartitionInputs(TaskInputs):
         if offset:
             self._partition.committed(ReaderOffset.decode(offset))
 
-    def moved_back(self) -> None:
-        """See `TaskInputs.moved_back`."""
+    def discard_earlier_assignments(self) -> None:
+        """See `TaskInputs.discard_earlier_assignments`."""
         self._partition.discard_earlier_assignments()

@@ -56,6 +56,8 @@ class SavedOperators:
         self._changes = StateChanges(graph)
         #: how many states were dropped because they did not fit
         self.dropped = 0
+        #: the operators that have received their saved state
+        self.restored: list[str] = []
         self._known = {
             name: _Known((info.inputs[0].route.address, info.sink.address if info.sink else ""))
             for name, info in named_operators(graph).items()
@@ -75,11 +77,22 @@ class SavedOperators:
     def _restore(self, name: str, data: bytes) -> bool:
         """Return whether this version has the operator."""
         try:
-            return self._changes.restore(name, data)
+            is_installed = self._changes.restore(name, data)
         except (WiringError, SchemaMismatch, DecodeError) as error:
             if name not in self._empty:
                 self._drop_or_reject(name, error.what, error)
             return True
+        if is_installed:
+            self.restored.append(name)
+        return is_installed
+
+    def is_unchanged(self, part: str) -> bool:
+        """Return whether a saved part is still valid: it is no operator's state that was discarded."""
+        return (
+            not part.startswith(_OPERATOR)
+            or part in self._absent
+            or part.removeprefix(_OPERATOR) in self.restored
+        )
 
     def _retain(self, name: str, data: bytes, known: _Known, new: Mapping[tuple[str, str], str]) -> None:
         now_ns = wall_ns(self._graph)
@@ -105,7 +118,7 @@ class SavedOperators:
         what = f"{consumer} cannot continue: {why}"
         fix = (
             "roll back to the earlier version, or declare the pipeline with reset_state=True,"
-            " so that this operator starts empty"
+            " so that this operator rebuilds its state from the retained events"
         )
         if is_actor:
             fix = "undo the change, or give the actor a new name, so that it starts empty"

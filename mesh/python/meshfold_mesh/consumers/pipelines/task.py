@@ -31,8 +31,8 @@ __all__ = (
 #: The minimum time between two commits of a graph, in seconds. Outputs within that time share a commit.
 COMMIT_S: Final = 0.02
 
-#: What a task discards on a backward seek or a reset: the state of its operators, or also its dead letters.
-Clearing = Literal["state", "all"]
+#: What a task discards for a rewind: the state of its changed operators, of all, or also its dead letters.
+Clearing = Literal["changed", "state", "all"]
 
 
 class Task(ABC):
@@ -46,6 +46,7 @@ class Task(ABC):
     calls_functions = True
     #: whether it has actors with queues. `start` and `stop` may then take long, and its clock flows
     has_workers = False
+    has_actors = False
 
     def __init__(self, context: TaskContext) -> None:
         self._context = context
@@ -108,6 +109,18 @@ class Task(ABC):
         :raises WiringError: if this kind of task cannot be cleared
         """
 
+    def unchanged_operators(self) -> list[str] | None:
+        """Return the operators whose state was restored, if `reset_state` has discarded that of others."""
+        return None
+
+    def restore_unchanged(self) -> None:
+        """Have the next checkpoint contain the state that `clear("changed")` has set aside."""
+        return
+
+    def is_idle(self) -> bool:
+        """Whether no actor is working, or has a result that waits."""
+        return True
+
     def add_dead_letter(
         self, event: Event[Any], description: bytes, reason: str, *, is_invalid: bool = False
     ) -> None:
@@ -161,6 +174,8 @@ class TaskContext:
     dead: DeadLetters
     #: The clock of the graph. The task receives no events while it is paused.
     clock: TaskClock
+    #: whether this run is a rewind
+    is_replay: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,5 +201,6 @@ class TaskSpec:
     #: see `TaskDefinition`
     partitioner: Partitioner | None = None
     resets_state: bool = False
+    is_replayable: bool = False
     #: where it begins without a checkpoint; None is the first stored event
     start: ReadOptions | None = None

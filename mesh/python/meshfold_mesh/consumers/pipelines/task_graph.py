@@ -26,10 +26,16 @@ from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
+from meshfold_mesh.consumers.pipelines.lookback import lookbacks
+from meshfold_mesh.consumers.pipelines.result_filter import ResultFilter
+from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
+from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.step_planner import CrashProbe
 from meshfold_mesh.consumers.pipelines.task import Clearing, TaskContext, TaskSpec
 from meshfold_mesh.consumers.pipelines.task_clock import TaskClock
 from meshfold_mesh.consumers.producer_shares import ProducerShares
+from meshfold_mesh.consumers.recent_losses import record_losses
+from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS, SkipRule
 from meshfold_mesh.log import Origin, ReaderOffset
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_native import declare, guard_batch, known_routes, published, restore
@@ -43,6 +49,8 @@ BATCH_BYTES_MAX: Final = 512 * 1024
 UNKNOWN_EVENT_BYTES: Final = 16 * 1024
 #: The room for the outputs of one step, if checkpoints have no limit.
 ROOM_BYTES: Final = 2 * 1024 * 1024
+#: The counters that a replay must not increase again.
+_COUNTED_ONCE: Final = ("late", "invalid", "missed", "recovered")
 _HEAD: Final = "head"
 _STAND_INS: Final = ("consumers", "removed")
 
@@ -62,6 +70,10 @@ class TaskHeader(msgspec.Struct, array_like=True):
     inputs: list[str] = []
     #: the step that follows this commit, if it is a probe
     probe: CrashProbe | None = None
+    #: The offset at which the state began. It is empty for the first stored event.
+    start: bytes = b""
+    rewind: Rewind | None = None
+    marks: ResultMarks = msgspec.field(default_factory=ResultMarks)
 
     @classmethod
     def of(cls, spec: TaskSpec, saved: Mapping[str, bytes], wall_ns: int) -> TaskHeader:
@@ -109,6 +121,8 @@ class TaskHeader(msgspec.Struct, array_like=True):
         addresses = [route.address for route in inputs]
         if not set(addresses) <= set(self.inputs):
             offset.stream_offset = StreamOffset()
+            if self.rewind is not None:
+                self.rewind.passed.stream_offset = StreamOffset()
         self.inputs = addresses
         return offset
 
@@ -138,11 +152,17 @@ class TaskGraph:
         self._checkpoints = checkpoints
         self._clock = TaskClock(clock, head.steady_ns)
         origin = self.origin = Origin.logical(checkpoints.origin_name, head.incarnation)
+        #: The rewind that this run replays. `head.rewind` is that of the next run.
+        self.rewind = rewind = head.rewind
+        self.has_new_input = bool(head.offset) and any(r.address not in head.inputs for r in spec.inputs)
+        self._filter = None
+        if rewind is not None and rewind.since_ns is not None:
+            self._filter = ResultFilter(rewind.since_ns, spec.outputs, head.incarnation, head.numbers)
         graph = Graph(
             name=spec.name.consumer,
             clock=self._clock,
             producer=origin.producer,
-            incarnation=origin.incarnation,
+            incarnation=origin.incarnation if self._filter is None else self._filter.graph_incarnation,
         )
         self.graph = graph
         if problems is not None:
@@ -170,12 +190,32 @@ class TaskGraph:
         routes = self._declare_routes()
         # Events that a task publishes during its creation count only the first time.
         self._taps = {} if saved else self._attach_taps()
-        self.task = spec.make(TaskContext(graph, saved, self.counters, self.dead, self._clock))
+        self.task = spec.make(
+            TaskContext(graph, saved, self.counters, self.dead, self._clock, rewind is not None)
+        )
         self._clock.flows = self.task.has_workers
         if saved:
             for route, number in routes:
                 restore(graph, route, [], number + 1)
             self._taps = self._attach_taps()
+
+        self._lookbacks = {} if rewind is None else self.lookbacks(rewind)
+
+    def lookbacks(self, rewind: Rewind) -> dict[str, int]:
+        """Return the lookbacks of the outputs that depend on the state which a rewind rebuilds."""
+        spec = self.spec
+        return lookbacks(self.graph, (*spec.inputs, *spec.live_inputs), spec.outputs, rewind.kept)
+
+    def start_offset(self) -> ReaderOffset:
+        """Return the offset from which this run reads. A forward seek does not apply to a new input."""
+        head = self.head
+        earlier_inputs = head.inputs
+        offset = head.offset_in(self.spec.inputs, 0 if self.spec.start is None else self.spec.start.since_ns)
+        if self.has_new_input and (resumed := offset if self.rewind is None else self.rewind.passed).since_ns:
+            skipped = ReaderOffset(since_ns=resumed.since_ns)
+            self.commands.skip_rules.append(SkipRule(skipped, END_OF_TIME_NS, inputs=earlier_inputs))
+            resumed.since_ns = 0
+        return offset
 
     def _declare_routes(self) -> list[tuple[Route[Any], int]]:
         """Declare the routes in their earlier order, because saved values refer to routes by index."""
@@ -261,15 +301,21 @@ class TaskGraph:
         """
         parts = self.task.save(whole=whole)
         head = self.head
-        outputs = [batch for route, tap in self._taps.items() for batch in self._drain(route, tap)]
+        outputs = self._take_outputs()
         head.steady_ns = self._clock.now()[1]
         head.offset = offset
         if self.spec.partitioner is not None:
             self.counters[SHARED_LETTERS] = self.dead.shared_events
+        if self.rewind is not None and not self.rewind.is_reset:
+            for name in self.counters.keys() & _COUNTED_ONCE:
+                self.counters[name] = head.counters.get(name, 0)
+        record_losses(self.spec.name, self.counters, head.counters, self._clock.now()[0] // 10**6)
         head.counters = dict(self.counters)
         # The numbers of routes that only another version has are kept for it.
         routes = (route for route in known_routes(self.graph) if self._is_numbered(route))
         head.numbers = head.numbers | {route.address: published(self.graph, route) for route in routes}
+        if self._filter is not None:
+            head.numbers |= self._filter.numbers
         return {
             **parts,
             **self.dead.save(whole=whole),
@@ -284,6 +330,19 @@ class TaskGraph:
         """
         is_match = any(given.addr.key_of(route.addr) is not None for given in self.spec.inputs)
         return route.addr.tokens[2:4] != _STAND_INS and not is_match
+
+    def _take_outputs(self) -> list[OutputBatch]:
+        outputs = [batch for route, tap in self._taps.items() for batch in self._drain(route, tap)]
+        if self._filter is not None:
+            outputs = self._filter.apply(outputs)
+        if not outputs:
+            return outputs
+        self.counters["published"] += sum(output.count for output in outputs)
+        marks = self.head.marks
+        if self.rewind is not None:
+            marks = ResultMarks(recomputed={output.address: END_OF_TIME_NS for output in outputs})
+            marks.add_gap(self.rewind.missing_until_ns, self._lookbacks)
+        return [marks.tainted(output) for output in outputs]
 
     def _drain(self, route: Route[Any], tap: Tap) -> list[OutputBatch]:
         if tap.counters().dropped:
@@ -309,7 +368,7 @@ class TaskGraph:
                     batch.mixed_sources,
                 )
             )
-            self.counters["published"] += batch.count
+            self.head.marks.add_result(route.address, batch.time_max)
         if outputs:
             size = sum(output.size_bytes for output in outputs)
             self._event_bytes[route] = size // sum(output.count for output in outputs)

@@ -14,6 +14,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.concurrency.scope import Scope
@@ -25,9 +26,13 @@ from meshfold_mesh.consumers.checkpoints.records import FRAME_BYTES
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
+from meshfold_mesh.consumers.partitions.split_batch import without_events
+from meshfold_mesh.consumers.partitions.totals import SKIPPED_BY_TIME
 from meshfold_mesh.consumers.pipelines.live_inputs import LiveInputs
+from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.consumers.skip_rules import covered, skipped_numbers, uncovered
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log import LogReader, ReaderOffset
@@ -92,6 +97,11 @@ class TaskInputs(ABC):
         self._redriven: _Redriven | None = None
         #: events without a key that are counted already
         self._unreadable = 0
+        self._log = context.log
+        #: Whether the offset at which a new task starts has yet to be recorded.
+        self._is_new = not graph.head.offset
+        #: Whether the replay of a reset has reached an event that the task had not passed.
+        self._is_at_new_event = False
         graph.dead.on_failed = self._account_failure
 
     @property
@@ -140,13 +150,16 @@ class TaskInputs(ABC):
         self._redriven = None
         self._is_live = False
         dead = self._graph.dead
-        if (letter := next(dead.redriven(), None)) is not None and (
-            event := dead.event_of(letter)
-        ) is not None:
+        self._record_start()
+        if (
+            self._graph.rewind is None
+            and (letter := next(dead.redriven(), None)) is not None
+            and (event := dead.event_of(letter)) is not None
+        ):
             description = dead.description_of(letter)
             self._redriven = _Redriven(letter, event, description, self._graph.task.late_events())
             return self._redriven_item(letter, converted_item(event, description))
-        if dead.is_full:
+        if dead.is_full or self._is_at_new_event:
             await asyncio.sleep(FULL_S)
             return None
         if self._current is None and not self.live.turn:
@@ -158,7 +171,70 @@ class TaskInputs(ABC):
             return self.live.items[0]
         if (current := self._current) is not None and current.items is None:
             await self._decode(current)
-        return current.items[0] if current is not None and current.items else None
+        self._record_start()
+        if current is not None and current.items:
+            return self._replayed_part(current.batch, current.items[0])
+        if (
+            self._graph.commands.skip_rules
+            and self._graph.rewind is None
+            and self._log.reachable
+            and self.caught_up
+        ):
+            self._graph.commands.skip_rules.clear()
+        return None
+
+    def _record_start(self) -> None:
+        if self._is_new and not self.is_seeking:
+            self._is_new = False
+            start = self._graph.spec.start
+            if start is not None and start.since not in (None, "first"):
+                self._graph.head.start = self.offset().encode()
+
+    def _replayed_part(self, batch: Batch, item: WorkItem) -> WorkItem | None:
+        """Return an item or, in the replay of a reset, its leading events that the task had passed."""
+        if (rewind := self._graph.rewind) is None or not rewind.is_reset:
+            return item
+        numbers = covered(rewind.passed, batch)
+        events = list(takewhile(lambda event: event.seq in numbers, item.events))
+        self._is_at_new_event = not events
+        return replace(item, events=events) if events else None
+
+    def is_replayed(self, rewind: Rewind) -> bool:
+        """Return whether no stored event is left for a rewind."""
+        rewind.check_retention(self.reader.route_states)
+        if self._is_at_new_event or self._current is not None or self.is_seeking:
+            return self._is_at_new_event
+        read = self.reader.offset
+        end_ns = max(rewind.passed.stream_offset.time_ns, (rewind.passed.since_ns or 0) - 1)
+        return self.caught_up or (
+            read.stream_offset.time_ns >= end_ns and not rewind.unread_until_ns(read, self._graph.spec.inputs)
+        )
+
+    def _selected(self, batch: Batch, decoded: DecodedBatch) -> DecodedBatch:
+        """Return a batch without the events that a rewind or a seek leaves out."""
+        graph = self._graph
+        if graph.rewind is None and not (graph.commands.skip_rules or graph.head.marks.recomputed):
+            return decoded
+        events = [event for item in decoded.items for event in item.events]
+        if (rewind := graph.rewind) is None:
+            omitted, count = skipped_numbers(graph.commands.skip_rules, batch, events)
+            graph.counters[SKIPPED_BY_TIME] += count
+            graph.head.marks.add_inputs(events)
+        else:
+            rewind.check_retention(self.reader.route_states)
+            lacks_keys = self.reader.unreadable > self._unreadable
+            rewind.check_batch(
+                batch, events[0].time if events else 0, self.reader.offset, follows_gap=lacks_keys
+            )
+            omitted = set() if rewind.is_reset else self._not_passed(rewind, batch)
+            if rewind.since_ns is not None and len(graph.dead):
+                # Their results would not be published, so they stay dead letters.
+                early = {event.id: event.seq for event in events if event.time < rewind.since_ns}
+                omitted.update(early[letter.id] for letter in graph.dead.find(list(early)))
+        return decoded._replace(items=without_events(decoded.items, omitted)) if omitted else decoded
+
+    def _not_passed(self, rewind: Rewind, batch: Batch) -> set[int]:
+        return uncovered(rewind.passed, batch)
 
     def _redriven_item(self, letter: DeadLetterRecord, item: WorkItem) -> WorkItem:
         return item
@@ -199,6 +275,7 @@ class TaskInputs(ABC):
         """
         batch = current.batch
         graph = self._graph
+        decoded = self._selected(batch, decoded)
         usable = sum(item.size for item in decoded.items if not item.unusable)
         events = sum(item.size for item in decoded.items)
         if decoded.error:
@@ -313,8 +390,8 @@ class TaskInputs(ABC):
         """Record that a checkpoint with an `encoded_offset` is stored."""
         return
 
-    def moved_back(self) -> None:
-        """Record that the next run reads events again."""
+    def discard_earlier_assignments(self) -> None:
+        """Record that the next run starts as a new consumer."""
         return
 
     async def aclose(self) -> None:

@@ -34,7 +34,6 @@ class UnpartitionedInputs(TaskInputs):
         super().__init__(context, graph, log_reader)
         self._log_reader = log_reader
         self._seeker = seeker
-        self._log = context.log
         self._decoder = BatchDecoder(context.log, graph.spec.inputs, context.diagnostics.refusals)
         self._saved_mark = self._mark()
         #: with live inputs: set while the background task is to poll,
@@ -106,6 +105,13 @@ class UnpartitionedInputs(TaskInputs):
         if self._current is None:
             self.live.begin_turn()
 
+    @property
+    def _may_join(self) -> bool:
+        """Whether frames may be joined. They then lose their own times of storage."""
+        rewind = self._graph.rewind
+        needs_times = rewind is not None and (rewind.expired != {} or rewind.passed.since_ns)
+        return not (needs_times or self._graph.commands.skip_rules or self._log.jetstream.uplink.is_slow)
+
     async def _poll(self) -> None:
         log_reader = self._log_reader
         stream_offset = log_reader.offset.stream_offset
@@ -115,7 +121,7 @@ class UnpartitionedInputs(TaskInputs):
             if await seeker.poll(log_reader):
                 self._seeker = None
                 self._current = None if seeker.start is None else CurrentBatch(*seeker.start)
-        elif (batch := await log_reader.poll(join=not self._log.jetstream.uplink.is_slow)) is not None:
+        elif (batch := await log_reader.poll(join=self._may_join)) is not None:
             self._current = CurrentBatch(batch, stream_offset)
 
     async def _decode(self, current: CurrentBatch) -> None:

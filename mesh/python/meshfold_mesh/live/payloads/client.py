@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 import threading
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -24,11 +25,13 @@ from meshfold_core.model.registry import Action
 from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX, INDEX_BYTES_MAX, Fetch
 from meshfold_core.payloads.reference import Reference
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.consumers import CONSUMER_PRODUCER, FindProducer
 from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX
 from meshfold_mesh.protocol.links import SITE_PAYLOAD, SiteChunk
 from meshfold_mesh.protocol.live import PAYLOAD, ChunkPart, ChunkQuery
 from meshfold_mesh.rpc.link_runner import LinkRunner
 from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_security import Identity
 
 __all__ = ("PayloadClient",)
@@ -70,6 +73,7 @@ class PayloadClient:
         trust: MeshTrust,
         requester: Requester,
         members: Members,
+        voters: VoterClient,
         store: ChunkStore,
         link_runner: LinkRunner,
     ) -> None:
@@ -80,6 +84,7 @@ class PayloadClient:
         self._loop = asyncio.get_running_loop()
         self._requester = requester
         self._members = members
+        self._voters = voters
         self._store = store
         self._loop_thread = threading.get_ident()
         self._lock = threading.Lock()
@@ -145,10 +150,18 @@ class PayloadClient:
 
     async def ask_producer(self, producer: bytes, query: ChunkQuery, timeout_s: float) -> ChunkPart:
         """Send one request to a node of this mesh. It raises the errors of `Requester.ask`."""
-        owner = self._trust.directory.lookup(producer) or await self._members.find(id=producer.hex())
+        owner = self._trust.directory.lookup(producer) or await self._find(producer, query)
         if owner is None:
             raise TransportTimeout("it is not running", subject=query.route, timeout_s=timeout_s)
         return await self._requester.ask(owner, PAYLOAD, query, timeout_s)
+
+    async def _find(self, producer: bytes, query: ChunkQuery) -> Identity | None:
+        """Return the member with this id, or the node that runs the pipeline with it."""
+        if Reference.parse(query.reference).is_forwarded:
+            with contextlib.suppress(MeshfoldError):
+                task = await self._voters.ask(CONSUMER_PRODUCER, FindProducer(producer))
+                producer = bytes.fromhex(task.node_id) or producer
+        return self._trust.directory.lookup(producer) or await self._members.find(id=producer.hex())
 
     async def _ask(
         self, event: Event[Any], places: list[ChunkFetcher], query: ChunkQuery, timeout_s: float

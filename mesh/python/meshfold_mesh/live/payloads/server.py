@@ -84,7 +84,7 @@ class PayloadServer:
         address = Address.parse(query.route)
         self._policy_sync.require_fresh()
         decision = authorize(self._trust.book, sender, address, Reference.parse(query.reference))
-        route = self._bridges.shared(address.text)
+        route = self._bridges.shared(address.text) or self._me.graph.payloads.included_route(address.text)
         if route is None:
             # The error is retryable, because this node may have only just started.
             raise WouldBlock(f"{self._me.name} does not share {address.short}", route=address.short)

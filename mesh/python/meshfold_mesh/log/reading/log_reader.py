@@ -22,6 +22,7 @@ from meshfold_mesh.log.reading.broker_batches import BrokerBatches
 from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.log.reading.frames import TURN_FRAMES
 from meshfold_mesh.log.reading.local_batches import LocalBatches
+from meshfold_mesh.protocol.store import RouteState
 
 __all__ = ("LogReader", "MergedBatches")
 
@@ -229,6 +230,11 @@ class LogReader:
     def unreadable(self) -> int:
         """The events that it has passed because this node gets no key for them."""
         return self.deduplicator.unreadable
+
+    @property
+    def route_states(self) -> dict[str, RouteState]:
+        """The routes by address, as the voters described them when it last connected."""
+        return self.entries.following.routes
 
     def unseen(self, route: Route[Any]) -> int:
         """See `MissingEvents.unseen`."""

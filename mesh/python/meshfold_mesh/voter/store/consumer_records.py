@@ -408,10 +408,11 @@ class ConsumerRecords:
         states = list(self._states(record))
         end_ns = max((state.newest.time_ns + 1 for _, state in states), default=0)
         now_ms = time.time_ns() // 10**6
-        if query.since_ns is not None and query.since_ns < end_ns:
-            return ConsumerCommand(query.id, query.action, query.since_ns, query.event, at_ms=now_ms)
+        if query.time_ns is not None:
+            # The voters may not have counted the newest entries yet.
+            end_ns = max(end_ns, time.time_ns())
         stored = [_count(route, state) for route, state in states]
-        return ConsumerCommand(query.id, query.action, end_ns, query.event, stored, now_ms)
+        return ConsumerCommand(query.id, query.action, end_ns, query.event, stored, now_ms, query.time_ns)
 
     async def _cancel(self, sender: Identity, query: ConsumerName) -> Empty:
         records = await self._controlled(sender, query, "cancel the command of")
@@ -430,7 +431,9 @@ class ConsumerRecords:
 
 
 def _count(route: str, state: RouteState) -> InputCount:
-    return InputCount(route, state.generation, state.expired_events + state.events)
+    return InputCount(
+        route, state.generation, state.expired_events + state.events, expired=state.expired_events
+    )
 
 
 def _require_support(kind: ConsumerKind, query: SubmitCommand) -> None:

@@ -1,0 +1,97 @@
+"""The results of a window with named aggregates: a dict, or the record type of the route that they go to."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, get_origin
+
+from typing_extensions import is_typeddict
+
+from meshfold_core.errors import WiringError
+from meshfold_core.operators.stage import PASSING, Stage, computed
+
+if TYPE_CHECKING:
+    from meshfold_core.model.route import Route
+
+__all__ = ("NamedAggregates", "record_stages")
+
+
+class NamedAggregates:
+    """Turns the tuple of a window's aggregates into a dict."""
+
+    def __init__(self, names: Sequence[str]) -> None:
+        self.names = tuple(names)
+        self.__qualname__ = "named"
+
+    def __call__(self, results: tuple[Any, ...]) -> dict[str, Any]:
+        return dict(zip(self.names, results, strict=True))
+
+
+def record_stages(stages: Sequence[Stage], sink: Route[Any]) -> tuple[Stage, ...]:
+    """Return the stage that converts named aggregates for a route, if these stages end with them.
+
+    :raises WiringError: if the values of the route are no records with these fields
+    """
+    changing = (
+        stage
+        for stage in reversed(stages)
+        if stage.kind not in PASSING and stage.config.get("way") not in ("filter", "key", "time")
+    )
+    last = next(changing, None)
+    if last is None or not isinstance(last.function, NamedAggregates):
+        return ()
+    return _conversion(last.function.names, sink)
+
+
+def _conversion(names: Sequence[str], sink: Route[Any]) -> tuple[Stage, ...]:
+    from meshfold_core.operators.field_types import members
+    from meshfold_core.schema.json_codec import JsonCodec
+
+    codec = sink.schema.codec
+    if not isinstance(codec, JsonCodec):
+        raise _mismatch(names, sink, "its values are not JSON records")
+    declared = [kind for kind in members(codec.declared) if kind is not type(None)]
+    if codec.declared is None or any(
+        kind in (Any, object) or (get_origin(kind) or kind) in (dict, Mapping) for kind in declared
+    ):
+        return ()
+    problems = [_problem(kind, names) for kind in declared]
+    if all(problems):
+        raise _mismatch(names, sink, "; ".join(problems))
+    record_type = declared[problems.index("")]
+
+    def record(fields: dict[str, Any]) -> Any:
+        return record_type(**fields)
+
+    return (computed("map", record, "map"),)
+
+
+def _problem(kind: Any, names: Sequence[str]) -> str:
+    """Return why a type cannot be created from these fields, or an empty string."""
+    if is_typeddict(kind):
+        required = kind.__required_keys__
+        known = required | kind.__optional_keys__
+    else:
+        try:
+            parameters = inspect.signature(get_origin(kind) or kind).parameters.values()
+        except (TypeError, ValueError):
+            return "its values are not records"
+        fields = [
+            field for field in parameters if field.kind in (field.POSITIONAL_OR_KEYWORD, field.KEYWORD_ONLY)
+        ]
+        required = {field.name for field in fields if field.default is field.empty}
+        known = {field.name for field in fields}
+    if unknown := [name for name in names if name not in known]:
+        return f"its type has no field {unknown[0]!r}"
+    if missing := sorted(required - set(names)):
+        return f"its type also needs the field {missing[0]!r}"
+    return ""
+
+
+def _mismatch(names: Sequence[str], sink: Route[Any], why: str) -> WiringError:
+    return WiringError(
+        f"{sink.text} cannot take the aggregates {', '.join(map(str, names))}: {why}",
+        fix="name the aggregates after the fields of the route's type, or convert the dict with .map(...)",
+        item=sink.text,
+    )

@@ -1,0 +1,73 @@
+"""Computes the **lookback** of each output: how far back in event time its results depend on the input."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any, Final
+
+from meshfold_core.graph import Graph
+from meshfold_core.model.route import Route
+from meshfold_core.operators.graph_state import named_operators
+from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
+from meshfold_native import StageInfo
+
+__all__ = ("lookbacks",)
+
+#: Stages without a state, and those whose state only serves a wall-clock timer.
+#: A function with a state always follows a stage that is not listed here.
+_STATELESS: Final = frozenset(
+    [
+        "coalesce",
+        "connection",
+        "debounce",
+        "filter",
+        "foreign",
+        "key",
+        "map",
+        "mark",
+        "partition",
+        "repair",
+        "sample",
+        "throttle",
+    ]
+)
+#: Upper bounds of the length of calendar windows, allowing for daylight saving time.
+_CALENDAR_HOURS: Final = {"hour": 2, "day": 26, "week": 7 * 24 + 2, "month": 31 * 24 + 2}
+_YEAR_HOURS: Final = 367 * 24
+
+
+def _of_stage(stage: StageInfo) -> int:
+    if stage.kind == "window_time":
+        config = stage.config
+        return int(config.get("width") or _CALENDAR_HOURS.get(config["every"], _YEAR_HOURS) * 3600 * 10**9)
+    return 0 if stage.kind in _STATELESS else END_OF_TIME_NS
+
+
+def lookbacks(
+    graph: Graph, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]], kept: Collection[str]
+) -> dict[str, int]:
+    """Return the lookback in ns, by address, of the outputs that depend on state which is rebuilt.
+
+    :param kept: the operators whose state is not rebuilt
+    """
+    operators = named_operators(graph)
+    own = {name: sum(map(_of_stage, info.stages)) for name, info in operators.items()}
+    # An observer or an actor can publish on any route, from the results of any operator.
+    unknown = sum(own.values()) if any(ns for name, ns in own.items() if name not in kept) else 0
+    writers: dict[Route[Any] | None, list[str]] = {}
+    for name, info in operators.items():
+        for written in (info.sink, *(side.route for side in info.sides)):
+            writers.setdefault(written, []).append(name)
+    known = dict.fromkeys(inputs, 0)
+
+    def of_operator(name: str) -> int:
+        upstream = max((of_route(port.route) for port in operators[name].inputs), default=0)
+        return upstream + own[name] if upstream or name not in kept else 0
+
+    def of_route(route: Route[Any]) -> int:
+        if route not in known:
+            known[route] = END_OF_TIME_NS  # applies if the route is in a cycle
+            known[route] = max(map(of_operator, writers.get(route, ())), default=unknown)
+        return known[route]
+
+    return {route.address: ns for route in outputs if (ns := of_route(route))}

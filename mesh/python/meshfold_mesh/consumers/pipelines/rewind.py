@@ -1,0 +1,107 @@
+"""The saved state of a rewind, which rebuilds the state of a pipeline from its retained input.
+
+A rewind is a separate run of the task. It starts with empty operators, and replays exactly the events that
+it had passed. The next run resumes from the earlier offset, so new events are never mistaken for old ones.
+This module uses no network and no clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from meshfold_core.model.route import Route
+from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log.offset import EARLIER_RUNS, TIMES, ReaderOffset
+from meshfold_mesh.member.route_claims import parse_address
+from meshfold_mesh.protocol.store import RouteState
+
+__all__ = ("Rewind",)
+
+
+def _ns_after(hlc: int) -> int:
+    return min(END_OF_TIME_NS, ((hlc >> 16) + 1) * 10**6)
+
+
+class Rewind(msgspec.Struct, array_like=True):
+    """A rewind in progress."""
+
+    #: The offset that the task had reached.
+    passed: ReaderOffset
+    #: When the rewind began, by the wall clock.
+    began_ns: int
+    #: Results before this event time are not published. None publishes all.
+    since_ns: int | None = END_OF_TIME_NS
+    #: The operators that get their saved state back at the end.
+    kept: list[str] = []
+    #: Whether the task continues as a new consumer from the first new event, instead of from `passed`.
+    is_reset: bool = False
+    #: An upper bound of the event time of the events that were found missing. 0 if there are none.
+    gap_ns: int = 0
+    #: The same for each route with expired events, until its first retained event gives a closer bound.
+    #: None until the voters have described the routes.
+    expired: dict[str, int] | None = None
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether it publishes nothing."""
+        return self.since_ns == END_OF_TIME_NS
+
+    @property
+    def missing_until_ns(self) -> int:
+        """An upper bound of the event time of all missing events. 0 if the input is complete."""
+        return max([self.gap_ns, *(self.expired or {}).values()])
+
+    def include(self, other: Rewind | None) -> None:
+        """Also publish the results that an interrupted rewind would have published."""
+        if other is not None and self.since_ns is not None:
+            self.since_ns = None if other.since_ns is None else min(self.since_ns, other.since_ns)
+
+    def add_gap(self, until_ns: int) -> None:
+        """Record that events up to this event time may be missing."""
+        self.gap_ns = max(self.gap_ns, until_ns)
+
+    def check_retention(self, states: Mapping[str, RouteState]) -> None:
+        """Record which routes had lost events to their retention or to a purge when the replay started."""
+        if self.expired is not None or not states:
+            return
+        self.expired = {}
+        for address, state in states.items():
+            count = self.passed.passed.get(address)
+            is_purged = (
+                count is not None
+                and count.generation == state.generation
+                and count.seq < state.newest.seq
+                and count.events > state.events
+            )
+            if state.expired_events or is_purged:
+                self.expired[address] = min(self.began_ns, state.newest.time_ns or self.began_ns)
+
+    def check_batch(self, batch: Batch, time_ns: int, read: ReaderOffset, *, follows_gap: bool) -> None:
+        """Record whether events are missing before a batch whose first event has this time.
+
+        Missing events were written before the batch, but may be newer than its events if those are late.
+        """
+        previous = batch.source, batch.first_seq - 1, batch.first_seq - 1
+        is_first_retained = bool(self.expired and self.expired.pop(batch.route.address, 0))
+        if follows_gap or is_first_retained or (self.passed.has(*previous) and not read.has(*previous)):
+            self.add_gap(max(time_ns, _ns_after(batch.hlc)))
+
+    def unread_until_ns(self, read: ReaderOffset, inputs: Sequence[Route[Any]]) -> int:
+        """Return when the last passed event was written that a reader has not reached. 0 if there is none."""
+        routes = RouteFinder(inputs)
+        matches = (address for address in self.passed.passed if routes.get(address) is not None)
+        tags = {route.addr.tag for route in inputs} | {parse_address(address).tag for address in matches}
+        unread = (
+            _ns_after(seen.last_hlc)
+            for source, seen in self.passed.sources.items()
+            if seen.ranges
+            and source[:8] in tags
+            and source[8:16] not in (TIMES, EARLIER_RUNS)
+            and not (read.has(source, seen.last, seen.last) or read.is_of_earlier_run(source, seen.last_hlc))
+        )
+        return max(unread, default=0)

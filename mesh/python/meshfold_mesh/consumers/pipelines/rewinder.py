@@ -1,0 +1,191 @@
+"""`Rewinder`: applies seeks to a task in a graph, and begins and ends its rewinds.
+
+Each change ends the run. Its last checkpoint has the offset from which the next run starts.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshfold_core.logs import get_logger
+from meshfold_mesh.consumers.commands import moved, skipped_events
+from meshfold_mesh.consumers.pipelines.read_time import is_read_time
+from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
+from meshfold_mesh.consumers.pipelines.rewind import Rewind
+from meshfold_mesh.consumers.pipelines.step_attempts import RESULT_PREFIX
+from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
+from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand
+
+__all__ = ("Rewinder",)
+
+_log = get_logger("meshfold.mesh")
+
+#: Seconds that the end of a replay waits for events that are missing without having expired.
+#: Their producers may be refilling a broker that has lost its data.
+REFILL_S: Final = 60.0
+#: Seconds that it waits for the results of actors.
+ACTORS_S: Final = 5.0
+#: Seconds after which a rewind is reported as a warning, because new events wait for it.
+SLOW_S: Final = 60.0
+
+
+class Rewinder:
+    """The seeks and rewinds of one run. Call its methods between steps."""
+
+    def __init__(self, context: RunContext, state: TaskGraph, inputs: TaskInputs, steps: StepRunner) -> None:
+        self._context = context
+        self._state = state
+        self._inputs = inputs
+        self._steps = steps
+        #: The encoded offset at which the next run starts, once this run has to end.
+        self.next_offset: bytes | None = None
+        #: When the replay ran out of events, by the clock of the event loop.
+        self._drained_at: float | None = None
+
+    @property
+    def _now_ns(self) -> int:
+        return self._context.me.clock.physical.now()[0]
+
+    @property
+    def _passed(self) -> ReaderOffset:
+        rewind = self._state.rewind
+        return self._inputs.offset().copy() if rewind is None else rewind.passed
+
+    def _restart(self, offset: bytes) -> None:
+        self.next_offset = offset
+        self._state.head.probe = None
+        self._steps.stop()
+
+    def rebuild_lost_state(self) -> None:
+        """Rebuild the state that `reset_state` has discarded. Call it before the first step."""
+        state = self._state
+        current = state.rewind
+        if (kept := state.task.unchanged_operators()) is not None and state.head.offset:
+            rewind = Rewind(self._passed, self._now_ns, kept=kept if current is None else current.kept)
+            if current is not None or self._can_rebuild(rewind):
+                state.clear("changed")
+                self._begin(rewind)
+            else:
+                self._mark_partial(rewind, self._now_ns)
+        elif current is not None and current.is_silent and not self._can_rebuild(current):
+            current.add_gap(self._now_ns)
+            self._end(current, current.passed)
+        elif current is not None and current.is_silent and not all(map(is_read_time, state.spec.live_inputs)):
+            current.add_gap(current.began_ns)
+
+    def _can_rebuild(self, rewind: Rewind) -> bool:
+        """Actors can have side effects and sources of their own, so only an operator may replay them."""
+        return not self._state.task.has_actors and bool(self._state.lookbacks(rewind))
+
+    def _begin(self, rewind: Rewind) -> None:
+        state = self._state
+        rewind.include(state.rewind)
+        if any(port.is_output for port in state.spec.remote_ports):
+            # Their backpressure compares the numbers in the graph with those that were published.
+            rewind.since_ns = None
+        if state.has_new_input:
+            rewind.add_gap(rewind.began_ns)
+        state.head.rewind = rewind
+        self._restart(state.head.start or ReaderOffset().encode())
+
+    def seek(self, command: ConsumerCommand) -> None:
+        """Apply a command. It raises the errors of `Task.clear`."""
+        state = self._state
+        skipped = skipped_events(self._passed, state.spec.inputs, command)
+        if command.is_forward:
+            state.counters["skipped"] += skipped or 0
+            self._seek_forward(command)
+        elif command.action == "reset":
+            self._reset()
+        else:
+            self._seek_backward(command.time_ns)
+        state.commands.update_skip_rules(command)
+        state.commands.seek = CommandResult(command.id, skipped)
+
+    def _seek_forward(self, command: ConsumerCommand) -> None:
+        target = moved(self._passed, command)
+        assert target is not None
+        if (rewind := self._state.rewind) is None:
+            self._restart(target.encode())
+        elif command.time_ns is None:
+            rewind.add_gap(self._now_ns)
+            self._end(rewind, target)
+        else:
+            if not self._state.spec.remote_ports:
+                rewind.since_ns = max(rewind.since_ns or 0, command.time_ns)
+            self._restart(self._inputs.encoded_offset())
+
+    def _seek_backward(self, time_ns: int | None) -> None:
+        state = self._state
+        state.clear("state")
+        if state.head.start:
+            start = ReaderOffset.decode(state.head.start)
+            if time_ns is None or time_ns < max(start.since_ns or 0, start.stream_offset.time_ns):
+                state.head.start = b""
+        # Skipped results are recomputed. The dead letter of an event is removed when the event is replayed.
+        state.dead.cancel_redrives()
+        results = (letter for letter in state.dead.find() if letter.id.startswith(RESULT_PREFIX))
+        state.dead.remove(letter for letter in results if letter.at_ms >= (time_ns or 0) // 10**6)
+        self._begin(Rewind(self._passed, self._now_ns, time_ns))
+
+    def _reset(self) -> None:
+        state = self._state
+        state.clear("all")
+        state.head.rewind = Rewind(self._passed, self._now_ns, None, is_reset=True)
+        state.head.start = b""
+        self._inputs.discard_earlier_assignments()
+        del state.counters["missed"], state.counters["recovered"]
+        self._restart(b"")
+
+    def end_if_replayed(self) -> None:
+        """End the rewind of this run if nothing is left to replay."""
+        rewind = self._state.rewind
+        if rewind is None or self._steps.has_stopped:
+            return
+        self._report_if_slow(rewind)
+        if not self._inputs.is_replayed(rewind):
+            self._drained_at = None
+            return
+        now = self._context.scope.loop.time()
+        self._drained_at = self._drained_at or now
+        read = self._inputs.offset()
+        unread_ns = 0 if rewind.is_reset else rewind.unread_until_ns(read, self._state.spec.inputs)
+        if unread_ns > rewind.missing_until_ns:
+            if not self._context.log.reachable:
+                self._drained_at = now
+            if now < self._drained_at + REFILL_S:
+                return
+        if self._state.task.is_idle() or now >= self._drained_at + ACTORS_S:
+            rewind.add_gap(unread_ns)
+            self._end(rewind, read if rewind.is_reset else rewind.passed)
+
+    def _report_if_slow(self, rewind: Rewind) -> None:
+        if self._now_ns - rewind.began_ns > SLOW_S * 1e9:
+            self._state.graph.problems.report(
+                "rewind",
+                "new events wait while it rebuilds its state",
+                fix="`meshfold consumer ls` shows the remaining lag",
+                severity="warning",
+            )
+
+    def _end(self, rewind: Rewind, offset: ReaderOffset) -> None:
+        state = self._state
+        marks = state.head.marks
+        recomputed = {address: min(ns, rewind.began_ns) for address, ns in marks.newest.items()}
+        state.head.marks = ResultMarks(marks.newest, recomputed, marks.partial if rewind.kept else {})
+        self._mark_partial(rewind, rewind.missing_until_ns)
+        state.task.restore_unchanged()
+        state.head.rewind = None
+        self._restart(offset.encode())
+
+    def _mark_partial(self, rewind: Rewind, until_ns: int) -> None:
+        if until_ns and (lookbacks := self._state.lookbacks(rewind)):
+            self._state.head.marks.add_gap(until_ns, lookbacks)
+            _log.warning(
+                "%s could not rebuild all its state: results that depend on it are tainted STATE_PARTIAL",
+                self._state.spec.name.text,
+            )

@@ -1,0 +1,28 @@
+"""A third node opens a lazy payload that has passed the operators of another node."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import meshfold as mf
+from mesh.tests.support.simulated_consumers import Plant
+from meshfold.core import LazyPayloadSource
+from meshfold.testing import SimulatedMesh
+
+
+@pytest.mark.parametrize("options", [{}, {"retention": "1d"}], ids=["live", "consumer"])
+async def test_a_payload_passes_a_pipeline(simulated_mesh: SimulatedMesh, options: dict[str, Any]) -> None:
+    raw, slow = (mf.route(f"plant/camera/{name}", bytes, **options) for name in ("raw", "slow"))
+    plant = await Plant.start(simulated_mesh)
+    _, panel = await plant.workers(
+        lambda node: node.pipe(raw).throttle("1s").into(slow), lambda node: node.read(slow)
+    )
+    await plant.source.share(raw).ready()
+    await plant.mesh.advance(2)
+    unopened = [b"pixels"]
+    plant.source.graph.payloads.publish(raw, LazyPayloadSource(unopened.pop))
+    await plant.mesh.until(lambda: panel.graph.latest(slow))
+    assert unopened
+    assert (await panel.graph.payloads.aopen(slow)).value == b"pixels"

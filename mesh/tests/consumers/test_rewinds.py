@@ -1,0 +1,281 @@
+"""A rewind gives the results of an uninterrupted run, or says by a taint that it may not."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from datetime import UTC, datetime, timedelta
+from random import Random
+from typing import Any
+
+import pytest
+
+import meshfold as mf
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Declare, Plant
+from meshfold.core import Taint
+from meshfold.testing import SimulatedMesh
+
+SUMS = mf.route("plant/line/sums", int, retention="7d")
+ALARMS = mf.route("plant/line/alarms", bool, retention="7d")
+COPIES = mf.route("plant/line/copies", int, retention="7d")
+OUTPUTS: tuple[mf.Route[Any], ...] = (SUMS, ALARMS, RESULTS, COPIES)
+YESTERDAY = datetime(2029, 12, 31, tzinfo=UTC)
+MODES: tuple[dict[str, Any], ...] = ({}, {"failover": True}, {"partitions": 2})
+
+
+@pytest.fixture
+async def plant(simulated_mesh: SimulatedMesh) -> Plant:
+    return await Plant.start(simulated_mesh)
+
+
+def slow_sum(total: int, number: int) -> int:
+    time.sleep(0.02)
+    return total + number
+
+
+def build(graph: mf.Graph, numbers: mf.Route[int] = NUMBERS, width: str = "4s") -> None:
+    graph.pipe(numbers).window(width=width, aggregate=mf.sum_()).map(int).into(SUMS)
+    graph.pipe(SUMS).hysteresis(low=40, high=120).into(ALARMS)
+    graph.pipe(numbers).scan(slow_sum, 0).into(RESULTS)
+    graph.pipe(numbers).map(abs).into(COPIES)
+
+
+def version(numbers: mf.Route[int] = NUMBERS, width: str = "4s", **options: Any) -> Declare:
+    return lambda node: node.pipeline("sums", **options)(lambda graph: build(graph, numbers, width))
+
+
+def row(event: mf.Event[Any]) -> tuple[str, str | None, int, int]:
+    return event.route.text, event.key, event.time, event.value
+
+
+def at(second: int) -> datetime:
+    return YESTERDAY + timedelta(seconds=second)
+
+
+async def results(plant: Plant) -> list[mf.Event[Any]]:
+    histories = [await plant.source.history(route) for route in OUTPUTS]
+    assert not any(history.gaps for history in histories)
+    return [event for history in histories for event in history]
+
+
+def uninterrupted(inputs: list[tuple[int, str, datetime]], width: str = "4s") -> Counter[Any]:
+    rows = Counter[Any]()
+    with mf.Graph() as graph:
+        build(graph, width=width)
+        for route in OUTPUTS:
+            graph.observe(route, lambda event: rows.update([row(event)]))
+        for number, key, moment in inputs:
+            graph.publish(NUMBERS, number, key=key, time=moment)
+    return rows
+
+
+class Feed:
+    """Publishes random readings. Some of them are late."""
+
+    def __init__(self, plant: Plant, dice: Random, route: mf.Route[int], *, is_live: bool) -> None:
+        self._plant = plant
+        self._dice = dice
+        self._route = route
+        self._is_live = is_live
+        self.inputs: list[tuple[int, str, datetime]] = []
+
+    async def publish(self, count: int) -> None:
+        dice = self._dice
+        for _ in range(count):
+            moment = datetime.now(UTC) if self._is_live else at(len(self.inputs))
+            moment -= timedelta(seconds=dice.choice((0, 0, 0, 0, 2, 30)))
+            number, key = dice.randrange(100), dice.choice("abc")
+            self.inputs.append((number, key, moment))
+            await self._plant.source.publish(self._route, number, key=key, time=moment, until="broker")
+            await asyncio.sleep(0.5 if self._is_live else 0.02)
+
+
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=() if seed in (2, 3) else pytest.mark.soak) for seed in range(24)]
+)
+async def test_a_rewind_equals_an_uninterrupted_run(plant: Plant, seed: int) -> None:
+    """Over late uploads, key rotations, expiry, kills, and events that arrive meanwhile."""
+    mesh = plant.mesh
+    dice = Random(seed)
+    expires = seed % 4 == 3
+    numbers = NUMBERS.with_options(retention_events=25) if expires else NUMBERS
+    declare = version(numbers, **MODES[seed % 3])
+    feed = Feed(plant, dice, numbers, is_live=expires)
+    await plant.workers(declare)
+    await feed.publish(20)
+    await mesh.command(f"key rotate {NUMBERS.text}")
+    await feed.publish(20)
+    await mesh.advance(10 if expires else 3)
+    before = await results(plant)
+    since = dice.choice(feed.inputs)[2]
+    seek = f"consumer seek sums --backward --to {since.isoformat()}"
+    assert ("expired" in (await mesh.command(seek, check=False)).err) == expires
+    await mesh.command(f"{seek} --yes")
+    for _ in range(dice.randint(1, 3)):
+        await feed.publish(dice.randint(0, 4))
+        await mesh.advance(dice.uniform(0, 0.5))
+        mesh.kill("w1")
+        await plant.deploy(declare)
+    await feed.publish(10)
+    await mesh.advance(12)
+
+    after = await results(plant)
+    expected = uninterrupted(feed.inputs)
+    again = [event for event in after if Taint.STATE_RECOMPUTED in event.taints]
+    partial = {event.id for event in after if Taint.STATE_PARTIAL in event.taints}
+    since_ns = round(since.timestamp() * 10**6) * 1000
+    assert all(event.time >= since_ns for event in again)
+    assert all(row(event) in expected for event in after if event.id not in partial)
+    assert bool(partial) == expires
+    if expires:
+        assert all(event.id not in partial for event in after if event.route == COPIES)
+        assert [event for event in after if event.route == SUMS][-1].id not in partial
+        return
+    assert Counter(map(row, again)) == Counter(row(event) for event in before if event.time >= since_ns)
+    assert Counter(map(row, after)) - Counter(map(row, again)) == expected
+    by_id = {event.id: event for event in after}
+    assert all(by_id[event.parents[-1]].time == event.time for event in again if event.route == ALARMS)
+
+
+@pytest.mark.parametrize(
+    "partitions", [pytest.param(2, marks=pytest.mark.soak), 3], ids=["another width", "other partitions"]
+)
+async def test_a_reset_state_is_rebuilt_without_publishing(plant: Plant, partitions: int) -> None:
+    feed = Feed(plant, Random(1), NUMBERS, is_live=False)
+    await plant.workers(version(partitions=2))
+    await feed.publish(22)
+    await plant.mesh.advance(3)
+    before = {event.id for event in await results(plant)}
+    await plant.deploy(version(width="8s", partitions=partitions, reset_state=True))
+    await feed.publish(15)
+    await plant.mesh.advance(8)
+    new = [event for event in await results(plant) if event.id not in before and event.route != ALARMS]
+    expected = uninterrupted(feed.inputs, "8s") - uninterrupted(feed.inputs[:22], "8s")
+    assert sorted(map(row, new)) == sorted(
+        result for result in expected.elements() if result[0] != ALARMS.text
+    )
+    assert not [taint for event in new for taint in event.taints if taint.startswith("STATE_")]
+
+
+async def test_an_unchanged_operator_keeps_the_state_of_expired_events(plant: Plant) -> None:
+    numbers = NUMBERS.with_options(retention_events=2)
+    await plant.workers(version(numbers))
+    for _ in range(6):
+        await plant.store([1], numbers)
+    await plant.mesh.advance(10)
+    await plant.deploy(version(numbers, "8s", reset_state=True))
+    await plant.store([1], numbers)
+    await plant.has([1, 2, 3, 4, 5, 6, 7])
+    partial = {event.route for event in await results(plant) if Taint.STATE_PARTIAL in event.taints}
+    assert SUMS in partial
+    assert RESULTS not in partial
+
+
+@pytest.mark.parametrize("options", [MODES[0], MODES[2]], ids=["local", "partitions"])
+async def test_a_handler_seeks_by_event_time(plant: Plant, options: dict[str, Any]) -> None:
+    handled: list[int] = []
+
+    async def handle(number: int) -> None:
+        handled.append(number)
+
+    async def after_seek(direction: str, *seconds: int) -> list[int]:
+        await plant.mesh.stop("w1")
+        handled.clear()
+        for second in seconds:
+            await plant.source.publish(NUMBERS, second, time=at(second), until="broker")
+        await plant.mesh.command(f"consumer seek sums --{direction} --to {at(50).isoformat()} --yes")
+        await plant.mesh.restart("w1")
+        await plant.mesh.advance(4)
+        return handled
+
+    await plant.workers(lambda node: node.on(NUMBERS, name="sums", **options)(handle))
+    await plant.mesh.advance(2)
+    assert await after_seek("forward", 60, 10, 50, 20) == [60, 50]
+    tasks = (await plant.mesh.command("consumer show sums --json")).json["consumers"]
+    assert sum(task["counters"].get("skipped", 0) for task in tasks) == 2
+    assert await after_seek("backward", 30) == [60, 50, 30]
+
+
+async def test_a_dead_letter_from_before_the_time_stays_one(plant: Plant) -> None:
+    broken = {1, 4}
+
+    def add(total: int, number: int) -> int:
+        if number in broken:
+            raise mf.Rejected("a bug")
+        return total + number
+
+    plant.mesh.allow_failures("a bug")
+    await plant.workers(lambda node: node.pipe(NUMBERS).scan(add, 0).into(RESULTS, name="sums"))
+    for number in (1, 2, 4, 8):
+        await plant.source.publish(NUMBERS, number, time=at(number))
+    await plant.has([2, 10])
+    broken.clear()
+    await plant.mesh.command(f"consumer seek sums --backward --to {at(3).isoformat()} --yes")
+    await plant.mesh.advance(2)
+    await plant.mesh.command("consumer redrive sums")
+    await plant.has([2, 10, 6, 14, 15])
+
+
+async def test_a_result_of_a_timer_after_the_replay_is_marked(plant: Plant) -> None:
+    await plant.workers(lambda node: node.pipe(NUMBERS).debounce("2s").into(RESULTS, name="sums"))
+    await plant.store([1])
+    await plant.has([1])
+    await plant.mesh.command("consumer seek sums --to first --yes")
+    await plant.has([1, 1])
+    await plant.source.publish(NUMBERS, 2, time=YESTERDAY)
+    await plant.has([1, 1, 2])
+    marked = [
+        event.value for event in await plant.source.history(RESULTS) if Taint.STATE_RECOMPUTED in event.taints
+    ]
+    assert marked == [1]
+
+
+async def test_a_table_that_is_added_after_a_seek_has_all_its_rows(plant: Plant) -> None:
+    await plant.store([7], COPIES)
+    await plant.workers(lambda node: node.pipe(NUMBERS).map(abs).into(RESULTS, name="sums"))
+    await plant.mesh.stop("w1")
+    await plant.store([1])
+    await plant.mesh.command("consumer seek sums --to now --yes")
+    await plant.mesh.restart("w1")
+    await plant.store([2])
+    await plant.has([2])
+    await plant.deploy(
+        lambda node: (
+            node.pipe(NUMBERS)
+            .lookup_join(COPIES, lambda count, price: count * price)
+            .into(RESULTS, name="sums")
+        )
+    )
+    await plant.store([3])
+    await plant.has([2, 21])
+
+
+async def test_an_edit_of_by_that_moves_only_a_rare_key_rebuilds_the_state(plant: Plant) -> None:
+    def counting(by: Any) -> Declare:
+        return lambda node: (
+            node.pipe(NUMBERS)
+            .window(9, aggregate=len, partition_by=mf.value)
+            .into(RESULTS, name="sums", by=by, partitions=2)
+        )
+
+    await plant.workers(counting(lambda number: number))
+    await plant.store(range(30))
+    await plant.has([1] * 30)
+    await plant.deploy(counting(lambda number: max(number, 8)))
+    await plant.store(range(8))
+    await plant.has([1] * 30 + [2] * 8)
+
+
+async def test_a_seek_that_repairs_a_rejected_version_marks_its_results(plant: Plant) -> None:
+    plant.mesh.allow_failures("cannot continue")
+    await plant.workers(version())
+    await plant.store([1])
+    await plant.has([1])
+    await plant.mesh.stop("w1")
+    await plant.mesh.command("consumer seek sums --to first --yes")
+    await plant.store([2])
+    await plant.deploy(version(width="8s"))
+    await plant.has([1, 1, 3])
+    marks = [Taint.STATE_RECOMPUTED in event.taints for event in await plant.source.history(RESULTS)]
+    assert marks == [False, True, False]

@@ -1,0 +1,96 @@
+//! Filters, renumbers and taints the encoded results of a pipeline that replays its inputs.
+
+#![allow(
+    clippy::needless_pass_by_value,
+    reason = "extracted from Python objects"
+)]
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use meshfold_core::event::{Event, ParentRange, Tag};
+use meshfold_core::{batch, taint};
+use pyo3::prelude::*;
+
+use crate::convert::taint_bits;
+use crate::event_lists::invalid;
+
+/// Consecutive events that are published: the first and the last number in the graph, and the first published number.
+type Run = (u64, u64, u64);
+
+fn decode(py: Python<'_>, meta: &[u8], payload: Option<&[u8]>) -> PyResult<Vec<Event>> {
+    let none = Tag::default();
+    batch::decode(meta, payload, none, none, none).map_err(|_| invalid(py))
+}
+
+/// Return the published number of `first`, if the events up to `last` are in one of the sorted runs.
+fn published(runs: Option<&Vec<Run>>, first: u64, last: u64) -> Option<u64> {
+    let runs = runs?;
+    let &(from, _, number) = runs.get(runs.partition_point(|run| run.1 < last))?;
+    Some(number + first.checked_sub(from)?)
+}
+
+/// Return the first and the last number of each run of events whose time is at least `since_ns`.
+#[pyfunction]
+pub(crate) fn runs_since(py: Python<'_>, meta: &[u8], since_ns: i64) -> PyResult<Vec<(u64, u64)>> {
+    let events = decode(py, meta, None)?;
+    let runs = events.split(|event| event.time < since_ns);
+    Ok(runs
+        .filter_map(|run| Some((run.first()?.seq, run.last()?.seq)))
+        .collect())
+}
+
+/// Return the two sections of a batch with only the events in the runs of its route, under their published numbers.
+///
+/// Parents in `runs` that have the first of the `incarnations` get the second, and their published numbers.
+#[pyfunction]
+pub(crate) fn renumber_batch(
+    py: Python<'_>,
+    meta: &[u8],
+    payload: &[u8],
+    route: Tag,
+    incarnations: (Tag, Tag),
+    runs: BTreeMap<Tag, Vec<Run>>,
+) -> PyResult<(Vec<u8>, Vec<u8>)> {
+    let translate = |parent: &ParentRange| match published(
+        runs.get(&parent.route),
+        parent.first,
+        parent.last,
+    ) {
+        Some(first) if parent.incarnation == incarnations.0 => ParentRange {
+            incarnation: incarnations.1,
+            first,
+            last: first + (parent.last - parent.first),
+            ..*parent
+        },
+        _ => *parent,
+    };
+    let renumber = |mut event: Event| {
+        event.seq = published(runs.get(&route), event.seq, event.seq)?;
+        let parents: Vec<_> = event.parents.iter().map(translate).collect();
+        event.extra_mut().parents = parents.into();
+        Some(Arc::new(event))
+    };
+    let events = decode(py, meta, Some(payload))?.into_iter();
+    Ok(batch::encode(
+        &events.filter_map(renumber).collect::<Vec<_>>(),
+    ))
+}
+
+/// Add taints to the events in the metadata section of a batch whose time is at most `until_ns`.
+#[pyfunction]
+pub(crate) fn taint_batch(
+    meta: &[u8],
+    taints: &Bound<'_, PyAny>,
+    until_ns: i64,
+) -> PyResult<Vec<u8>> {
+    let bits = taint_bits(taints.py(), taints)?;
+    let tainted = |mut event: Event| {
+        if event.time <= until_ns {
+            event.taints = taint::join(event.taints, bits);
+        }
+        Arc::new(event)
+    };
+    let events = decode(taints.py(), meta, None)?.into_iter();
+    Ok(batch::encode_meta(&events.map(tainted).collect::<Vec<_>>()))
+}
