@@ -131,7 +131,7 @@ pub struct Input {
     pub owner: bool,
     /// Where the payload is stored, if it is not in `payload`.
     pub payload_ref: Option<Arc<str>>,
-    /// The span outside this mesh that caused the event. Used only if the event has no parents.
+    /// The span outside this mesh that caused the event. Its trace takes precedence over those of the parents.
     pub outside: Option<Outside>,
     /// The caller passed an invalid trace context. The event starts a new trace, and this is counted.
     pub context_ignored: bool,

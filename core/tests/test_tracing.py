@@ -155,12 +155,11 @@ def test_a_header_that_is_no_trace_context_begins_a_new_trace_and_is_counted(hea
     assert tracing.ignored() == 1
 
 
-def test_an_event_with_causes_comes_from_nowhere_else() -> None:
+def test_a_trace_context_takes_precedence_over_the_trace_of_a_parent() -> None:
     graph, _ = traced()
     cause = graph.publish(SOURCE, 1.0)
-    with pytest.raises(WiringError, match="both parents and a traceparent"):
-        graph.publish(SINK, 1.0, parents=(cause,), traceparent=cause.traceparent)
-    assert graph.flow.published(SINK) == 0
+    both = graph.publish(SINK, 1.0, parents=(cause,), traceparent=f"00-{'ab' * 16}-{'cd' * 8}-01")
+    assert (both.trace.hex(), list(both.parents)) == ("ab" * 16, [cause.id])
 
 
 def test_nothing_is_sampled_after_the_stop() -> None:

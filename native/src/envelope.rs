@@ -9,7 +9,6 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyInt, PyString};
 
 use crate::convert::{ids, taint_bits, texts};
-use crate::errors::error;
 use crate::values::instant;
 
 /// The keyword arguments of `publish`. `meshfold_core.model.envelope.Envelope` declares their types.
@@ -28,7 +27,6 @@ pub(crate) fn input(py: Python<'_>, given: Given<'_, '_>, now: Moment) -> PyResu
         ..Input::default()
     };
     let mut header: Option<String> = None;
-    let mut parents = false;
     for (name, value) in given.into_iter().flat_map(pyo3::types::PyDictMethods::iter) {
         if value.is_none() {
             continue;
@@ -44,10 +42,7 @@ pub(crate) fn input(py: Python<'_>, given: Given<'_, '_>, now: Moment) -> PyResu
                 input.key = Some(text(&name, &module.call_method1("plain_key", (value,))?)?);
             }
             "key" => input.key = Some(text(&name, &value)?),
-            "parents" => {
-                input.parents = ids(py, &value)?;
-                parents = true;
-            }
+            "parents" => input.parents = ids(py, &value)?,
             "correlation" => input.correlation = Some(text(&name, &value)?),
             "taints" => input.taints = taint_bits(py, &value)?,
             "labels" => input.labels = texts(py, &value, &name)?,
@@ -64,7 +59,8 @@ pub(crate) fn input(py: Python<'_>, given: Given<'_, '_>, now: Moment) -> PyResu
         }
     }
     if let Some(header) = header {
-        input.outside = outside(py, &header, parents)?;
+        // The header comes from outside, so an invalid one loses its trace but does not fail the publish.
+        input.outside = Outside::parse(&header);
         input.context_ignored = input.outside.is_none();
     }
     Ok(input)
@@ -85,15 +81,4 @@ fn of<'py, T: for<'a> FromPyObject<'a, 'py>>(name: &str, value: &Bound<'py, PyAn
 
 fn text(name: &str, value: &Bound<'_, PyAny>) -> PyResult<Arc<str>> {
     Ok(of::<String>(name, value)?.into())
-}
-
-/// Parse a `traceparent` header. It comes from outside, so an invalid one loses its trace but does not fail the
-/// publish.
-fn outside(py: Python<'_>, header: &str, parents: bool) -> PyResult<Option<Outside>> {
-    if parents {
-        let fix = "pass only one of them";
-        let what = "an event cannot have both parents and a traceparent";
-        return Err(error(py, "WiringError", what, fix, ("item", header)));
-    }
-    Ok(Outside::parse(header))
 }

@@ -178,11 +178,9 @@ impl Engine {
     /// A new trace is recorded if that of a parent is. Without parents, the tracer decides.
     fn chain(&mut self, own: EventId, input: &Input) -> (Option<[u8; 16]>, Option<EventId>, bool) {
         self.tracer.ignored += u64::from(input.context_ignored);
-        if let Some(outside) = &input.outside
-            && input.parents.is_empty()
-        {
+        if let Some(outside) = &input.outside {
             let sampled = self.tracer.enter(own, outside, input.ingest);
-            return (Some(outside.trace), None, sampled);
+            return (Some(outside.trace), input.parents.last().copied(), sampled);
         }
         let Some(last) = input.parents.last().copied() else {
             let sampled =

@@ -37,5 +37,5 @@ class Envelope(TypedDict, total=False):
     #: clock domain of `time`; the default is `system`
     clock: str | None
     logical_time: int | None
-    #: a W3C `traceparent` header; cannot be combined with `parents`
+    #: a W3C `traceparent` header; the event continues this trace instead of that of its `parents`
     traceparent: str | None
