@@ -25,7 +25,7 @@ from meshfold_mesh.protocol.consumers import (
 )
 from meshfold_ops.cli.confirmation import Yes, confirm
 from meshfold_ops.cli.options import Invocation, on_mesh
-from meshfold_ops.cli.store_times import time_ns
+from meshfold_ops.cli.seek_time import time_ns
 from meshfold_ops.lookup.consumers import (
     ConsumerRow,
     change_letters,
