@@ -248,10 +248,10 @@ async def test_the_state_of_a_pipeline_is_not_split_or_merged_unless_it_is_reset
     await plant.has([100, 120])
     await plant.deploy(summing(partitions=2, reset_state=True))
     await plant.store([3])
-    await plant.has([100, 120, 3])
+    await plant.has([100, 120, 123])
     await is_refused(ON_DISK)
     await plant.deploy(summing(reset_state=True))
     await plant.store([4])
-    await plant.has([100, 120, 3, 4])
+    await plant.has([100, 120, 123, 127])
     await plant.is_well()
     assert await listed(plant) == [("w1", False, 0)]
