@@ -28,7 +28,7 @@ EXEMPT = {
     "json": {
         "core.record_codec": "the codec",
         "core.schema.* core.history.layout core.history.differences": "values of users",
-        "core.actors.runtime.inbox core.query.handlers": "values of users",
+        "core.actors.runtime.inbox core.query.handlers mesh.*.value_preview": "values of users",
         "core.operators.engine_spec core.operators.operator core.operators.views": "stays in the process",
         "core.operators.stage_shapes core.operators.value_flow": "describes the program of a user",
         "core.actors.runtime.state_shape": "describes the program of a user",
