@@ -56,12 +56,12 @@ async def test_a_batch_is_validated_and_stored_once(api: ApiMesh) -> None:
     problem = await a.submit(path, 422, events=[event, {"value": {"item": "jam"}}])
     assert (problem["code"], problem["detail"][:7]) == ("core.encode", "event 1")
     body = {"events": [event], "producer": "p", "sequence": 1}
-    first, retry = [(await client.post(path, json=body)).json() for client in (a, b)]
+    first, retry = [(await client.post(path, json=body, headers=TRACE)).json() for client in (a, b)]
     await a.submit(path, 409, events=[event, event], producer="p", sequence=1)
     (stored,) = (event for event in await api.shop.history(orders) if event.id != cause.id)
     assert first == retry == {"ids": [stored.id], "stored": True}
     assert (stored.value, stored.key, stored.time) == (Order("jam", 2), "k", 10**9)
-    assert stored.parents == [cause.id]
+    assert (stored.parents, stored.trace.hex(), stored.sampled) == ([cause.id], "ab" * 16, True)
     async with ApiClient(api.urls[0], await api.operator.tokens.create("other", "till")) as other:
         assert (await other.post(path, json=body)).json()["ids"] != first["ids"]
     state = await stored_state(api.operator, orders.text)
@@ -201,6 +201,7 @@ async def test_a_token_is_throttled_alone_and_its_streams_end_with_it(
 async def test_history_and_latest_values_come_in_pages_and_formats(api: ApiMesh) -> None:
     a, b = api.clients
     path = await numbers(api, "past", 1, 2, 3, 4, 5, 6, 7)
+    await a.read(f"{path}/events", 400, until="0.5")
     selection = {"key": "k1", "since": "2026-03-02T00:00:00Z", "limit": 2}
     page = await a.read(f"{path}/events", 200, **selection)
     last = await b.read(f"{path}/events", 200, **selection, cursor=page["cursor"])

@@ -98,7 +98,7 @@ def _response(context: RequestContext, result: msgspec.Struct | ASGIApp) -> ASGI
 async def _input(context: RequestContext, operation: Operation) -> Any:
     try:
         if operation.method == "GET":
-            return msgspec.convert(_query(context.request), operation.input, strict=False)
+            return msgspec.convert(_query(context.request), operation.input)
         body = await _body(context)
         check_json(body)
         return msgspec.json.decode(body, type=operation.input)
@@ -106,12 +106,13 @@ async def _input(context: RequestContext, operation: Operation) -> Any:
         raise WiringError(f"the request is invalid: {error!s:.300}", fix=_SEE_DOCUMENT) from None
 
 
-def _query(request: Request) -> dict[str, str]:
-    query = dict(request.query_params)
+def _query(request: Request) -> dict[str, str | int]:
+    query: dict[str, str | int] = dict(request.query_params)
     if len(query) < len(request.query_params.multi_items()):
         raise ValueError("a parameter is repeated")
     query.pop("access_token", None)
-    return query
+    # The lax mode of msgspec would also accept a number as a time.
+    return query | {name: int(query[name]) for name in ("limit", "offset") if name in query}
 
 
 async def _body(context: RequestContext) -> bytes:

@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
+from typing import Any
+
+import msgspec
+
 from meshfold_connectors.api.context import RequestContext
 from meshfold_connectors.api.json_calls import call_with_json
 from meshfold_connectors.api.messages import CallRequest, CallResponse, WriteRequest, WriteResponse
-from meshfold_connectors.api.values import from_json, or_none
+from meshfold_connectors.api.values import from_json, or_none, to_json
+from meshfold_core.errors import EncodeError
+from meshfold_core.schema import Schema
 
 __all__ = ("call", "write")
 
@@ -35,4 +42,13 @@ async def write(context: RequestContext, body: WriteRequest) -> WriteResponse:
         parents=or_none(body.parents) or (),
         traceparent=context.traceparent,
     )
-    return WriteResponse(response.write, response.owner, response.state, response.value)
+    return WriteResponse(
+        response.write, response.owner, response.state, _reported(route.schema, response.value)
+    )
+
+
+def _reported(schema: Schema[Any], value: Any) -> Any:
+    with contextlib.suppress(EncodeError):
+        return to_json(schema, schema.encode(value))
+    # There is no report, or it has an observation schema.
+    return msgspec.to_builtins(value, enc_hook=str)
