@@ -82,7 +82,7 @@ def _us_per_batch(bench: Bench, name: str, url: str, token: str, batches: int) -
 
 def measure(*, quick: bool) -> list[Comparison]:
     """Measure the cost of a batch. The peer sends one message for each record, or one for the batch."""
-    batches = 2 if quick else 500
+    batches = 2 if quick else 200
     with Bench() as bench:
         url = bench.member("api", Ours).call("serve")
         with bench.mesh().node("operator") as operator:
