@@ -24,6 +24,8 @@ from meshfold_mesh.member.enrolment.join_client import join
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(2400)]
 KILLS = 50
+#: The pause between the requests of a client. No assertion depends on it.
+PACE_S = 0.05
 NUMBERS = mf.route("shared/line/numbers", int, retention="1d")
 PATH = f"routes/{NUMBERS.text}"
 
@@ -49,7 +51,7 @@ class Clients:
                 assert response.json()["retryable"], response.text
             except httpx.TransportError as error:
                 self.interrupted += not isinstance(error, httpx.ConnectError)
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(PACE_S)
 
     async def publish(self) -> None:
         while self.is_publishing:
@@ -64,7 +66,7 @@ class Clients:
                     sequence=first,
                 )
             self.acknowledged += values
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(PACE_S)
 
     async def follow(self) -> None:
         cursor = ""
@@ -76,7 +78,7 @@ class Clients:
                             assert message["missed"] == 0
                             self.followed += values_of(message)
                             cursor = message["id"]
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(PACE_S)
 
     async def consume(self) -> None:
         while True:
@@ -84,7 +86,7 @@ class Clients:
             self.fetched.update((job["event"]["value"], job["attempt"]) for job in jobs)
             if jobs:
                 await self._retry(f"{PATH}/consumers/counter/ack", receipts=[job["receipt"] for job in jobs])
-            await asyncio.sleep(0.2)
+            await asyncio.sleep(PACE_S)
 
 
 async def replace(machines: Machines, server: ServerProcess, name: str) -> None:

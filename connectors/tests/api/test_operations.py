@@ -106,6 +106,7 @@ async def test_routes_without_retention(api: ApiMesh, latest: bool) -> None:
     assert seen == ["/w==", "AA=="]
 
 
+@pytest.mark.covers("R77", "R78")
 async def test_a_consumer_fetches_on_one_node_and_settles_on_the_other(api: ApiMesh) -> None:
     a, b = api.clients
     path = await numbers(api, "jobs", 1, 2, 3) + "/consumers/billing"
