@@ -244,8 +244,8 @@ def _of_losses(report: Report) -> Iterator[Problem]:
             text += f" ({missed} missed in total)"
             fix = "increase the retention, or reduce the lag that `meshfold consumer ls` shows"
             yield Problem(ProblemKind.TASKS, name, f"{task} missed", text, fix, "warning")
-        if lost := counters["lost_commits"]:
-            text = f"{name}: {task}: {lost} commits lost since the consumer was first declared"
+        if commits := counters["lost_commits"]:
+            text = f"{name}: {task}: {commits} commits lost since the consumer was first declared"
             yield Problem(
                 ProblemKind.TASKS, name, task, text, "read the logs of the nodes that ran it", "warning"
             )
