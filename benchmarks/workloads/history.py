@@ -19,7 +19,7 @@ __all__ = ("measure",)
 
 READINGS: Final = mf.route("plant/kilns/readings", Reading, retention="7d", retention_bytes=4 << 30)
 KEY: Final = "kiln-7"
-BATCH: Final = 1000
+BATCH: Final = 4000
 STEP_NS: Final = 10**9 // KEYS
 MIB: Final = 2**20
 
@@ -32,19 +32,18 @@ def _peak_mib(role: Role) -> float:
 class Plant(Member):
     """Stores the events."""
 
-    async def fill(self, events: int) -> str:
-        """Return the id of the event in the middle."""
+    async def fill(self, first: int, end: int) -> str:
+        """Return the id of the last event."""
         shared = await self.node.share(READINGS).ready(WAIT_S)
         values = [reading(number) for number in range(BATCH)]
         keys = [value.machine for value in values]
-        middle = None
-        for start in range(0, events, BATCH):
+        for start in range(first, end, BATCH):
             times = list(range(start * STEP_NS, (start + BATCH) * STEP_NS, STEP_NS))
             self.node.graph.publish_many(READINGS, values, times=times, keys=keys)
             await shared.reached("broker", WAIT_S)
-            middle = self.node.graph.latest(READINGS) if start <= events // 2 else middle
-        assert middle is not None
-        return middle.id
+        last = self.node.graph.latest(READINGS)
+        assert last is not None
+        return last.id
 
 
 class Ours(Member):
@@ -132,7 +131,8 @@ def measure(*, quick: bool) -> list[Comparison]:
     with Bench() as bench:
         plant = bench.member("plant", Plant)
         with bench.measuring("history-fill") as filling:
-            event_id = plant.call("fill", events)
+            event_id = plant.call("fill", 0, events // 2)
+            plant.call("fill", events // 2, events)
         ours, our_mib = _run(bench, bench.member("lab", Ours), events, hour, event_id)
     with Bench() as bench:
         writer, reader = (bench.role(name, Peer) for name in ("writer", "reader"))

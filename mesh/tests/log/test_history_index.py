@@ -19,7 +19,7 @@ from meshfold.testing import SimulatedMesh
 from meshfold_mesh.log import ranges
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.history import index
-from meshfold_mesh.log.summary import Summary
+from meshfold_mesh.log.summary import BlockSummary
 from meshfold_mesh.log.writing import indexer
 
 T = TypeVar("T")
@@ -207,7 +207,7 @@ async def test_indexed_queries_equal_a_full_scan(simulated_mesh: SimulatedMesh, 
 async def test_a_false_summary_hides_no_event_of_another_writer(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def claim_everything(block: Any) -> dict[str, Summary]:
+    def claim_everything(block: Any) -> dict[str, BlockSummary]:
         return {"summaries": msgspec.structs.replace(block.summary, first_seq=1, keys=b"")}
 
     plant, standby, lab = await simulated_mesh.start("plant", "standby", "lab")
@@ -228,14 +228,14 @@ async def test_a_false_summary_hides_no_event_of_another_writer(
 async def test_a_block_that_the_broker_withholds_is_a_gap(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def withhold(plan: index.Plan, entry: StreamMessage) -> bool:
+    def withhold(plan: index.ScanPlan, entry: StreamMessage) -> bool:
         return False
 
     plant, lab = await simulated_mesh.start("plant", "lab")
     for time in range(3):
         await store(plant, time, ["alarm"])
     await simulated_mesh.advance(2)
-    monkeypatch.setattr(index.Plan, "accepts", withhold)
+    monkeypatch.setattr(index.ScanPlan, "accepts", withhold)
     for time in range(3):
         past = await lab.history(NOTES, since=time, until=time + 1)
         assert [(gap.reason, gap.events) for gap in past.gaps] == [("lost", 1)]
@@ -256,7 +256,7 @@ async def test_a_summary_needs_the_key_of_its_events(simulated_mesh: SimulatedMe
     with pytest.raises(GrantDenied, match="reads_since"):
         await newcomer.history(NOTES, key="unknown")
 
-    async def summaries() -> list[Summary]:
+    async def summaries() -> list[BlockSummary]:
         log = parts_of(newcomer).store.routes.log
         route_index = index.RouteIndex(log, NOTES, await log.layouts(NOTES))
         await route_index.load(lambda: None)

@@ -16,9 +16,9 @@ from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.lineage import DURABLE_LOCATE, LocatedRoute, LocateRoute
 from meshfold_mesh.protocol.live import ChunkPart, ChunkQuery
 from meshfold_mesh.protocol.route_rows import OutboxRow
-from meshfold_mesh.protocol.store import DURABLE_LOCATE, LocatedRoute, LocateRoute
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.rpc.voter_client import VoterClient

@@ -1,4 +1,4 @@
-"""`Summary`: the index record of a block, which is a run of consecutive entries of one writer.
+"""`BlockSummary`: the index record of a block, which is a run of consecutive entries of one writer.
 
 It is a zone map (Moerkotte, "Small Materialized Aggregates", VLDB 1998): it lets a query skip the block.
 docs/reference/wire.md describes the format.
@@ -16,7 +16,7 @@ from meshfold_mesh.log.entry import Origin
 from meshfold_mesh.protocol.call import Count
 from meshfold_mesh.protocol.field_types import Int64
 
-__all__ = ("BLOCK_BYTES_MIN", "HASH_BYTES", "SUMMARY", "EventRange", "Summary", "key_hash")
+__all__ = ("BLOCK_BYTES_MIN", "HASH_BYTES", "SUMMARY", "BlockEvents", "BlockSummary", "key_hash")
 
 #: The size of a writer's first blocks. A smaller route is scanned without its index.
 BLOCK_BYTES_MIN: Final = 128 * 1024
@@ -32,7 +32,7 @@ def key_hash(key: str | None) -> bytes:
     )
 
 
-class EventRange(msgspec.Struct, array_like=True):
+class BlockEvents(msgspec.Struct, array_like=True):
     """Consecutive events of one incarnation, and the event times of the first and the last."""
 
     #: the seed of their `Origin`, or None if the writer is their producer
@@ -48,7 +48,7 @@ class EventRange(msgspec.Struct, array_like=True):
         return writer if self.seed is None else Origin(self.seed, self.incarnation).producer
 
 
-class Summary(msgspec.Struct, array_like=True):
+class BlockSummary(msgspec.Struct, array_like=True):
     """Describes all entries that its writer has stored of a route, from `first_seq` to `last_seq`."""
 
     stream: str
@@ -60,9 +60,9 @@ class Summary(msgspec.Struct, array_like=True):
     min_ns: Int64 = 2**63 - 1
     max_ns: Int64 = -(2**63)
     max_hlc: Count = 0
-    events: list[EventRange] = []
+    events: list[BlockEvents] = []
     #: the concatenated hashes of the keys; None if they are not included
     keys: bytes | None = None
 
 
-SUMMARY: Final = Codec("log.summary", Summary)
+SUMMARY: Final = Codec("log.summary", BlockSummary)

@@ -1148,7 +1148,8 @@ class Node:
         :param cursor: from the previous page of the same query. It does not expire, and works on any node
         :param limit: the maximum number of events. A page also ends at about 32 MiB of values
         :raises WiringError: if the cursor belongs to another query, or `limit` is not positive
-        :raises MeshfoldError: the same errors as `history`, except `TooLarge`
+        :raises TooLarge: if the query covers more than about 20,000 runs of producers
+        :raises MeshfoldError: the other errors of `history`
         """
         selection = selection_of(since, until, key)
         timeout_s = positive_ns(timeout, "timeout") / 1e9

@@ -10,15 +10,19 @@ import msgspec
 from meshfold_core.errors import FrameRejected
 from meshfold_mesh.protocol.call import Call, Record
 from meshfold_mesh.protocol.field_types import Int64, Name
+from meshfold_mesh.protocol.store import RouteState
 
 __all__ = (
     "DEPTH_MAX",
+    "DURABLE_LOCATE",
     "EVENTS_MAX",
     "PAGE_CAUSES",
     "SITE_WHY",
     "WHY",
     "Cause",
     "LineageQuery",
+    "LocateRoute",
+    "LocatedRoute",
     "Missing",
     "check_depth",
     "filter_causes",
@@ -79,6 +83,29 @@ class LineageQuery(Record, frozen=True):
     depth: Annotated[int, msgspec.Meta(ge=0, le=DEPTH_MAX)] = DEPTH_MAX
 
 
+class LocateRoute(Record, frozen=True):
+    """The query `durable_locate`: find the durable route whose tag is in an event id."""
+
+    tag: Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
+
+
+class LocatedRoute(Record, frozen=True):
+    """A durable route. It has no address and no state if there is none, or the sender may not read it."""
+
+    address: str = ""
+    state: RouteState | None = None
+    is_denied: bool = False
+
+
+DURABLE_LOCATE: Final = Call(
+    "durable_locate",
+    LocateRoute,
+    LocatedRoute,
+    answered_by="voter",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
 WHY: Final = Call(
     "why",
     LineageQuery,

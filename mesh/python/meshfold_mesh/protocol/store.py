@@ -24,7 +24,6 @@ __all__ = (
     "DURABLE_DECLARE",
     "DURABLE_FOLLOW",
     "DURABLE_GENERATION",
-    "DURABLE_LOCATE",
     "DURABLE_PROVE",
     "DURABLE_PULL",
     "DURABLE_PURGE",
@@ -63,8 +62,6 @@ __all__ = (
     "IndexPart",
     "ListRoutes",
     "ListedRoute",
-    "LocateRoute",
-    "LocatedRoute",
     "NodeUsage",
     "Proof",
     "ProofQuery",
@@ -327,20 +324,6 @@ class RouteStateResponse(Record, frozen=True):
     state: RouteState | None
     #: the part of `expired_events` from before the rules sent the route to the query's `site`
     expired_before_link: Count = 0
-
-
-class LocateRoute(Record, frozen=True):
-    """The query `durable_locate`: find the durable route whose tag is in an event id."""
-
-    tag: _Tag
-
-
-class LocatedRoute(Record, frozen=True):
-    """A durable route. It has no address and no state if there is none, or the sender may not read it."""
-
-    address: str = ""
-    state: RouteState | None = None
-    is_denied: bool = False
 
 
 class SchemaQuery(Record, frozen=True):
@@ -663,15 +646,6 @@ DURABLE_RELEASE: Final = Call(
     "durable_release",
     ReleaseConsumer,
     Empty,
-    answered_by="voter",
-    timeout_s=5.0,
-    repeatable=True,
-    changes_mesh=False,
-)
-DURABLE_LOCATE: Final = Call(
-    "durable_locate",
-    LocateRoute,
-    LocatedRoute,
     answered_by="voter",
     timeout_s=5.0,
     repeatable=True,

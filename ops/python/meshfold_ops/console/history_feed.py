@@ -14,8 +14,8 @@ from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_mesh.catalog.routes import LOAD_S, stored_route
-from meshfold_mesh.log.history.selection import Selection
 from meshfold_mesh.node import Node
+from meshfold_mesh.node.history import selection_of
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.field_types import Int64
 from meshfold_ops.console.envelope import Envelope
@@ -74,7 +74,9 @@ async def history_feed(node: Node, subject: str) -> AsyncGenerator[_Progress]:
     digest = _Digest()
     async with Subtasks() as subtasks:
         reading = subtasks.start(
-            node.diagnostics.inspector.read_history(route, Selection(since_ns, until_ns), digest.take, LOAD_S)
+            node.diagnostics.inspector.read_history(
+                route, selection_of(since_ns, until_ns, None), digest.take, LOAD_S
+            )
         )
         while not reading.done():
             yield digest.progress

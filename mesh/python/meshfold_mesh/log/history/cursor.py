@@ -12,18 +12,19 @@ from typing import Any, Final
 
 import msgspec
 
-from meshfold_core.errors import WiringError
+from meshfold_core.errors import TooLarge, WiringError
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.history.gaps import HistoryGaps
+from meshfold_mesh.log.history.index import RANGES_MAX
 from meshfold_mesh.log.history.selection import Selection
-from meshfold_mesh.log.ranges import difference, union
+from meshfold_mesh.log.ranges import coalesce, difference, union
 from meshfold_mesh.protocol.call import Count
 
 __all__ = ("Cursor",)
 
 #: The size limit of a cursor before compression.
-CURSOR_BYTES_MAX: Final = 4 * 1024 * 1024
+CURSOR_BYTES_MAX: Final = 1024 * 1024
 
 
 class Cursor(msgspec.Struct, array_like=True):
@@ -55,8 +56,17 @@ class Cursor(msgspec.Struct, array_like=True):
         return max(0.0, 1 - self.remaining / max(1, self.total))
 
     def encode(self, route: Route[Any], selection: Selection) -> str:
-        """Return the cursor as text that is safe in a URL."""
-        data = _fingerprint(route, selection) + zlib.compress(_CURSOR.encode(self))
+        """Return the cursor as text that is safe in a URL.
+
+        :raises TooLarge: if the query has read too many producer runs
+        """
+        if len(encoded := _CURSOR.encode(self)) > CURSOR_BYTES_MAX:
+            raise TooLarge(
+                f"the query covers too many producer runs of {route.text} to be read in pages",
+                fix="select a key or a shorter time range, or use `export`",
+                item=route.text,
+            )
+        data = _fingerprint(route, selection) + zlib.compress(encoded)
         return base64.urlsafe_b64encode(data).decode().rstrip("=")
 
     @classmethod
@@ -75,7 +85,7 @@ class Cursor(msgspec.Struct, array_like=True):
                 fix="pass the cursor of the previous page, with the same route, since, until and key",
                 item="cursor",
             ) from None
-        cursor.ranges = union(cursor.ranges)
+        cursor.ranges = coalesce(union(cursor.ranges), RANGES_MAX)
         return cursor
 
 

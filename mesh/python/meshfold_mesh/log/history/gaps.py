@@ -18,7 +18,8 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log.history.index import Block
-from meshfold_mesh.log.offset import ReaderOffset
+from meshfold_mesh.log.offset import ReaderOffset, SequenceRanges
+from meshfold_mesh.log.ranges import union
 from meshfold_mesh.protocol.field_types import Int64
 from meshfold_mesh.protocol.store import RouteState
 from meshfold_native import batch_times
@@ -110,8 +111,9 @@ class HistoryGaps(msgspec.Struct, array_like=True):
         for route, runs in self.runs.items():
             tag = Address.parse(route).tag
             for run, spans in runs.items():
-                for span in spans:
-                    offset.touch(tag + run).add(span.first_seq, span.last_seq)
+                offset.sources[tag + run] = SequenceRanges(
+                    union((span.first_seq, span.last_seq) for span in spans)
+                )
         return offset
 
     def gaps(self, states: Mapping[str, RouteState], since_ns: int) -> Iterator[Gap]:

@@ -21,12 +21,12 @@ from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import EntryHeader, unpack
 from meshfold_mesh.log.ranges import END, SeqRange, coalesce, difference, overlaps, union
-from meshfold_mesh.log.summary import BLOCK_BYTES_MIN, SUMMARY, Summary
+from meshfold_mesh.log.summary import BLOCK_BYTES_MIN, SUMMARY, BlockSummary
 from meshfold_mesh.protocol.store import IndexPart, RouteLayout, RouteState
 from meshfold_security import Header
 from meshfold_security.stored import summary_address
 
-__all__ = ("Block", "Plan", "RouteIndex")
+__all__ = ("RANGES_MAX", "Block", "RouteIndex", "ScanPlan")
 
 #: The ranges of one query. Each needs a JetStream consumer, and leaves a gap in the reader's offset.
 RANGES_MAX: Final = 128
@@ -43,7 +43,7 @@ class Block:
 
     route: Route[Any]
     writer: bytes
-    summary: Summary
+    summary: BlockSummary
     #: the position of the summary itself, and when it was stored by the broker's clock
     seq: int
     stored_ns: int
@@ -55,7 +55,7 @@ class Block:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ScanPlan:
     """The ranges to read, and the parts of them in which a writer's entries need not be opened."""
 
     ranges: list[SeqRange]
@@ -158,13 +158,13 @@ class RouteIndex:
         is_expired = summary.last_seq <= self.states[address].expired_seq
         return None if is_expired else Block(route, tag, summary, message.seq, message.time_ns)
 
-    def plan(self, wanted: Sequence[Block], *, unindexed: bool = True) -> Plan:
+    def plan(self, wanted: Sequence[Block], *, unindexed: bool = True) -> ScanPlan:
         """Return the plan that reads some of the blocks.
 
         :param unindexed: whether it also reads the entries that no summary covers
         """
         if unindexed and len(wanted) == len(self.blocks):
-            return Plan([(1, END)], {})
+            return ScanPlan([(1, END)], {})
         covered = _by_writer(self.blocks)
         selected = _by_writer(wanted)
         ranges = [(self._counted_seq + 1, END)] if unindexed else []
@@ -174,7 +174,7 @@ class RouteIndex:
             needed = coalesce(union([*rest, *selected.get(writer, ())]), RANGES_MAX)
             skipped[writer] = difference(covered.get(writer, ()), needed)
             ranges += needed
-        return Plan(coalesce(union(ranges), RANGES_MAX), skipped)
+        return ScanPlan(coalesce(union(ranges), RANGES_MAX), skipped)
 
 
 def _by_writer(blocks: Iterable[Block]) -> dict[_Writer, list[SeqRange]]:

@@ -14,7 +14,7 @@ from meshfold_core.errors import TooLarge
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.log.history.index import Block, Plan, RouteIndex
+from meshfold_mesh.log.history.index import Block, RouteIndex, ScanPlan
 from meshfold_mesh.log.history.scanner import Scanner
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.summary import HASH_BYTES, key_hash
@@ -71,8 +71,8 @@ class LatestSearch:
         likely = dict.fromkeys(newest.values())
         await self._read(index, index.plan(list(likely)))
         # The last block of a key does not have its latest event after a late upload, a refill or a loss.
-        found = {key_hash(key): candidate for key, candidate in self._latest.items()}
-        rest = [block for block in index.blocks if block not in likely and self._may_be_newer(block, found)]
+        by_hash = {key_hash(key): candidate for key, candidate in self._latest.items()}
+        rest = [block for block in index.blocks if block not in likely and self._may_be_newer(block, by_hash)]
         await self._read(index, index.plan(rest, unindexed=False))
 
     def _keys_of(self, block: Block) -> Iterator[bytes]:
@@ -88,19 +88,19 @@ class LatestSearch:
         else:
             yield from (keys[at : at + HASH_BYTES] for at in range(0, len(keys), HASH_BYTES))
 
-    def _may_be_newer(self, block: Block, found: dict[bytes, _Candidate]) -> bool:
+    def _may_be_newer(self, block: Block, by_hash: dict[bytes, _Candidate]) -> bool:
         hlc = _capped(block.summary.max_hlc, block.stored_ns)
         runs = [
             (events.producer(block.writer) + events.incarnation, events.last_seq)
             for events in block.summary.events
         ]
         return any(
-            name not in found or found[name].is_older_than(*run, hlc)
+            name not in by_hash or by_hash[name].is_older_than(*run, hlc)
             for name in self._keys_of(block)
             for run in runs
         )
 
-    async def _read(self, index: RouteIndex, plan: Plan) -> None:
+    async def _read(self, index: RouteIndex, plan: ScanPlan) -> None:
         async with self._scanner.read(index, plan, ReaderOffset()) as batches:
             async for batch in batches:
                 self._add(batch)

@@ -10,7 +10,7 @@ from meshfold_core.history.gap import Gap
 from meshfold_core.model.event import Event
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log.history.cursor import Cursor
-from meshfold_mesh.log.history.index import Block, Plan, RouteIndex
+from meshfold_mesh.log.history.index import Block, RouteIndex, ScanPlan
 from meshfold_mesh.log.history.scanner import Scanner
 from meshfold_mesh.log.history.selection import Selection
 from meshfold_mesh.log.reading.broker_batches import ASK_S
@@ -52,7 +52,7 @@ class HistoryReader:
         cursor = self._cursor
         index = await self._require_index()
         wanted = None
-        plan = Plan(cursor.ranges, {})
+        plan = ScanPlan(cursor.ranges, {})
         if cursor.generation != index.generation:
             wanted = await self._wanted_blocks(index)
             plan = index.plan(wanted)
@@ -94,7 +94,7 @@ class HistoryReader:
             await index.load_keys(blocks, self._scanner.on_progress)
         return [block for block in blocks if selection.may_match(block.summary)]
 
-    async def _read(self, index: RouteIndex, plan: Plan, take: TakeEvents) -> bool:
+    async def _read(self, index: RouteIndex, plan: ScanPlan, take: TakeEvents) -> bool:
         """Return whether the end was reached."""
         cursor = self._cursor
         offset = cursor.seen.offset()

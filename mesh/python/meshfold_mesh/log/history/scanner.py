@@ -16,7 +16,7 @@ from meshfold_mesh.live.intake import Intake
 from meshfold_mesh.log.client.entry_reader import RETRY_S, StreamMessage
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
-from meshfold_mesh.log.history.index import Plan, RouteIndex
+from meshfold_mesh.log.history.index import RouteIndex, ScanPlan
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.writing.snapshots import load_values
 from meshfold_mesh.member.refusals import Refusals
@@ -86,12 +86,12 @@ class Scanner:
         return RouteIndex(self.log, route, states) if states else None
 
     def read(
-        self, index: RouteIndex, plan: Plan, offset: ReaderOffset
+        self, index: RouteIndex, plan: ScanPlan, offset: ReaderOffset
     ) -> contextlib.aclosing[AsyncGenerator[Batch]]:
         """Return the batches of a plan that `offset` does not have. It advances as they are read."""
         return contextlib.aclosing(self._read(index, plan, offset))
 
-    async def _read(self, index: RouteIndex, plan: Plan, offset: ReaderOffset) -> AsyncGenerator[Batch]:
+    async def _read(self, index: RouteIndex, plan: ScanPlan, offset: ReaderOffset) -> AsyncGenerator[Batch]:
         def accepts(entry: StreamMessage) -> bool:
             self.on_progress()
             return not plan.skipped or plan.accepts(entry)

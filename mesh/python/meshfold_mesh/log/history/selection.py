@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from meshfold_core.history.gap import Gap
-from meshfold_mesh.log.summary import Summary, key_hash
+from meshfold_mesh.log.summary import BlockSummary, key_hash
 
 __all__ = ("Selection",)
 
@@ -21,7 +21,7 @@ class Selection(NamedTuple):
         """Return whether an event of a gap may be selected."""
         return self._overlaps(gap.since, gap.until)
 
-    def may_match(self, summary: Summary) -> bool:
+    def may_match(self, summary: BlockSummary) -> bool:
         """Return whether an event of a block may be selected."""
         may_have_key = self.key is None or summary.keys is None or key_hash(self.key) in summary.keys
         return may_have_key and self._overlaps(summary.min_ns, summary.max_ns)

@@ -23,7 +23,14 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import EntryHeader, Sections, pack
-from meshfold_mesh.log.summary import BLOCK_BYTES_MIN, HASH_BYTES, SUMMARY, EventRange, Summary, key_hash
+from meshfold_mesh.log.summary import (
+    BLOCK_BYTES_MIN,
+    HASH_BYTES,
+    SUMMARY,
+    BlockEvents,
+    BlockSummary,
+    key_hash,
+)
 from meshfold_mesh.protocol.store import DeclareResponse, IndexPart
 from meshfold_native import batch_keys, batch_times
 from meshfold_security import Header
@@ -51,7 +58,7 @@ _log = get_logger("meshfold.mesh")
 
 @dataclass(slots=True)
 class _Block:
-    summary: Summary
+    summary: BlockSummary
     declared: DeclareResponse
     #: `JetStream.session` when the last entry was sent
     session: tuple[int, int]
@@ -60,8 +67,8 @@ class _Block:
     key_epochs: bytes | None = None
     keys: set[str | None] = field(default_factory=set[str | None])
     #: the newest event range of each origin and incarnation
-    newest: dict[tuple[bytes | None, bytes], EventRange] = field(
-        default_factory=dict[tuple[bytes | None, bytes], EventRange]
+    newest: dict[tuple[bytes | None, bytes], BlockEvents] = field(
+        default_factory=dict[tuple[bytes | None, bytes], BlockEvents]
     )
 
     def add(self, header: Header, section: bytes) -> None:
@@ -79,13 +86,15 @@ class _Block:
         last_seq = header.first_seq + header.n_events - 1
         events = self.newest.get(source)
         if events is None or not events.first_seq <= header.first_seq <= events.last_seq + 1:
-            self.newest[source] = EventRange(seed, incarnation, header.first_seq, last_seq, first_ns, last_ns)
+            self.newest[source] = BlockEvents(
+                seed, incarnation, header.first_seq, last_seq, first_ns, last_ns
+            )
             summary.events.append(self.newest[source])
         elif last_seq > events.last_seq:
             events.last_seq = last_seq
             events.last_ns = last_ns
 
-    def parts(self) -> dict[IndexPart, Summary]:
+    def parts(self) -> dict[IndexPart, BlockSummary]:
         if len(self.keys) > KEYS_MAX:
             return {"summaries": self.summary}
         with_keys = msgspec.structs.replace(self.summary, keys=b"".join(sorted(map(key_hash, self.keys))))
@@ -135,7 +144,9 @@ class RouteIndexer:
     def _open_block(self, declared: DeclareResponse) -> _Block:
         session = self._log.jetstream.session
         if (block := self._block) is None:
-            block = self._block = _Block(Summary(declared.stream, declared.generation), declared, session)
+            block = self._block = _Block(
+                BlockSummary(declared.stream, declared.generation), declared, session
+            )
             previous = self._previous
             if previous and (previous.session, previous.summary.generation) == (session, declared.generation):
                 block.summary.last_seq = previous.summary.last_seq

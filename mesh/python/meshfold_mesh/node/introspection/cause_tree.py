@@ -57,11 +57,11 @@ class CauseTree:
         if not level:
             return []
         ids = [pending if isinstance(pending, str) else pending.event for pending in level]
-        found = await self._stored.find(ids[: max(0, self._lookups_left)])
+        stored = await self._stored.find(ids[: max(0, self._lookups_left)])
         self._lookups_left -= len(ids)
         asks = Counter[bytes]()
         results = await all_of(
-            self._merge(pending, found.get(event), depth, asks)
+            self._merge(pending, stored.get(event), depth, asks)
             for pending, event in zip(level, ids, strict=True)
         )
         below = self._next_level(results, depth, offset)
@@ -121,10 +121,10 @@ class CauseTree:
             and any(not cause.known and cause.missing in (None, "not_stored") for cause in tree.causes)
             and result.causality not in _ids_in(tree)
         ]
-        found = await self._stored.find(start for _, start in broken)
+        stored = await self._stored.find(start for _, start in broken)
         for tree, start in broken:
-            if start in found and found[start].cause.known:
-                tree.causes.append(structs.replace(found[start].cause, direct=False))
+            if start in stored and stored[start].cause.known:
+                tree.causes.append(structs.replace(stored[start].cause, direct=False))
 
 
 def _parent_ids(parents: Sequence[ParentRange], offset: int, count: int) -> Iterator[str]:

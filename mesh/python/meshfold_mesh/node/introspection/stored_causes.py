@@ -18,8 +18,8 @@ from meshfold_core.schema import Schema
 from meshfold_mesh.log.lazy_log import LazyLog
 from meshfold_mesh.node.introspection.value_preview import preview_event, preview_json
 from meshfold_mesh.presence.discovery import Discovery
-from meshfold_mesh.protocol.lineage import Cause, unknown_event
-from meshfold_mesh.protocol.store import LocatedRoute, RouteState
+from meshfold_mesh.protocol.lineage import Cause, LocatedRoute, unknown_event
+from meshfold_mesh.protocol.store import RouteState
 
 if TYPE_CHECKING:
     from meshfold_mesh.log.history.lookup import StoredEvent
@@ -85,14 +85,14 @@ class StoredCauses:
     async def _read(self, route: Route[Any], ids: list[str]) -> dict[str, StoredCause]:
         from meshfold_mesh.log.history.lookup import EventLookup
 
-        found: list[tuple[StoredCause, bytes, bytes]] = []
+        unnamed: list[tuple[StoredCause, bytes, bytes]] = []
         missing = await EventLookup(self._store.routes.scanner(route, BATCH_S), ids).run(
-            lambda stored: found.append((_cause_of(stored), stored.event.producer, stored.writer))
+            lambda stored: unnamed.append((_cause_of(stored), stored.event.producer, stored.writer))
         )
         results: dict[str, StoredCause] = {}
         for event_id, reason in missing.items():
             results |= _unknown([event_id], route=route.text, missing=reason)
-        for result, producer, writer in found:
+        for result, producer, writer in unnamed:
             if (producer, writer) not in self._names:
                 self._names[producer, writer] = await self._name(route, producer, writer)
             node, task = self._names[producer, writer]
@@ -104,14 +104,14 @@ class StoredCauses:
     async def _name(self, route: Route[Any], producer: bytes, writer: bytes) -> tuple[str, str | None]:
         if route.addr.site is not None:
             return producer.hex(), None
-        node, task = "", None
         if producer != writer:
             with contextlib.suppress(MeshfoldError):
                 producing = await self._discovery.find_task(producer)
-                node, task = producing.node, producing.task or None
+                if producing.node:
+                    return producing.node, producing.task or None
         proofs = self._store.routes.log.proofs
         identity = await proofs.identity(route.addr, producer) or await proofs.identity(route.addr, writer)
-        return node or (producer.hex() if identity is None else identity.name), task
+        return producer.hex() if identity is None else identity.name, None
 
 
 def _route_of(address: str, state: RouteState) -> Route[Any]:

@@ -30,6 +30,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.consumers import ListedTask
+from meshfold_mesh.protocol.lineage import DURABLE_LOCATE, LocatedRoute, LocateRoute
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, account_of, is_mirror
 from meshfold_mesh.protocol.store import (
     DURABLE_CHECK,
@@ -37,7 +38,6 @@ from meshfold_mesh.protocol.store import (
     DURABLE_DECLARE,
     DURABLE_FOLLOW,
     DURABLE_GENERATION,
-    DURABLE_LOCATE,
     DURABLE_PROVE,
     DURABLE_PULL,
     DURABLE_PURGE,
@@ -59,8 +59,6 @@ from meshfold_mesh.protocol.store import (
     Generation,
     GenerationQuery,
     ListRoutes,
-    LocatedRoute,
-    LocateRoute,
     Proof,
     ProofQuery,
     PullEntries,
@@ -374,7 +372,8 @@ class StoreHandlers:
         else:
             subjects = [self._connection.subjects.index(query.index, pattern) for pattern in patterns]
         if query.first_seq:
-            seq, from_ns = await stream.start_at(name, query.first_seq, since_ns), since_ns
+            seq = await stream.start_at(name, query.first_seq, since_ns)
+            from_ns = since_ns
         else:
             seq, from_ns = await stream.start_after(name, query.after, since_ns)
 
