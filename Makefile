@@ -1,6 +1,6 @@
 # Shortcuts for uv, pytest and Cargo. Every target works in a new clone, and installs uv into target/uv if you have none.
 .DEFAULT_GOAL := help
-.PHONY: help uv bootstrap up test test-slow coverage soak test-deploy test-connectors test-clients test-library test-wheels lint check imports clippy types \
+.PHONY: help uv bootstrap up test test-slow coverage soak rehearse test-deploy test-connectors test-clients test-library test-wheels lint check imports clippy types \
 	fix hooks docs lock wheels ci
 
 # Do not print the commands: `make up ARGS="--for 15s --json"` must print only a JSON document.
@@ -23,6 +23,7 @@ help:
 	echo 'make test-slow        run the slower tests of CI: faults, commands, a NATS cluster, a container, a browser'
 	echo 'make coverage         run the Python tests of "make test" and the slow simulated ones, and list what they do not cover'
 	echo 'make soak             run chaos, kills, the life test and fuzzing, and the longest tests'
+	echo 'make rehearse         rehearse a release; PARTS selects from upgrade, hosts, power, restore, kubernetes and platforms'
 	echo 'make test-deploy      test the handbook for three hosts, the image, containers, Kubernetes and Jaeger'
 	echo 'make test-connectors  test every connector against its real server, and a gateway through 50 kills'
 	echo 'make test-clients     test the HTTP API with generated clients in TypeScript and Go, and with schemathesis'
@@ -52,13 +53,13 @@ up: $(UV)
 
 test: bootstrap
 	cargo test --locked --workspace -- --quiet
-	$(PYTEST) $(PARALLEL) -m "not slow and not soak and not deploy and not peers" $(ARGS)
+	$(PYTEST) $(PARALLEL) -m "not slow and not soak and not deploy and not rehearsal and not peers" $(ARGS)
 
 test-slow: bootstrap
 	$(PYTEST) $(PARALLEL) -m "slow and not soak and not peers" $(ARGS)
 
 coverage: bootstrap
-	$(PYTEST) $(PARALLEL) --cov --cov-context=test -m "(not slow or in_simulation) and not soak and not deploy and not peers" $(ARGS)
+	$(PYTEST) $(PARALLEL) --cov --cov-context=test -m "(not slow or in_simulation) and not soak and not deploy and not rehearsal and not peers" $(ARGS)
 
 soak: bootstrap
 	echo 'soak: long tests'
@@ -73,6 +74,10 @@ soak: bootstrap
 	$(BIN)/python -m testing.tests.life --seed 1000 --minutes 20
 	echo 'soak: fuzzing'
 	$(BIN)/python -m tools.fuzz --quick
+
+PARTS ?=
+rehearse: bootstrap
+	tools/rehearse.sh $(PARTS)
 
 test-deploy: bootstrap
 	tools/deploy_test.sh $(ARGS)

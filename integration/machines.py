@@ -25,12 +25,12 @@ PAUSE_MIN_S = 0.1
 PAUSE_MAX_S = 2.0
 
 
-def wait_for(condition: Callable[[], Any], what: Callable[[], str]) -> Any:
+def wait_for(condition: Callable[[], Any], what: Callable[[], str], timeout_s: float = RUN_S) -> Any:
     """Wait until `condition` returns a true value, and return it.
 
     `what` describes the state for the error message.
     """
-    deadline = time.monotonic() + RUN_S
+    deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         begun = time.monotonic()
         found = condition()
@@ -38,7 +38,7 @@ def wait_for(condition: Callable[[], Any], what: Callable[[], str]) -> Any:
             return found
         # A condition that runs a command takes the processor from the processes that it waits for.
         select([], [], [], min(max(time.monotonic() - begun, PAUSE_MIN_S), PAUSE_MAX_S))
-    raise AssertionError(f"not reached within {RUN_S:.0f} s: {what()}")
+    raise AssertionError(f"not reached within {timeout_s:.0f} s: {what()}")
 
 
 class Machine:

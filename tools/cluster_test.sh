@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Test the chart on a real Kubernetes with one node: tools/cluster_test.sh [ARGUMENTS OF PYTEST]
+# Test the chart on a real Kubernetes with three nodes: tools/cluster_test.sh [ARGUMENTS OF PYTEST]
 #
 # Needs root on Debian, Go, and micromamba to install Kubernetes into ${XDG_CACHE_HOME:-~/.cache}/meshfold. It builds the image,
 # unless MESHFOLD_TEST_IMAGE names one that the Docker engine has. The cluster has no connection to any network.
@@ -29,4 +29,4 @@ MESHFOLD_TEST_NATS_IMAGE=$(tools/nats_image.sh)
 export MESHFOLD_TEST_NATS_IMAGE
 # When process 1 of these namespaces ends, the kernel removes every process, mount and network device of the cluster.
 PATH=$PATH:$programs/bin unshare --net --mount --pid --fork --kill-child --mount-proc \
-    bash -c '"$@" & wait $!' init .venv/bin/python -m pytest helm/cluster "$@"
+    bash -c '"$@" & wait $!' init .venv/bin/python -m pytest helm/cluster -m "not rehearsal" "$@"

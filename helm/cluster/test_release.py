@@ -11,6 +11,8 @@ import re
 import secrets
 import shlex
 import subprocess
+import time
+import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.metadata import version
@@ -20,7 +22,8 @@ from typing import Any
 import pytest
 
 from helm.cluster import two_sites
-from helm.cluster.one_node_cluster import NODE, WAIT_S, Cluster, eventually, run
+from helm.cluster.cluster import CONTROL_PLANE, WAIT_S, Cluster, eventually, run
+from integration import ledger
 from meshfold_mesh.transport.broker import find_server
 
 pytestmark = pytest.mark.timeout(3 * WAIT_S)
@@ -63,17 +66,17 @@ VALUES: dict[str, Any] = {
 
 
 @pytest.fixture(scope="module", autouse=True)
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     running = Cluster(
         tmp_path_factory.mktemp("cluster"), IMAGE, NATS_IMAGE, *([PREVIOUS_IMAGE] if PREVIOUS else [])
     )
     # The releases use the default of the chart.
     if "/" in NATS_IMAGE:
         official = f"docker.io/library/{NATS_IMAGE.rpartition('/')[2]}"
-        run("ctr", "--namespace=k8s.io", "images", "tag", f"docker.io/{NATS_IMAGE}", official)
+        running.tag(NATS_IMAGE, official)
     run("kubectl", "label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
-    run("kubectl", "create", "configmap", "app", f"--from-file={HERE / 'numbers_app.py'}")
-    yield
+    run("kubectl", "create", "configmap", "app", f"--from-file={HERE / 'numbers_app.py'},{ledger.__file__}")
+    yield running
     running.stop()
 
 
@@ -81,7 +84,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 def logs() -> Iterator[None]:
     """Print the pods and their logs, which pytest shows for a failed test."""
     yield
-    for command in ("get pods", "logs --all-containers --ignore-errors --prefix --tail=12 -l meshfold/node"):
+    for command in (
+        "get pods --output=wide",
+        "logs --all-containers --ignore-errors --prefix --tail=12 -l meshfold/node",
+    ):
         subprocess.run(["kubectl", *command.split()], check=False)
 
 
@@ -125,12 +131,12 @@ def members(kind: str) -> set[str]:
 def flowing() -> dict[str, int]:
     """Wait until the sink has received more events, and return its ledger."""
 
-    def ledger() -> Any:
+    def counts() -> Any:
         return json.loads(run("kubectl", "exec", "deployment/demo-meshfold-sink", "--", "cat", "ledger"))
 
-    before = eventually(ledger)["received"]
-    eventually(lambda: ledger()["received"] > before + 2000)
-    return dict(ledger())
+    before = eventually(counts)["received"]
+    eventually(lambda: counts()["received"] > before + 2000)
+    return dict(counts())
 
 
 @contextmanager
@@ -153,11 +159,11 @@ def restart(what: str) -> None:
 
 
 def test_the_installation_of_the_guide_works_as_written(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     guide = (HERE.parents[1] / "docs/operate/kubernetes.md").read_text().split("## ")[1]
     pushed = f"registry.example/meshfold:{version('meshfold')}"
-    run("ctr", "--namespace=k8s.io", "images", "tag", f"docker.io/{IMAGE}", pushed)
+    cluster.tag(IMAGE, pushed)
     monkeypatch.chdir(tmp_path)
     Path("helm").symlink_to(CHART.parent)
     Path("values.yaml").write_text(guide.split("```yaml")[1].split("```")[0])
@@ -357,9 +363,9 @@ def test_a_release_runs_on_an_external_nats_server() -> None:
     remove_everything()
     token = secrets.token_hex()
     run("kubectl", "create", "secret", "generic", "nats-login", f"--from-literal=token={token}")
-    with subprocess.Popen([find_server(), "--addr", NODE, "--auth", token]) as server:
+    with subprocess.Popen([find_server(), "--addr", CONTROL_PLANE, "--auth", token]) as server:
         try:
-            install(f"--set=broker.url=nats://{NODE}:4222,broker.auth.existingSecret=nats-login")
+            install(f"--set=broker.url=nats://{CONTROL_PLANE}:4222,broker.auth.existingSecret=nats-login")
             assert "nats" not in run("kubectl", "get", "statefulsets")
             with nothing_lost():
                 voters()
@@ -388,3 +394,62 @@ def test_a_gateway_sends_each_message_once_to_another_release_while_pods_are_rep
 
         eventually(has_changed)
         assert sites.gateway_pod_id() == pod
+
+
+def check_durable_traffic() -> None:
+    """Wait for the result of a new event, and compare all results with the model."""
+    now = time.time()
+
+    def recorded() -> ledger.Ledger:
+        return ledger.Ledger.parse(run("kubectl", "exec", "demo-meshfold-producer-0", "--", "cat", "ledger"))
+
+    eventually(lambda: recorded().has_result_after(now))
+    recorded().check()
+
+
+@pytest.mark.rehearsal
+@pytest.mark.timeout(10 * WAIT_S)
+def test_durable_traffic_survives_upgrades_a_rollback_a_drain_and_a_lost_node(cluster: Cluster) -> None:
+    safe, drained, lost = cluster.nodes
+    producer = {
+        "name": "producer",
+        "app": "ledger:produce",
+        "persistence": {"enabled": True},
+        "nodeSelector": {"kubernetes.io/hostname": safe.name},
+    }
+
+    def deploy(revision: int, *options: str) -> None:
+        """A new revision replaces every pod."""
+        parts = ("voters", "nats", "workerDefaults")
+        upgrade(
+            "--wait",
+            "--server-side=false",
+            "--set=voters.antiAffinity=hard",
+            *(f"--set-string={part}.podAnnotations.revision={revision}" for part in parts),
+            *options,
+            workers=[producer, {"name": "counter", "app": "ledger:count", "replicas": 2}],
+            rules=tomllib.loads(ledger.RULES),
+        )
+        check_durable_traffic()
+
+    remove_everything()
+    deploy(1)
+    before = voters()
+    deploy(2)
+    deploy(2, "--force-replace")
+    run("helm", "rollback", "demo", "1", "--wait", TIMEOUT)
+    check_durable_traffic()
+
+    # The pipeline moves to the node that is lost afterwards.
+    run("kubectl", "cordon", safe.name)
+    run("kubectl", "drain", drained.name, "--delete-emptydir-data", TIMEOUT)
+    check_durable_traffic()
+    restart("deployment/demo-meshfold-counter")
+    run("kubectl", "uncordon", safe.name, drained.name)
+    run("kubectl", "rollout", "status", NATS, TIMEOUT)
+    assert voters() == before
+    check_durable_traffic()
+
+    lost.cut_power()
+    run("kubectl", "delete", "node", lost.name)
+    check_durable_traffic()

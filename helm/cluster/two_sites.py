@@ -17,11 +17,11 @@ from typing import Any
 
 import nats
 
-from helm.cluster.one_node_cluster import NODE, WAIT_S, eventually, run
+from helm.cluster.cluster import CONTROL_PLANE, WAIT_S, eventually, run
 from meshfold_mesh.transport.broker import find_server
 
-SCALES = f"{NODE}:4300"
-RELAY = f"{NODE}:4333"
+SCALES = f"{CONTROL_PLANE}:4300"
+RELAY = f"{CONTROL_PLANE}:4333"
 WEIGHTS_AT_ONCE = 100
 GATEWAY_POD = "pod/ship-meshfold-line-7-0"
 GATEWAY = f"""

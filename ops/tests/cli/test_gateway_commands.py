@@ -34,7 +34,9 @@ def test_check_lists_what_the_new_gateway_needs_and_its_unit_may_write_that(tmp_
     assert {"needs --allow-listen 127.0.0.1:8090", "needs the extra meshfold[ui]"} < set(lines)
     assert lines[-1] == f"{file}: 1 sources, 1 actors, 0 sinks, 0 errors, 0 warnings"
     assert "mean" in command("network", "show", file)
-    unit = node_unit("line", "line", Path("/var/lib/line"), [f"--config={tmp_path}/line/meshfold.toml"], None)
+    unit = node_unit(
+        "line", "line", Path("/var/lib/line"), [f"--config={tmp_path}/line/meshfold.toml"], None, "[::1]:1"
+    )
     assert f'ReadWritePaths="/var/lib/line" "-{tmp_path}/line/pages"\n' in unit.text
 
 

@@ -105,4 +105,4 @@ def test_an_app_of_the_working_directory_is_refused_while_everybody_may_write_th
 
 def test_child_processes_and_units_leave_the_working_directory_off_the_path(sent: Path) -> None:
     assert "-P" in NodeProcess("edge", sent, sent, sent, lambda _: None, {})._command
-    assert '"-P" "-m"' in node_unit("meshfold", "meshfold", sent, (), None).text
+    assert '"-P" "-m"' in node_unit("meshfold", "meshfold", sent, (), None, "[::1]:1").text

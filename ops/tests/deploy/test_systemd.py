@@ -92,3 +92,17 @@ def test_a_folder_of_root_is_handed_over_without_following_links(tmp_path: Path)
     assert (tmp_path / "outside").stat().st_uid == 0
     with pytest.raises(ConfigError, match="a user other than"):
         transfer_ownership(folder, app)
+
+
+def test_each_unit_has_a_watchdog_and_keeps_its_own_health_port(tmp_path: Path) -> None:
+    def health_of(name: str, *options: str) -> str:
+        assert run_command(["service", "install", f"--out={tmp_path}", f"--unit={name}", "--", *options]) == 0
+        text = (tmp_path / f"{name}.service").read_text()
+        assert "Type=notify" in text and "WatchdogSec=" in text
+        return str(re.findall(r'MESHFOLD_HEALTH_LISTEN=(.*)"', text)[0])
+
+    sensor = health_of("sensor")
+    assert health_of("panel") != sensor == health_of("sensor")
+    (config := tmp_path / "meshfold.toml").write_text('[node]\nhealth_listen = "[::]:81"')
+    assert health_of("sensor", f"--config={config}") == "[::]:81"
+    assert health_of("sensor", f"--config={config}", "--health-listen", "[::]:82") == "[::]:82"

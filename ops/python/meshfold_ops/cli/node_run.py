@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.errors import ConfigError, MeshfoldError, WiringError
 from meshfold_core.model.address import escape_token
 from meshfold_mesh.base.files import read_named_text
@@ -26,6 +27,7 @@ from meshfold_mesh.node.apps.runner import App, load_app, run_node
 from meshfold_mesh.protocol.report import Report
 from meshfold_ops.cli.api_app import api_app
 from meshfold_ops.cli.support import configure_logs, say
+from meshfold_ops.deploy.watchdog import notify_systemd, send_keepalives
 from meshfold_security import Identity
 from meshfold_security.join import TOKEN_TEXT_MAX
 
@@ -124,9 +126,11 @@ async def _run(
         if announces:
             announced.save()
         say(f"{running.name} runs in mesh {announced.mesh} as {running.id}")
+        notify_systemd(f"STATUS=started as {running.name} in mesh {announced.mesh}")
         started.set()
 
-    async with contextlib.AsyncExitStack() as stack:
+    async with Subtasks() as subtasks, contextlib.AsyncExitStack() as stack:
+        subtasks.start(send_keepalives())
         server = None
         if settings.health_listen is not None:
             from meshfold_mesh.telemetry.health_pages import serve_health
@@ -134,6 +138,8 @@ async def _run(
             server = serve_health(settings.health_listen, reports, started.is_set)
             stack.push_async_callback(asyncio.to_thread, server.close)
             say(f"health on http://{server.address}/readyz?verbose")
+        # The boot of a host must not wait for the mesh, which may need other hosts.
+        notify_systemd("READY=1\nSTATUS=connecting to the mesh")
         if not (folder / "context.json").exists() and not MemberFolder.exists(folder):
             await _join(settings, folder, wait_s)
         context, settings = find_mesh(None, config, options)

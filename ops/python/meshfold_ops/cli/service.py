@@ -79,7 +79,8 @@ def install(
         token = host.invite_at_voter(name)
     units_dir = out or systemd.UNITS
     with as_config_error("install the units"):
-        units = [systemd.node_unit(name, user, folder, options or (), token)]
+        health = systemd.health_address(name, options or (), units_dir)
+        units = [systemd.node_unit(name, user, folder, options or (), token, health)]
         if nats_config is not None:
             config = read_named_text(nats_config, FILE_BYTES_MAX, "--nats-config")
             units.append(systemd.nats_unit(config, nats_name or systemd.server_name(config, units_dir)))
@@ -92,9 +93,12 @@ def install(
             _write_only(units, out)
     paths = [str(units_dir / unit.file_name) for unit in units]
     emit(
-        {"units": paths, "users": [unit.user for unit in units], "started": out is None},
+        {"units": paths, "users": [unit.user for unit in units], "started": out is None, "health": health},
         as_json=as_json,
-        lines=lambda _: [line for unit in units for line in _lines(unit, out)],
+        lines=lambda _: [
+            *(line for unit in units for line in _lines(unit, out)),
+            f"metrics of {name}: http://{health}/metrics",
+        ],
     )
 
 

@@ -5,16 +5,17 @@ from __future__ import annotations
 import json
 import re
 import secrets
+import socket
 import sys
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import count, pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from meshfold_core.errors import ConfigError
 from meshfold_mesh.base.files import write_private
-from meshfold_mesh.member.config.settings import load_allow_settings
+from meshfold_mesh.member.config.settings import load_allow_settings, load_settings
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.init_mesh import NATS_PORT, NewMesh
 from meshfold_mesh.transport.broker import BrokerAccounts, find_server
@@ -29,6 +30,7 @@ __all__ = (
     "Unit",
     "cluster_config",
     "folder_of",
+    "health_address",
     "home_of",
     "nats_unit",
     "node_unit",
@@ -45,6 +47,9 @@ NATS_UNIT: Final = "meshfold-nats"
 UNITS: Final = Path("/etc/systemd/system")
 FILES: Final = Path("/etc/meshfold")
 _OF_NODE: Final = "Meshfold node"
+#: The first port for the health pages and metrics of a node. It is the default of OpenTelemetry's exporter.
+HEALTH_PORT: Final = 9464
+_HEALTH: Final = "MESHFOLD_HEALTH_LISTEN"
 CLUSTER_CONF: Final = "nats-cluster.conf"
 CLUSTER_PORT: Final = 6222
 #: With these pings, a server notices within seconds that another has lost power.
@@ -120,15 +125,25 @@ def folder_of(user: str) -> Path:
     return home_of(user) / "node"
 
 
-def node_unit(name: str, user: str, folder: Path, options: Sequence[str], token: bytes | None) -> Unit:
+def node_unit(
+    name: str, user: str, folder: Path, options: Sequence[str], token: bytes | None, health: str
+) -> Unit:
     """Return the unit that runs the node of an absolute state directory.
 
     :param options: further options of `meshfold node run`
     :param token: with which the node joins if it has not yet
+    :param health: the result of `health_address`
     """
     files = {} if token is None else {FILES / f"{name}.token": token}
     options = (*(f"--token-file={path}" for path in files), *options)
     more = (
+        "Type=notify",
+        # An app may load a large model when it is imported.
+        "TimeoutStartSec=170",
+        "WatchdogSec=60",
+        # The watchdog aborts the process. It then logs its stacks, and writes no keys to a core dump.
+        "LimitCORE=0",
+        f"Environment=PYTHONFAULTHANDLER=1 {_quoted(f'{_HEALTH}={health}')}",
         # An app that is not installed is found in the user's home folder.
         "WorkingDirectory=-~",
         " ".join(
@@ -156,9 +171,46 @@ def _allowed_folders(options: Sequence[str]) -> list[str]:
 
     Raises `ConfigError` if they are invalid.
     """
+    config = _settings_file(options)
+    return [] if config is None else load_allow_settings(config, {}).files
+
+
+def _option(options: Sequence[str], name: str) -> str | None:
     words = [word for option in options for word in option.split("=", 1)]
-    config = next((Path(path) for word, path in pairwise(words) if word == "--config"), None)
-    return load_allow_settings(config, {}).files if config is not None and config.exists() else []
+    return next((value for word, value in pairwise(words) if word == name), None)
+
+
+def _settings_file(options: Sequence[str]) -> Path | None:
+    path = _option(options, "--config")
+    return Path(path) if path is not None and Path(path).exists() else None
+
+
+def health_address(name: str, options: Sequence[str], units: Path) -> str:
+    """Return the `host:port` on which a unit serves its health pages and metrics.
+
+    Unless its options or settings name one, it is a free port on loopback, which a reinstalled unit keeps.
+
+    :raises ConfigError: if the settings are invalid
+    :raises OSError: if a unit in `units` cannot be read
+    """
+    config = _settings_file(options)
+    configured = None if config is None else load_settings(config, environ={}).health_listen
+    if chosen := _option(options, "--health-listen") or configured:
+        return chosen
+    ports = {
+        path.stem: int(port)
+        for path in units.glob("*.service")
+        if path.is_file()
+        for port in re.findall(rf"{_HEALTH}=\S+:(\d+)", path.read_text(errors="replace"))
+    }
+    free = (port for port in count(HEALTH_PORT) if port not in ports.values() and not _is_listening(port))
+    return f"127.0.0.1:{ports.get(name) or next(free)}"
+
+
+def _is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        probe.settimeout(1)
+        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def units_of_user(units: Path, user: str) -> list[str]:

@@ -1,0 +1,30 @@
+#!/usr/bin/env bash
+# Cross-build the aarch64 wheel, install it into an emulated Python, and print the path of that Python on stdout.
+#
+# Needs root on Debian, micromamba, and uv (`make bootstrap`). Toolchain and build are cached in ${XDG_CACHE_HOME:-~/.cache}/meshfold.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+exec 3>&1 >&2
+cache=${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/meshfold/arm
+target=aarch64-unknown-linux-gnu
+uv=${UV:-uv}
+
+if ! hash aarch64-linux-gnu-gcc qemu-aarch64-static 2>/dev/null; then
+    apt-get update --quiet=2 || true # an old list may do
+    DEBIAN_FRONTEND=noninteractive apt-get install --yes --quiet=2 --no-install-recommends \
+        gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user-static
+fi
+create() { micromamba create --quiet --yes --channel conda-forge --prefix "$@"; }
+[[ -x $cache/rust/bin/cargo ]] || create "$cache/rust" rust "rust-std-$target"
+[[ -x $cache/python/bin/python3.11 ]] || create "$cache/python" --platform linux-aarch64 python=3.11 libstdcxx
+
+"$uv" build --wheel --clear --out-dir "$cache/dist"
+PATH=$cache/rust/bin:$PATH CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
+    "$uv" tool run 'maturin<2' build --release --manifest-path native/Cargo.toml --compatibility linux \
+    --target "$target" --target-dir "$cache/target" --out "$cache/dist"
+"$uv" pip install --reinstall --no-sources --compile-bytecode --python-version 3.11 --python-platform aarch64-manylinux_2_36 \
+    --target "$cache/python/lib/python3.11/site-packages" "$cache"/dist/*.whl 'meshfold[arrow,modbus]'
+
+printf '#!/bin/bash\nexec qemu-aarch64-static -L /usr/aarch64-linux-gnu %q "$@"\n' "$cache/python/bin/python3.11" >"$cache/emulated-python"
+chmod +x "$cache/emulated-python"
+printf '%s\n' "$cache/emulated-python" >&3
