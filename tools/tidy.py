@@ -34,6 +34,7 @@ GENERATED = (
     "Cargo.lock",
     "LICENSE",
     "tools/requirements/",
+    "integration/compatibility/levels/",
     "docs/reference/api/",
     "docs/reference/commands.md",
     "docs/reference/templates.md",

@@ -36,7 +36,7 @@ from meshfold_mesh.protocol.upgrades import (
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.links.link_handlers import require_link_node
-from meshfold_mesh.voter.links.link_registry import LinkRegistry
+from meshfold_mesh.voter.state.link_registry import LinkRegistry
 from meshfold_mesh.voter.state.member_registry import LEVELS
 from meshfold_security import Identity
 

@@ -13,8 +13,8 @@ from meshfold_consensus.raft_log import RaftLog
 from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.protocol.links import LinkedSite
 from meshfold_mesh.rules import MeshRules, parse_rules
-from meshfold_mesh.voter.links.link_registry import LinkRegistry
 from meshfold_mesh.voter.policy.policy_rules import Path, topmost
+from meshfold_mesh.voter.state.link_registry import LinkRegistry
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_security.key_tree import path_of
 

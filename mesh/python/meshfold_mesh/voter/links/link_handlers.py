@@ -36,9 +36,9 @@ from meshfold_mesh.protocol.links import (
 )
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION, SPANS
 from meshfold_mesh.voter.control import Control
-from meshfold_mesh.voter.links.link_registry import IssuedToken, LinkRegistry
 from meshfold_mesh.voter.policy.enrol_keys import FIRST_ID
 from meshfold_mesh.voter.policy.policy_rules import topmost
+from meshfold_mesh.voter.state.link_registry import IssuedToken, LinkRegistry
 from meshfold_security import GrantStore, Identity, Issuer
 from meshfold_security.key_tree import path_of
 from meshfold_security.link_keys import check_endorsement, endorse, link_seed, token_secret

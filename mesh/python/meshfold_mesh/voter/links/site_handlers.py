@@ -26,10 +26,10 @@ from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.protocol.vouchers import OpenVoucher, VoucherKeys, VouchRequest, VouchResponse
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.links.link_handlers import require_link_node
-from meshfold_mesh.voter.links.link_registry import LinkRegistry, RemoteVoters
 from meshfold_mesh.voter.policy.policy_rules import topmost
 from meshfold_mesh.voter.policy.policy_store import NEXT_KEY, VOTERS_KEY
 from meshfold_mesh.voter.state.credential_renewal import is_revoked
+from meshfold_mesh.voter.state.link_registry import LinkRegistry, RemoteVoters
 from meshfold_mesh.voter.store.catalog import StoreCatalog
 from meshfold_mesh.voter.store.schemas import description_of
 from meshfold_security import GrantStore, Identity

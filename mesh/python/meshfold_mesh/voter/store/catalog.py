@@ -26,9 +26,9 @@ from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
 from meshfold_mesh.protocol.consumers import ConsumerKind, TaskProgress
 from meshfold_mesh.protocol.link_table import for_site
 from meshfold_mesh.protocol.store import Retention, StreamOffset, Writer
-from meshfold_mesh.voter.links.link_registry import LinkRegistry
 from meshfold_mesh.voter.policy.policy_store import POLICY_KEY
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, logged_grant
+from meshfold_mesh.voter.state.link_registry import LinkRegistry
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Grant, Identity, PolicyRecord
