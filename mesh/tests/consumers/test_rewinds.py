@@ -279,3 +279,26 @@ async def test_a_seek_that_repairs_a_rejected_version_marks_its_results(plant: P
     await plant.has([1, 1, 3])
     marks = [Taint.STATE_RECOMPUTED in event.taints for event in await plant.source.history(RESULTS)]
     assert marks == [False, True, False]
+
+
+async def test_an_operator_rewinds_compares_and_asks_why(plant: Plant) -> None:
+    mesh = plant.mesh
+    limit = 9
+    await plant.workers(
+        lambda node: node.pipe(NUMBERS).map(lambda number: min(number, limit)).into(RESULTS, name="sums")
+    )
+    for number in (1, 1, 5):
+        await plant.source.publish(NUMBERS, number, time=at(number))
+    await plant.has([1, 1, 5])
+    before = await plant.source.history(RESULTS)
+    limit = 3
+    seek = "consumer seek sums --to first"
+    assert "count them twice" in (await mesh.command(seek, check=False)).err
+    await mesh.command(f"{seek} --yes")
+    await plant.has([1, 1, 5, 1, 1, 3])
+    after = await plant.source.history(RESULTS)
+    assert [(change.kind, change.after and change.after.value) for change in after.differences(before)] == [
+        ("added", 3)
+    ]
+    assert [change.kind for change in before.differences(after)] == ["removed"]
+    assert "route export" in (await mesh.command(f"why --route {ALARMS.text}", check=False)).out

@@ -146,7 +146,8 @@ class History(Generic[T]):
 
         Events with the same key and time are compared by value. The differences are returned in time order.
         Each has a `time`, a `key`, the events `before` and `after`, and a `kind`: `changed`, `added` if only
-        this history has the event, or `removed`.
+        this history has the event, or `removed`. An unchanged copy of a result that a rewind has published
+        is not a difference.
 
         :param tolerance: how far apart the times of two matching events may be. Results of timers need some
             tolerance

@@ -228,6 +228,16 @@ def _retention_warning(task: ListedTask) -> str:
     return f"events have expired ({', '.join(expired)}), so {effect}"
 
 
+def _replay_warning(task: ListedTask) -> str:
+    """Return what a replay of this consumer lacks and what it does to its readers, or an empty string."""
+    warnings = [_retention_warning(task)]
+    if task.kind == "pipeline":
+        warnings.append(
+            "its results are published again, so windows and scans in other consumers can count them twice"
+        )
+    return "; ".join(filter(None, warnings))
+
+
 def _seek(
     call: Invocation,
     name: str,
@@ -245,7 +255,7 @@ def _seek(
         nonlocal warning
         tasks = await find_consumer(client, name, node)
         if action in ("seek_backward", "reset"):
-            warning = _retention_warning(tasks[0])
+            warning = _replay_warning(tasks[0])
         confirm(f"{effect}; {warning}" if warning else effect, yes=yes)
         return await submit_command(client, tasks, action, since_ns, event)
 

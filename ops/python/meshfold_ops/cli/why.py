@@ -114,7 +114,10 @@ def _show_search(call: Invocation, lineage: FoundLineage, *, expand: bool) -> No
     if lineage.more:
         lines.insert(0, "(older events are omitted; see --limit)")
     if not lineage.events:
-        lines.append(f"no such event is retained, or it is not granted: {RETENTION_HINT}")
+        lines.append(f"no such event is in memory, or it is not granted: {RETENTION_HINT}")
+        lines.append(
+            "the store was not searched: for a stored event, pass its id from `meshfold route export`"
+        )
     silent = sorted(set(lineage.silent).union(*map(silent_in, lineage.events)))
     call.emit(lineage, lambda _: [*lines, *no_response_lines(silent)])
     raise typer.Exit(exit_code(silent, holds=bool(lineage.events)))
