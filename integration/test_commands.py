@@ -179,6 +179,14 @@ def test_json_of_a_command_is_one_document_with_its_fields(mesh: Machine, name: 
     assert "Traceback" not in answer.stderr
 
 
+@pytest.mark.soak
+def test_the_api_prints_its_url_as_json(mesh: Machine) -> None:
+    server = mesh.start_meshfold("api", "--listen=127.0.0.1:0", "--json")
+    assert server.stdout is not None
+    assert json.loads(server.stdout.readline())["url"].startswith("http://127.0.0.1:")
+    server.terminate()
+
+
 def test_no_command_is_without_a_test_of_its_json() -> None:
     known = {tuple(name.split()) for name in (*ASKED, *ELSEWHERE)} | NOT_JSON
     missing = {" ".join(words) for words in set(COMMANDS) - known}
@@ -188,7 +196,14 @@ def test_no_command_is_without_a_test_of_its_json() -> None:
 #: Commands that are tested together with the feature that they belong to.
 TESTED_BY_THEIR_OWNERS = frozenset(
     {
+        "api",
         "audit log",
+        "call",
+        "token create",
+        "token ls",
+        "token revoke",
+        "upgrade finish",
+        "upgrade status",
         "grant attenuate",
         "link invite",
         "link join",

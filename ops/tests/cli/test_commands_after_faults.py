@@ -14,9 +14,8 @@ from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.reporting import found_at
 from mesh.tests.support.storing import COUNTS, eventually, store
 from mesh.tests.support.waiting import WAIT_S, until
-from meshfold.core import Action, Schema, route
+from meshfold.core import Schema, route
 from meshfold.core.errors import StoreUnavailable
-from meshfold.security import Capability
 from meshfold_mesh.log.client.entry_reader import EntryReader
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.problem import ProblemKind
@@ -64,14 +63,6 @@ async def test_a_failover_pipeline_is_found_by_its_name_and_its_failures_outlast
         await eventually(lambda: second.running)
         await eventually(lambda: second.counters["failed"] >= 4)
         assert "ratio" in await found_at(b, ProblemKind.DEAD_LETTERS)
-
-
-async def test_the_command_does_not_publish_on_a_durable_route(mesh: LocalMesh) -> None:
-    mesh.grant("operator", Capability(Action.OWN, COUNTS.address))
-    async with mesh.node("hub"), mesh.node("edge") as edge:
-        await store(edge, edge.share(COUNTS), [1])
-        done = await command(mesh, "route", "publish", COUNTS.text, "2")
-    assert done.code == 2 and "is durable" in done.error
 
 
 async def test_a_reader_that_waits_for_the_store_is_a_problem_during_each_attempt(

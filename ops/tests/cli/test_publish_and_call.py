@@ -1,4 +1,4 @@
-"""`meshfold route publish` on durable routes, and `meshfold call`."""
+"""`meshfold route publish` on durable routes, `meshfold call` and `meshfold token`."""
 
 from __future__ import annotations
 
@@ -32,3 +32,15 @@ async def test_a_command_calls_a_function(simulated_mesh: SimulatedMesh) -> None
     await mesh.command("grant issue operator math/> --action calls")
     assert (await mesh.command("call math/numbers/inverse 4")).out == "0.25\n"
     assert "ZeroDivisionError" in (await mesh.command("call math/numbers/inverse 0", check=False)).err
+    assert (await mesh.command("call math/numbers/inverse 2 --json")).json["value"] == 0.5
+
+
+async def test_a_token_is_listed_without_its_secret_until_it_is_revoked(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    secret = (await mesh.command("token create billing --json")).json["token"]
+    listed = await mesh.command("token ls --json")
+    assert [token["name"] for token in listed.json["tokens"]] == ["billing"] and secret not in listed.out
+    assert (await mesh.command("token revoke billing --json")).json["name"] == "billing"
+    assert (await mesh.command("token ls --json")).json["tokens"] == []

@@ -71,7 +71,7 @@ async def test_the_level_rises_only_when_all_members_and_sites_can_read_it(
     await mesh.stop("edge")
     await mesh.restart("hub")
     assert "upgrade finish" in "".join((await mesh.status()).warnings)
-    await mesh.command("upgrade finish")
+    assert (await mesh.command("upgrade finish --json")).json["level"] == 2
     assert await status_of(mesh) == (NEW,)
     assert (await status_of(office))[0] == OLD
     edge = await mesh.start("edge")
