@@ -3,23 +3,29 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import csv
+import zlib
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 
+import msgspec
 import pyarrow.ipc
 import pytest
 import pytest_asyncio
 
 import meshfold as mf
 from connectors.tests.support.api_client import ApiClient, values_of
-from connectors.tests.support.api_mesh import LIGHT, ApiMesh, Order, api_mesh
+from connectors.tests.support.api_mesh import LIGHT, RULES, ApiMesh, Order, api_mesh
 from connectors.tests.support.certificates import Certificates
 from meshfold.connectors import HttpApi
 from meshfold_mesh.catalog.routes import stored_state
+from meshfold_mesh.log.history.cursor import Cursor
+from meshfold_mesh.log.history.selection import Selection
 from meshfold_mesh.protocol.limits import API_OPEN_REQUESTS, API_WORK
+from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 TRACE = {"traceparent": f"00-{'ab' * 16}-{'cd' * 8}-01"}
@@ -58,6 +64,7 @@ async def test_a_batch_is_validated_and_stored_once(api: ApiMesh) -> None:
     body = {"events": [event], "producer": "p", "sequence": 1}
     first, retry = [(await client.post(path, json=body, headers=TRACE)).json() for client in (a, b)]
     await a.submit(path, 409, events=[event, event], producer="p", sequence=1)
+    await a.submit(path, 409, events=[{**event, "key": "other"}], producer="p", sequence=1)
     (stored,) = (event for event in await api.shop.history(orders) if event.id != cause.id)
     assert first == retry == {"ids": [stored.id], "stored": True}
     assert (stored.value, stored.key, stored.time) == (Order("jam", 2), "k", 10**9)
@@ -231,6 +238,81 @@ async def test_why_hides_the_causes_that_a_token_may_not_read(api: ApiMesh) -> N
         == await b.read(f"events/{hidden}/why")
         == {"id": hidden, "known": False, "truncated": False, "causes": []}
     )
+
+
+async def test_a_token_reads_nothing_before_reads_since(api: ApiMesh) -> None:
+    path = await numbers(api, "audited", 1, 2, 3)
+    old, _, new = (event["id"] for event in (await api.clients[0].read(f"{path}/events"))["events"])
+    async with ApiClient(api.urls[0], await api.operator.tokens.create("auditor", "auditor")) as client:
+        assert values_of(await client.read(f"{path}/events", since="2020-01-01T00:00:00Z")) == [3]
+        await client.read(f"{path}/events", 403, until="2026-03-02T00:00:00Z")
+        assert values_of(await client.read(f"{path}/latest")) == [3]
+        assert [(await client.read(f"events/{event}/why"))["known"] for event in (old, new)] == [False, True]
+        await client.submit(f"{path}/consumers/billing/fetch", 403)
+        for since in ("first", "latest"):
+            async with client.follow("shop/sales/audited", since=since) as messages:
+                assert (values_of(await anext(messages)) or values_of(await anext(messages))) == [3]
+
+
+async def refresh_tokens(api: ApiMesh) -> None:
+    """An unknown token makes the first API node fetch the tokens and their roles."""
+    async with ApiClient(api.urls[0], "unknown") as stranger:
+        await stranger.read("routes", 401)
+
+
+async def test_a_delayed_body_does_not_outlast_a_revocation(api: ApiMesh) -> None:
+    path = await numbers(api, "delayed", 1)
+
+    async def body() -> AsyncIterator[bytes]:
+        yield b'{"events": '
+        await refresh_tokens(api)
+        await api.operator.tokens.revoke("slow")
+        await refresh_tokens(api)
+        yield b'[{"value": 2}]}'
+
+    async with ApiClient(api.urls[0], await api.operator.tokens.create("slow", "till")) as client:
+        assert (await client.post(f"{path}/events", content=body())).status_code == 401
+
+
+async def test_a_waiting_fetch_ends_with_its_permission(api: ApiMesh) -> None:
+    a = api.clients[0]
+    path = await numbers(api, "returned", 1) + "/consumers/returns/fetch"
+    await a.submit(path, wait=30, lease=600)
+    waiting = asyncio.create_task(a.submit(path, 403, wait=30))
+    await refresh_tokens(api)
+    await api.operator.admin.query(RULES_APPLY, RulesText(RULES.replace(', "returns"', "")))
+    await waiting
+
+
+def forged_receipts(count: int) -> list[str]:
+    receipts = (("consumers", f"batch:1000:{number:032x}", b"", 1) for number in range(count))
+    return [base64.urlsafe_b64encode(msgspec.msgpack.encode(receipt)).decode() for receipt in receipts]
+
+
+async def test_a_request_for_another_route_does_not_lock_out_a_consumer(api: ApiMesh) -> None:
+    a, b = api.clients
+    right, wrong = [await numbers(api, stream, 1) + "/consumers/shipping" for stream in ("right", "wrong")]
+    (job,) = (await a.submit(f"{right}/fetch", wait=30, lease=600))["deliveries"]
+    forged = forged_receipts(1)
+    await a.submit(f"{wrong}/ack", 400, receipts=forged)
+    assert await b.submit(f"{wrong}/ack", receipts=forged) == {"expired": forged}
+    assert await b.submit(f"{right}/ack", receipts=[job["receipt"]]) == {"expired": []}
+
+
+async def test_each_batch_of_receipts_is_charged(api: ApiMesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshfold_connectors.api.access.API_WORK", replace(API_WORK, amount=500, per_s=0.01))
+    token = await api.operator.tokens.create("forger", "viewer")
+    async with HttpApi("127.0.0.1:0").serving(api.shop) as url, ApiClient(url, token) as client:
+        for status in (403, 429):
+            await client.submit("routes/a/b/c/consumers/billing/ack", status, receipts=forged_receipts(20))
+
+
+async def test_a_cursor_cannot_be_a_decompression_bomb(api: ApiMesh) -> None:
+    path = await numbers(api, "bombed", 1) + "/events"
+    cursor = Cursor(ranges=[(1, 1)] * 10_000)
+    bomb = base64.urlsafe_b64encode(zlib.compress(msgspec.msgpack.encode(cursor))).decode()
+    await api.clients[0].read(path, 400, cursor=bomb)
+    await api.clients[0].read(path, cursor=cursor.encode(mf.route("shop/sales/bombed", int), Selection()))
 
 
 async def test_idle_strangers_displace_neither_a_stream_nor_a_request(api: ApiMesh) -> None:

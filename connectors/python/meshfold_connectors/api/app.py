@@ -100,6 +100,8 @@ async def _input(context: RequestContext, operation: Operation) -> Any:
         if operation.method == "GET":
             return msgspec.convert(_query(context.request), operation.input)
         body = await _body(context)
+        # The client can delay its body until after a revocation.
+        context.principal = await context.services.access.authenticate(context.request)
         check_json(body)
         return msgspec.json.decode(body, type=operation.input)
     except ValueError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,6 +15,7 @@ from meshfold_connectors.api.offline_latest import OfflineLatest
 from meshfold_connectors.api.queue_pool import QueuePool
 from meshfold_connectors.api.route_cache import RouteCache
 from meshfold_core.model.address import Address
+from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.tokens.principal import ClientVerb, Principal
@@ -59,6 +61,11 @@ class RequestContext:
     async def route(self, verb: ClientVerb, kind: Kind = "route") -> Route[Any]:
         """Like `authorize`, but return the route. Without the permission, its existence stays hidden."""
         return await self.services.routes.get(self.authorize(verb, kind), self.charge)
+
+    def readable(self, events: Iterable[Event[Any]]) -> list[Event[Any]]:
+        """Return the events without those from before the `reads_since` of the token's role."""
+        since_ns = self.principal.reads_since_ns
+        return [event for event in events if since_ns is None or event.time >= since_ns]
 
     def charge(self, work: int) -> None:
         """See `Access.charge`."""

@@ -80,7 +80,9 @@ class EventStreamResponse:
         async with contextlib.aclosing(self._items) as items:
             async for events, missed, cursor in items:
                 await context.reauthorize()
-                data = msgspec.json.encode(EventBatch(list(map(event_message, events)), missed))
+                data = msgspec.json.encode(
+                    EventBatch(list(map(event_message, context.readable(events))), missed)
+                )
                 head = b"" if cursor is None else b"id: %s\n" % cursor.encode()
                 await self._write(send, b"%sdata: %s\n\n" % (head, data))
                 context.count(size_bytes=1024 + len(data))

@@ -8,13 +8,13 @@ from typing import Any, Final, Literal
 
 from meshfold_connectors.api.access import Access
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import WiringError
+from meshfold_core.errors import GrantDenied, WiringError
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.queues.work_queue import WorkQueue
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.tokens.principal import Principal
 
-__all__ = ("QueuePool",)
+__all__ = ("QueuePool", "authorize_consumer")
 
 #: The seconds without a request after which a queue is closed. Its checkpoint stays at the broker.
 IDLE_S: Final = 900.0
@@ -26,9 +26,24 @@ class _Declared:
     route: Route[Any]
     is_host: bool
     used_s: float = 0.0
+    #: whether a fetch has succeeded, which proves that this is the route of the consumer
+    is_confirmed: bool = False
 
     def serves(self, route: Route[Any], *, as_host: bool) -> bool:
         return self.route == route and self.is_host >= as_host and not self.queue.closed
+
+
+def authorize_consumer(principal: Principal, name: str) -> bool:
+    """Return whether a principal may run a consumer. Raises `GrantDenied` if it may not even use it."""
+    may_run = principal.allows("runs", name) or not principal.allows("consumes", name)
+    principal.require("runs" if may_run else "consumes", name)
+    if principal.reads_since_ns is not None:
+        raise GrantDenied(
+            f"the role of {principal.name} has `reads_since`, which a consumer cannot enforce",
+            fix="follow the route, or use a role without `reads_since`",
+            principal=principal.name,
+        )
+    return may_run
 
 
 class QueuePool:
@@ -48,10 +63,9 @@ class QueuePool:
     ) -> WorkQueue[Any]:
         """Return a queue. This node offers to run it only for a principal that `runs` the name.
 
-        :raises MeshfoldError: the errors of `Principal.require` and `Node.queue`
+        :raises MeshfoldError: the errors of `authorize_consumer` and `Node.queue`
         """
-        as_host = principal.allows("runs", name) or not principal.allows("consumes", name)
-        principal.require("runs" if as_host else "consumes", name)
+        as_host = authorize_consumer(principal, name)
         declared = self._declared.get(name)
         if declared is None or not declared.serves(route, as_host=as_host):
             async with self._changing:
@@ -71,7 +85,8 @@ class QueuePool:
         if (known := self._declared.get(name)) is not None:
             if known.serves(route, as_host=as_host):
                 return known
-            if known.is_host and known.route.addr != route.addr:
+            may_replace = as_host and not known.is_confirmed
+            if known.is_host and known.route.addr != route.addr and not may_replace:
                 raise WiringError(
                     f"{name} consumes another route", fix="use a different name for each route", item=name
                 )
@@ -85,6 +100,11 @@ class QueuePool:
             raise
         self._declared[name] = _Declared(queue, route, as_host)
         return self._declared[name]
+
+    def confirm(self, queue: WorkQueue[Any]) -> None:
+        """Record a successful fetch. Until then, a request for another route can replace the queue."""
+        if (declared := self._declared.get(queue.name)) is not None and declared.queue is queue:
+            declared.is_confirmed = True
 
     async def discard(self, name: str) -> None:
         """Close a queue whose declaration the host has rejected, so that this node does not take it over."""

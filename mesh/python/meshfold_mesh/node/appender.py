@@ -155,7 +155,7 @@ class Appender:
         if producer is None:
             self._sequences[route.address] = batch.last_seq + 1
         else:
-            self._check_retry(route, producer, batch)
+            self._check_retry(route, producer, batch, [envelope for _, envelope in records])
         writer.staged.append(writer.seal(batch, EntryHeader(0, origin), route.schema.id))
         self._durable.committer.wake()
         return events
@@ -180,11 +180,14 @@ class Appender:
             raise TooLarge("the batch has more than 60 MiB", fix="split it", item=route.text)
         return events, batch
 
-    def _check_retry(self, route: Route[Any], producer: str, batch: Batch) -> None:
+    def _check_retry(
+        self, route: Route[Any], producer: str, batch: Batch, envelopes: Sequence[Envelope]
+    ) -> None:
         """Reject a reused sequence number, because readers would drop its events as duplicates."""
         key = producer, route.address
         digests = self._digests[key] = self._digests.pop(key, {})
-        digest = hashlib.sha256(batch.payload).digest()
+        keys_and_times = [(envelope.get("key"), envelope.get("time")) for envelope in envelopes]
+        digest = hashlib.sha256(repr(keys_and_times).encode() + batch.payload).digest()
         numbers = batch.first_seq, batch.last_seq
         overlaps = any(first <= batch.last_seq and batch.first_seq <= last for first, last in digests)
         if overlaps and digests.get(numbers) != digest:

@@ -67,6 +67,7 @@ class TokenRole(Record, frozen=True):
     permissions: list[tuple[str, str]]
     budgets: dict[str, int] = {}
     until_ms: Count | None = None
+    reads_since_ms: Count | None = None
 
 
 class TokenTableQuery(Record, frozen=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from meshfold_connectors.api.context import RequestContext
 from meshfold_connectors.api.messages import (
@@ -14,11 +14,16 @@ from meshfold_connectors.api.messages import (
     RejectRequest,
     SettleResponse,
 )
+from meshfold_connectors.api.queue_pool import authorize_consumer
 from meshfold_connectors.api.values import event_message, or_none
 from meshfold_core.errors import WiringError
+from meshfold_mesh.consumers.queues.fetching import group_receipts
 from meshfold_mesh.consumers.queues.work_queue import WorkQueue
 
 __all__ = ("ack", "fetch", "reject")
+
+#: The work units of settling the receipts of one fetch.
+BATCH_WORK: Final = 40
 
 
 async def _queue(context: RequestContext, since: Literal["first", "last"] = "first") -> WorkQueue[Any]:
@@ -30,6 +35,18 @@ async def _queue(context: RequestContext, since: Literal["first", "last"] = "fir
     return await context.services.queues.get(
         context.principal, context.request.path_params["consumer"], route, since
     )
+
+
+async def _reauthorize(context: RequestContext, queue: WorkQueue[Any]) -> None:
+    before = context.principal
+    await context.reauthorize()
+    if context.principal is not before:
+        authorize_consumer(context.principal, queue.name)
+
+
+def _charge(context: RequestContext, receipts: list[str]) -> None:
+    context.charge(BATCH_WORK * len(group_receipts(receipts)))
+    context.count(events=len(receipts))
 
 
 async def fetch(context: RequestContext, body: FetchRequest) -> FetchResponse:
@@ -45,17 +62,19 @@ async def fetch(context: RequestContext, body: FetchRequest) -> FetchResponse:
         while not (jobs := await queue.fetch(body.limit, lease=body.lease)) and time.monotonic() < end_s:
             if context.services.stopping.is_set() or await context.request.is_disconnected():
                 break
-            await context.reauthorize()
+            await _reauthorize(context, queue)
     except WiringError:
         await context.services.queues.discard(queue.name)
         raise
+    context.services.queues.confirm(queue)
+    await _reauthorize(context, queue)
     context.count(events=len(jobs))
     return FetchResponse([Delivery(event_message(job.event), job.attempt, job.receipt) for job in jobs])
 
 
 async def ack(context: RequestContext, body: AckRequest) -> SettleResponse:
     """Acknowledge fetched events, on any API node. It is safe to retry."""
-    context.count(events=len(body.receipts))
+    _charge(context, body.receipts)
     return SettleResponse(await (await _queue(context)).ack(body.receipts))
 
 
@@ -64,7 +83,7 @@ async def reject(context: RequestContext, body: RejectRequest) -> SettleResponse
 
     They are redelivered after a backoff, during which later events with the same key wait.
     """
-    context.count(events=len(body.receipts))
+    _charge(context, body.receipts)
     queue = await _queue(context)
     return SettleResponse(
         await queue.nack(body.receipts, retryable=body.retry, reason=body.reason, delay=or_none(body.delay))

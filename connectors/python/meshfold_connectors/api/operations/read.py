@@ -14,8 +14,8 @@ from meshfold_connectors.api import messages
 from meshfold_connectors.api.context import RequestContext
 from meshfold_connectors.api.messages import EventPage, HistoryQuery, LatestQuery
 from meshfold_connectors.api.values import event_message, or_none, or_unset, time_ns
-from meshfold_core.errors import NoQuorum, TransportClosed, TransportTimeout
-from meshfold_core.history.gap import Gap
+from meshfold_core.errors import GrantDenied, NoQuorum, TransportClosed, TransportTimeout
+from meshfold_core.history.gap import Gap, time_text
 from meshfold_core.history.writer import write_events
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
@@ -59,7 +59,9 @@ async def latest(context: RequestContext, query: LatestQuery) -> EventPage | Res
     events = await latest_events(context, route, or_none(query.key))
     context.count(events=len(events))
     after = or_none(query.cursor) or ""
-    events = sorted((event for event in events if _cursor_of(event) > after), key=_cursor_of)
+    events = sorted(
+        (event for event in context.readable(events) if _cursor_of(event) > after), key=_cursor_of
+    )
     cursor = _cursor_of(events[query.limit - 1]) if len(events) > query.limit else None
     return await _page(route, events[: query.limit], (), cursor, query.format)
 
@@ -74,12 +76,20 @@ async def history(context: RequestContext, query: HistoryQuery) -> EventPage | R
     Repeat the request with the returned cursor until there is none.
     """
     route = await context.route("reads")
+    if cursor := or_none(query.cursor):
+        context.charge(len(cursor))
+    bounds = (time_ns(query.since), context.principal.reads_since_ns)
+    since = max((bound for bound in bounds if bound is not None), default=None)
+    until = time_ns(query.until)
+    if since is not None and until is not None and since != bounds[0] and until <= since:
+        fix = "select a later time, or change `reads_since` in its role"
+        raise GrantDenied(f"{context.principal.name} may only read events since {time_text(since)}", fix=fix)
     page = await context.node.history_page(
         route,
-        since=time_ns(query.since),
-        until=time_ns(query.until),
+        since=since,
+        until=until,
         key=or_none(query.key),
-        cursor=or_none(query.cursor),
+        cursor=cursor,
         limit=query.limit,
         timeout=TIMEOUT_S,
     )

@@ -21,7 +21,14 @@ async def why(context: RequestContext, query: WhyQuery) -> Cause:
 
 def _visible(principal: Principal, cause: lineage.Cause) -> Cause:
     address = None if cause.route is None else Address.parse(cause.route)
-    if address is None or "/" not in address.short or not principal.allows("reads", address.short):
+    since_ns = principal.reads_since_ns
+    is_too_old = since_ns is not None and (cause.time is None or cause.time < since_ns)
+    if (
+        is_too_old
+        or address is None
+        or "/" not in address.short
+        or not principal.allows("reads", address.short)
+    ):
         return Cause(cause.event, known=False, truncated=False, causes=[])
     principal.require("reads", address.short)
     return Cause(

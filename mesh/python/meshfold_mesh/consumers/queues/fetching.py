@@ -38,7 +38,7 @@ from meshfold_mesh.protocol.queues import (
 )
 from meshfold_native import unpack_events
 
-__all__ = ("FetchedJob", "Fetcher")
+__all__ = ("FetchedJob", "Fetcher", "group_receipts")
 
 T = TypeVar("T")
 
@@ -77,6 +77,18 @@ class _Receipt(msgspec.Struct, array_like=True):
 
 
 _RECEIPT: Final = Codec("queue.receipt", _Receipt)
+
+
+def group_receipts(receipts: Iterable[str]) -> dict[tuple[str, str, bytes], dict[int, str]]:
+    """Return receipts by batch and ticket. Settling them takes one query and one commit for each batch.
+
+    :raises WiringError: if a receipt is malformed
+    """
+    batches: dict[tuple[str, str, bytes], dict[int, str]] = {}
+    for text in receipts:
+        receipt = _Receipt.decode(text)
+        batches.setdefault((receipt.group, receipt.member, receipt.incarnation), {})[receipt.ticket] = text
+    return batches
 
 
 class Fetcher:
@@ -132,14 +144,8 @@ class Fetcher:
 
     async def settle(self, receipts: Iterable[str], outcome: Outcome) -> list[str]:
         """Give all jobs the same outcome, and return the receipts whose leases had already ended."""
-        batches: dict[tuple[str, str, bytes], dict[int, str]] = {}
-        for text in receipts:
-            receipt = _Receipt.decode(text)
-            batches.setdefault((receipt.group, receipt.member, receipt.incarnation), {})[receipt.ticket] = (
-                text
-            )
         expired: list[str] = []
-        for batch, tickets in batches.items():
+        for batch, tickets in group_receipts(receipts).items():
             outcomes = [structs.replace(outcome, ticket=ticket) for ticket in tickets]
             # A retry has the same number on every node, and so gets the same response.
             number = int.from_bytes(hashlib.sha256(repr(outcomes).encode()).digest()[:7])

@@ -25,6 +25,8 @@ __all__ = ("Cursor",)
 
 #: The size limit of a cursor before compression.
 CURSOR_BYTES_MAX: Final = 1024 * 1024
+#: The maximum compression ratio, so that the work for a forged cursor is proportional to its length.
+RATIO_MAX: Final = 16
 
 
 class Cursor(msgspec.Struct, array_like=True):
@@ -66,7 +68,9 @@ class Cursor(msgspec.Struct, array_like=True):
                 fix="select a key or a shorter time range, or use `export`",
                 item=route.text,
             )
-        data = _fingerprint(route, selection) + zlib.compress(encoded)
+        # Decompression ignores the padding.
+        compressed = zlib.compress(encoded).ljust(len(encoded) // RATIO_MAX + 1, b"\0")
+        data = _fingerprint(route, selection) + compressed
         return base64.urlsafe_b64encode(data).decode().rstrip("=")
 
     @classmethod
@@ -78,7 +82,8 @@ class Cursor(msgspec.Struct, array_like=True):
         try:
             # With another fingerprint in front, it is not valid zlib data.
             data = base64.urlsafe_b64decode(text + "==").removeprefix(_fingerprint(route, selection))
-            cursor = _CURSOR.decode(zlib.decompressobj().decompress(data, CURSOR_BYTES_MAX))
+            size_max = min(CURSOR_BYTES_MAX, RATIO_MAX * len(data))
+            cursor = _CURSOR.decode(zlib.decompressobj().decompress(data, size_max))
         except (ValueError, TypeError, zlib.error):
             raise WiringError(
                 "the cursor is not valid for this query",

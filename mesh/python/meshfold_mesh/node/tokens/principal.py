@@ -36,6 +36,8 @@ class Principal:
         #: `token:NAME`, as in the audit log and in the warnings about budgets
         self.name = PARTY_PREFIX + token
         self.role = role_name
+        #: the `reads_since` of the role, as Unix time in nanoseconds, or None. `allows` does not check it
+        self.reads_since_ns = None if role.reads_since_ms is None else role.reads_since_ms * 10**6
         self._audit = audit
         self._capabilities = [
             capability

@@ -137,4 +137,4 @@ def _overlap(role: Role, held: Sequence[Capability]) -> TokenRole:
             for capability in held
         )
     ]
-    return TokenRole(permissions, dict(role.budgets), role.until_ms)
+    return TokenRole(permissions, dict(role.budgets), role.until_ms, role.reads_since_ms)
