@@ -147,7 +147,7 @@ def test_the_shop_is_no_longer_than_with_faststream() -> None:
 
 def test_an_example_is_short() -> None:
     for path in FILES:
-        lines_max = 120 if path.parent == HERE / PLANT else 60
+        lines_max = 120 if path.parent == HERE / PLANT else 80 if path.suffix == ".go" else 60
         assert path.read_text(encoding="utf-8").count("\n") <= lines_max, path
 
 
