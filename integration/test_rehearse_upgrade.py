@@ -96,7 +96,7 @@ class Deployment:
         self._folder = folder
         self._stack = stack
         self.services: list[Service] = []
-        self._external = Server(folder / "relay", f'jetstream {{ store_dir: "{folder / "relay"}" }}')
+        self._external = Server(folder / "nats", f'jetstream {{ store_dir: "{folder / "nats"}" }}')
         stack.callback(self._external.kill)
         url = self._external.url
         self.plant = self._site("plant", NAMES, PLANT_RULES.format(relay=url))

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.node.node_tokens import NodeTokens as NodeTokens
     from meshfold_mesh.node.placement import NodePlacement
     from meshfold_mesh.node.processing.handler import Handler as Handler
-    from meshfold_mesh.node.tokens.principal import Principal as Principal
+    from meshfold_mesh.node.tokens.principal import TokenPrincipal as TokenPrincipal
     from meshfold_mesh.protocol.event_search import Effect as Effect
     from meshfold_mesh.protocol.event_search import FoundLineage as FoundLineage
     from meshfold_mesh.protocol.flow_totals import FlowAudit as FlowAudit
@@ -81,7 +81,7 @@ _HOMES = {
     "FetchedJob": "meshfold_mesh.consumers.queues.fetching",
     "FollowedBatch": "meshfold_mesh.log.subscriptions.follower",
     "NodeTokens": "meshfold_mesh.node.node_tokens",
-    "Principal": "meshfold_mesh.node.tokens.principal",
+    "TokenPrincipal": "meshfold_mesh.node.tokens.principal",
     "TokenInfo": "meshfold_mesh.protocol.tokens",
     "FlowAudit": "meshfold_mesh.protocol.flow_totals",
     "FoundLineage": "meshfold_mesh.protocol.event_search",

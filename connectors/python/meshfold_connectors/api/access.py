@@ -12,7 +12,7 @@ from starlette.requests import Request
 
 from meshfold_core.errors import GrantDenied
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.tokens.principal import Principal
+from meshfold_mesh.node.tokens.principal import TokenPrincipal
 from meshfold_mesh.protocol.limits import API_OPEN_REQUESTS, API_PRODUCERS, API_RESOURCES, API_WORK
 
 __all__ = ("Access", "is_loopback")
@@ -46,7 +46,7 @@ class Access:
         self._holders: dict[str, str] = {}
         self._producers: dict[str, dict[str, None]] = {}
 
-    async def authenticate(self, request: Request) -> Principal:
+    async def authenticate(self, request: Request) -> TokenPrincipal:
         """Return the principal of a request. It raises the errors of `NodeTokens.authenticate`."""
         scheme, _, secret = request.headers.get("authorization", "").partition(" ")
         if scheme.lower() != "bearer":
@@ -63,7 +63,7 @@ class Access:
             error.fields["http_status"] = HTTPStatus.UNAUTHORIZED
             raise
 
-    def charge(self, principal: Principal, work: int) -> None:
+    def charge(self, principal: TokenPrincipal, work: int) -> None:
         """Charge work that is about to be done.
 
         :raises WouldBlock: if earlier work has used up the budget
@@ -75,7 +75,7 @@ class Access:
         self.work.add(principal.name, work)
 
     @contextlib.contextmanager
-    def open_request(self, principal: Principal, weight: int) -> Generator[None]:
+    def open_request(self, principal: TokenPrincipal, weight: int) -> Generator[None]:
         """Count a request as open during the block. Raises `WouldBlock` if the token has too many."""
         self._open_requests.charge(principal.name, weight)
         try:
@@ -83,7 +83,7 @@ class Access:
         finally:
             self._open_requests.release(principal.name, weight)
 
-    def hold(self, principal: Principal, resource: str) -> None:
+    def hold(self, principal: TokenPrincipal, resource: str) -> None:
         """Charge a route or a consumer to its first user. Raises `TooLarge` if that has too many."""
         if resource not in self._holders:
             self._resources.charge(principal.name)
@@ -94,7 +94,7 @@ class Access:
         if (party := self._holders.pop(resource, None)) is not None:
             self._resources.release(party)
 
-    def admit_producer(self, principal: Principal, producer: str) -> str:
+    def admit_producer(self, principal: TokenPrincipal, producer: str) -> str:
         """Return a producer id that no other token can use. Raises `WouldBlock` after too many new ones."""
         known = self._producers.setdefault(principal.name, {})
         if producer not in known:

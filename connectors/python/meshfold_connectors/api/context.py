@@ -18,7 +18,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.tokens.principal import ClientVerb, Principal
+from meshfold_mesh.node.tokens.principal import ClientVerb, TokenPrincipal
 
 __all__ = ("RequestContext", "Services")
 
@@ -40,7 +40,7 @@ class Services:
 class RequestContext:
     """An authenticated request."""
 
-    def __init__(self, services: Services, request: Request, principal: Principal) -> None:
+    def __init__(self, services: Services, request: Request, principal: TokenPrincipal) -> None:
         self.services = services
         self.node = services.node
         self.request = request

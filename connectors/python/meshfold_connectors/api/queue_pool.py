@@ -12,7 +12,7 @@ from meshfold_core.errors import GrantDenied, WiringError
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.queues.work_queue import WorkQueue
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.tokens.principal import Principal
+from meshfold_mesh.node.tokens.principal import TokenPrincipal
 
 __all__ = ("QueuePool", "authorize_consumer")
 
@@ -33,7 +33,7 @@ class _Declared:
         return self.route == route and self.is_host >= as_host and not self.queue.closed
 
 
-def authorize_consumer(principal: Principal, name: str) -> bool:
+def authorize_consumer(principal: TokenPrincipal, name: str) -> bool:
     """Return whether a principal may run a consumer. Raises `GrantDenied` if it may not even use it."""
     may_run = principal.allows("runs", name) or not principal.allows("consumes", name)
     principal.require("runs" if may_run else "consumes", name)
@@ -59,7 +59,7 @@ class QueuePool:
         scope.every("closing idle consumers", IDLE_S / 4, lambda: self._close_idle(IDLE_S), at_once=False)
 
     async def get(
-        self, principal: Principal, name: str, route: Route[Any], since: Literal["first", "last"]
+        self, principal: TokenPrincipal, name: str, route: Route[Any], since: Literal["first", "last"]
     ) -> WorkQueue[Any]:
         """Return a queue. This node offers to run it only for a principal that `runs` the name.
 
@@ -75,7 +75,7 @@ class QueuePool:
 
     async def _declare(
         self,
-        principal: Principal,
+        principal: TokenPrincipal,
         name: str,
         route: Route[Any],
         since: Literal["first", "last"],

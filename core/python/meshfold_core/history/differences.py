@@ -93,7 +93,8 @@ def differences_of(
 ) -> list[ResultDifference[T]]:
     """Return the differences in the order of their times. See `History.differences`."""
     equal = _pair(before, after, _key_and_value, tolerance_ns)
-    only_before, only_after = _without_repeats(equal.before, before), _without_repeats(equal.after, after)
+    only_before = _without_repeats(equal.before, before)
+    only_after = _without_repeats(equal.after, after)
     rest = _pair(only_before, only_after, lambda event: event.key, tolerance_ns)
     differences: list[ResultDifference[T]] = [
         *(ResultDifference("changed", new.time, new.key, old, new) for old, new in rest.pairs),

@@ -10,7 +10,7 @@ from meshfold_core.errors import ConfigError
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.node.tokens.authenticator import Authenticator, digest_of
-from meshfold_mesh.node.tokens.principal import Principal
+from meshfold_mesh.node.tokens.principal import TokenPrincipal
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.tokens import (
     NAME_PATTERN,
@@ -75,7 +75,7 @@ class NodeTokens:
 
         return self._lifecycle.reply(fetch())
 
-    def authenticate(self, secret: str) -> Reply[Principal]:
+    def authenticate(self, secret: str) -> Reply[TokenPrincipal]:
         """Return the principal of a token. Call it for each request.
 
         While the voters are unreachable, the node uses the tokens that it last fetched, even after a restart.
@@ -85,7 +85,7 @@ class NodeTokens:
         :raises TransportTimeout: if the token is unknown, and the voters do not respond
         """
 
-        async def authenticate() -> Principal:
+        async def authenticate() -> TokenPrincipal:
             return await self.authenticator.authenticate(secret)
 
         return self._lifecycle.reply(authenticate())

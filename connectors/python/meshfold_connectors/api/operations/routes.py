@@ -13,7 +13,7 @@ from meshfold_connectors.route_entry import RouteEntry
 from meshfold_core.errors import MeshfoldError, TooLarge, WiringError
 from meshfold_core.model.address import Address
 from meshfold_mesh.catalog.routes import RouteCatalog, whole_catalog
-from meshfold_mesh.node.tokens.principal import ClientVerb, Principal
+from meshfold_mesh.node.tokens.principal import ClientVerb, TokenPrincipal
 
 __all__ = ("declare_route", "get_route", "list_routes")
 
@@ -24,7 +24,7 @@ _REQUESTS: Final[dict[tuple[str, str, str], Literal["call", "write"]]] = {
 }
 
 
-def _info(principal: Principal, address: Address, schema: dict[str, Any], is_durable: bool) -> RouteInfo:
+def _info(principal: TokenPrincipal, address: Address, schema: dict[str, Any], is_durable: bool) -> RouteInfo:
     """Describe a route. It has no permissions if the API has no path for it."""
     kind = _REQUESTS.get((address.plane, address.layer, address.variant))
     name = address.short if kind is None else "/".join(address.tokens[2:5])

@@ -7,7 +7,7 @@ from meshfold_connectors.api.messages import Cause, WhyQuery
 from meshfold_connectors.api.values import or_unset
 from meshfold_core.history.gap import time_text
 from meshfold_core.model.address import Address
-from meshfold_mesh.node.tokens.principal import Principal
+from meshfold_mesh.node.tokens.principal import TokenPrincipal
 from meshfold_mesh.protocol import lineage
 
 __all__ = ("why",)
@@ -19,7 +19,7 @@ async def why(context: RequestContext, query: WhyQuery) -> Cause:
     return _visible(context.principal, tree)
 
 
-def _visible(principal: Principal, cause: lineage.Cause) -> Cause:
+def _visible(principal: TokenPrincipal, cause: lineage.Cause) -> Cause:
     address = None if cause.route is None else Address.parse(cause.route)
     since_ns = principal.reads_since_ns
     is_too_old = since_ns is not None and (cause.time is None or cause.time < since_ns)

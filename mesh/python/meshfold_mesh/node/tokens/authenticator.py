@@ -24,7 +24,7 @@ from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.reply import is_running_loop
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.node.tokens.principal import PARTY_PREFIX, Principal
+from meshfold_mesh.node.tokens.principal import PARTY_PREFIX, TokenPrincipal
 from meshfold_mesh.protocol.tokens import TOKEN_TABLE, TokenRole, TokenTable, TokenTableQuery
 from meshfold_mesh.rpc.voter_client import VoterClient
 
@@ -67,7 +67,7 @@ class Authenticator(BudgetPolicy):
 
     def _use(self, table: TokenTable) -> None:
         self._table = table
-        self._principals: dict[str, Principal] = {}
+        self._principals: dict[str, TokenPrincipal] = {}
         self._roles = {
             PARTY_PREFIX + token.name: table.roles.get(token.role, _NO_ROLE)
             for token in table.tokens.values()
@@ -103,7 +103,7 @@ class Authenticator(BudgetPolicy):
         if must_wait and not await wait_for_event(self._next, WAIT_S):
             self._is_offline = True
 
-    async def authenticate(self, secret: str) -> Principal:
+    async def authenticate(self, secret: str) -> TokenPrincipal:
         """See `NodeTokens.authenticate`."""
         digest = digest_of(secret)
         await self._refresh_for(digest)
@@ -124,12 +124,12 @@ class Authenticator(BudgetPolicy):
             self._audit.record(name, "authenticate", "", False, "expired")
             raise GrantExpired(f"the token {token.name} or its role has expired", fix=fix, principal=name)
         if name not in self._principals:
-            self._principals[name] = Principal(token.name, token.role, role, self._record)
+            self._principals[name] = TokenPrincipal(token.name, token.role, role, self._record)
         return self._principals[name]
 
-    def anonymous(self, reads: Iterable[str]) -> Principal:
+    def anonymous(self, reads: Iterable[str]) -> TokenPrincipal:
         """Return the principal of clients without a token, who may read these routes."""
-        return Principal("(none)", "", TokenRole([("reads", route) for route in reads]), self._record)
+        return TokenPrincipal("(none)", "", TokenRole([("reads", route) for route in reads]), self._record)
 
     def _record(self, who: str, action: str, target: str, is_allowed: bool, because: str) -> None:
         record = partial(self._audit.record, who, action, target, is_allowed, because)

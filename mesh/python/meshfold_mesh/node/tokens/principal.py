@@ -1,4 +1,4 @@
-"""`Principal`: an authenticated client, with the permissions of its role."""
+"""`TokenPrincipal`: an authenticated client, with the permissions of its role."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshfold_mesh.rules.roles import Permission
 from meshfold_mesh.rules.verbs import Verb, capabilities_of
 from meshfold_security.capability import pattern_covers
 
-__all__ = ("PARTY_PREFIX", "ClientVerb", "Principal")
+__all__ = ("PARTY_PREFIX", "ClientVerb", "TokenPrincipal")
 
 #: The name of a node cannot begin with this.
 PARTY_PREFIX: Final = "token:"
@@ -27,7 +27,7 @@ _ACTIONS: Final[dict[ClientVerb, Action]] = {
 }
 
 
-class Principal:
+class TokenPrincipal:
     """A client, as `NodeTokens.authenticate` returns it. Use it for one request. It is thread-safe."""
 
     def __init__(
