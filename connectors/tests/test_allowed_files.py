@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 import json
 import os
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +16,9 @@ import pytest
 from connectors.tests.support.certificates import Certificates
 from connectors.tests.support.direct import events_of, opened
 from meshfold.connectors import Parquet
-from meshfold.connectors.conformance import ServerProcess
 from meshfold.core.actors import Effects
 from meshfold.core.errors import EffectDenied, StoreDamaged
+from meshfold.mesh import LocalMesh
 from meshfold_connectors.conformance.harness import NUMBERS
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 
@@ -24,19 +26,36 @@ ROOT = Path(__file__).parents[2]
 HIDDEN = f".tested-{NUMBERS.tag.hex()}"
 
 
-def sink_of(folder: Path, use: str, /, **config: object) -> Any:
-    """Return the sink of a file in `app`, which may use `data`."""
+def plan_of(folder: Path, **sections: object) -> Plan:
+    """Return the plan of a file in `app`, which may use `data`."""
     document = {
         "format": "meshfold-network/1",
         "name": "line",
         "routes": {"numbers": {"address": "gateway/line/numbers", "schema": "float"}},
-        "sinks": {"tested": {"use": use, "of": "numbers", "config": config}},
+        **sections,
     }
     (folder / "app").mkdir(exist_ok=True)
     effects = Effects(files=[folder / "data"], listen=["127.0.0.1:*"])
     plan = Plan(folder / "app/line.json", json.dumps(document).encode(), GatewayEnvironment(effects))
     assert plan.errors == []
+    return plan
+
+
+def sink_of(folder: Path, use: str, /, **config: object) -> Any:
+    plan = plan_of(folder, sinks={"tested": {"use": use, "of": "numbers", "config": config}})
     return plan.connectors["tested"].connector
+
+
+@asynccontextmanager
+async def api_client(folder: Path, plan: Plan) -> AsyncGenerator[httpx.AsyncClient]:
+    assert plan.api is not None
+    with LocalMesh(folder / "mesh") as mesh:
+        async with (
+            mesh.node("hub") as node,
+            plan.api.serving(node) as url,
+            httpx.AsyncClient(base_url=url, trust_env=False) as client,
+        ):
+            yield client
 
 
 @pytest.mark.parametrize("name", ["{outside}", "../settings.toml", "gateway.toml", None])
@@ -87,9 +106,8 @@ async def test_pages_follow_links_only_within_their_folder(tmp_path: Path) -> No
     (pages / "real.html").write_text("public")
     (pages / "index.html").symlink_to("real.html")
     (pages / "out.html").symlink_to(tmp_path / "index.html")
-    address = f"127.0.0.1:{ServerProcess(tmp_path).port}"
-    sink = sink_of(tmp_path, "web", listen=address, pages=str(pages))
-    async with opened(sink), httpx.AsyncClient(base_url=f"http://{address}", trust_env=False) as client:
+    plan = plan_of(tmp_path, api={"listen": "127.0.0.1:0", "pages": str(pages)})
+    async with api_client(tmp_path, plan) as client:
         answer = await client.get("/")
         assert (answer.text, answer.headers["content-type"]) == ("public", "text/html; charset=utf-8")
         for path in ("/out.html", "/%2e%2e/%2e%2e/index.html", "/%00"):
@@ -102,10 +120,10 @@ async def test_pages_follow_links_only_within_their_folder(tmp_path: Path) -> No
 async def test_a_certificate_is_checked_at_each_use(tmp_path: Path, certificates: Certificates) -> None:
     link = tmp_path / "data/cert.pem"
     link.parent.mkdir()
-    sink = sink_of(tmp_path, "web", listen="127.0.0.1:0", tls={"cert": str(link)})
+    plan = plan_of(tmp_path, api={"listen": "127.0.0.1:0", "tls": {"cert": str(link)}})
     link.symlink_to(certificates.ca)
     with pytest.raises(EffectDenied):
-        async with opened(sink):
+        async with api_client(tmp_path, plan):
             pass
 
 

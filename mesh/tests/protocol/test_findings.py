@@ -44,7 +44,11 @@ def test_a_mesh_that_is_well_has_no_problem() -> None:
         (well("edge", failures=3), ProblemKind.FAILURES, "warning"),
         (well("edge", spans={"dropped": 1}), ProblemKind.SPANS, "warning"),
         (well("edge", totals=FlowTotals(unexplained=1)), ProblemKind.UNEXPLAINED, "warning"),
-        (well("edge", tasks=[TaskRow("j", "sums", "main", {"missed": 2}, {})]), ProblemKind.TASKS, "warning"),
+        (
+            well("edge", tasks=[TaskRow("j", "sums", "main", {"missed": 2}, {}, recent_losses=["missed"])]),
+            ProblemKind.TASKS,
+            "warning",
+        ),
         (well("edge", campaigns={"line-7": 9.0}), ProblemKind.VOTERS, "error"),
     ],
 )
