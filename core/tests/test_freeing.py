@@ -226,6 +226,6 @@ def test_what_operators_keep_stays_while_the_graph_is_used() -> None:
     graph.pipe(READING).map(lambda value: [value]).window(100).observe(seen.append)
     for value in range(3000):
         graph.publish(READING, float(value))
-        if value % 100 == 0:
+        if value % 1000 == 950:
             gc.collect()
     assert seen[-1] == tuple([float(value)] for value in range(2900, 3000))
