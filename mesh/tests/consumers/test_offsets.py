@@ -293,3 +293,4 @@ async def test_a_command_for_a_node_that_is_cut_off_is_applied_when_it_returns_u
     monkeypatch.setattr(GraphRunner, "seek", lambda *_: asyncio.Event().wait())
     await mesh.command("consumer reset sums --yes")
     assert "its command reset has been pending" in str((await mesh.status()).warnings)
+    assert "its command reset has been pending" in (await mesh.command("top")).out

@@ -12,6 +12,7 @@ from meshfold.core import Schema, route
 from meshfold.core.actors import Network, Stop, actor
 from meshfold_core.concurrency.scope import Scope
 from meshfold_mesh.node.local_mesh import LocalMesh
+from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.protocol.report import DiskSpace
 from meshfold_mesh.telemetry.metrics import render
 from meshfold_mesh.telemetry.readiness import page_of, readiness_checks
@@ -34,6 +35,7 @@ WARNINGS = (
     "exceptions in observers or operators since the start",
     f"500 events of {LEVEL.text} are waiting in a stream",
 )
+LEADER_ONLY = Problem(ProblemKind.CONSUMERS, "edge", "bill", "a command is overdue", severity="warning")
 
 
 @actor
@@ -52,6 +54,9 @@ async def test_everything_names_the_same_problems(mesh: LocalMesh, monkeypatch: 
         edge.graph.problems.report("database", "the database refuses the login", fix="renew the password")
         parts_of(edge).diagnostics.problems.report("test", "the audit log is lost")
         monkeypatch.setattr(parts_of(edge).reporter, "_disk", lambda: DiskSpace(2**20, 2**30))
+        monkeypatch.setattr(
+            "meshfold_mesh.node.introspection.mesh_monitor.consumer_findings", lambda *_: [LEADER_ONLY]
+        )
         with edge.graph.stream(LEVEL), Network(edge.graph, "plant") as net:
             edge.graph.publish_many(LEVEL, range(500))
             net.add("historian", insert, on_failure=Stop())
@@ -82,6 +87,7 @@ async def test_everything_names_the_same_problems(mesh: LocalMesh, monkeypatch: 
     checks = problem_checks(doctor.problems, doctor.reports, doctor.voters)
     assert named(*(check.detail for check in checks if not check.ok)) == set(ERRORS)
     assert named(*(check.detail for check in checks if check.warn)) == set(WARNINGS)
+    assert LEADER_ONLY in doctor.problems
     readiness = readiness_checks(report)
     assert named(page_of("readyz", readiness, verbose=True)[1]) == {*ERRORS, *WARNINGS}
     assert not named(*(check.detail for check in readiness if check.result == "failed"))

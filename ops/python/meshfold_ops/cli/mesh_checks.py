@@ -13,12 +13,12 @@ from statistics import median_low
 from typing import TYPE_CHECKING, Any, Final
 
 from meshfold_mesh.base.clock_offset import FAIL_MS, WARN_MS, ahead_ms, offset_text
-from meshfold_mesh.protocol.findings import findings
 from meshfold_mesh.protocol.problem import Problem
 from meshfold_mesh.protocol.report import Report
 from meshfold_mesh.protocol.route_rows import RowsQuery
 from meshfold_ops.cli.check import CheckResult, check
 from meshfold_ops.cli.store_check import StoreState, assess_store, inspect_store
+from meshfold_ops.lookup.problems import mesh_problems
 from meshfold_security import CLOCK_MS_MAX
 
 if TYPE_CHECKING:
@@ -75,13 +75,14 @@ async def inspect_mesh(node: Node) -> MeshState:
     )
     ended_ms = time.time_ns() // 1_000_000
     routes = (row for rows in plaintext.answers.values() for row in rows.routes)
+    problems = await mesh_problems(node, responses)
     return MeshState(
         server=node.diagnostics.transport.server,
         max_payload_bytes=node.diagnostics.transport.max_payload_bytes,
         fenced=await inspector.is_fenced(),
         reports=responses.answers,
         # The clock of this machine has a check of its own.
-        problems=findings(responses.answers, responses.silent, inspector.voters),
+        problems=[problem for problem in problems if problem not in inspector.clock_problems()],
         store=await inspect_store(node),
         queried_ms=(begun_ms, ended_ms),
         clock_offsets=clock_offsets,

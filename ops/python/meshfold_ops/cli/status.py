@@ -16,7 +16,7 @@ from meshfold_mesh.protocol.leaders import GroupState, control_of, groups_of
 from meshfold_mesh.protocol.problem import Problem, lines_of
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
-from meshfold_ops.lookup.problems import leader_problems, problem_lines, problems_of
+from meshfold_ops.lookup.problems import mesh_problems, problem_lines
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
@@ -76,7 +76,7 @@ async def status_of(node: Node) -> Status:
     inspector = node.diagnostics.inspector
     responses, _ = await asyncio.gather(inspector.reports(), inspector.compare_clocks())
     reports = require_response(responses).answers
-    problems = problems_of(node, responses, await leader_problems(node, reports))
+    problems = await mesh_problems(node, responses)
     groups = groups_of(reports, inspector.voters)
     return Status(
         mesh=node.admin.context.mesh,

@@ -29,7 +29,7 @@ from meshfold_mesh.protocol.route_rows import Rows, RowsQuery
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.cli.support import parse_duration
-from meshfold_ops.lookup.problems import problem_lines, problems_of
+from meshfold_ops.lookup.problems import REFRESH_S, mesh_problems, problem_lines
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
@@ -110,8 +110,8 @@ class TopSampler:
         self._rows: Mapping[str, Rows] = {}
         self._at = 0.0
 
-    async def sample(self) -> TopSample:
-        """Query all nodes for a new sample."""
+    async def sample(self, problems_age_s: float = REFRESH_S) -> TopSample:
+        """Query all nodes for a new sample. The leader may reuse its problems up to the given age."""
         peers = await self._node.diagnostics.inspector.peers(follow=True)
         responses = await peers.each(
             lambda peer: peer.report(ReportQuery(), RowsQuery((*ACCOUNTING, "bridges")))
@@ -123,7 +123,7 @@ class TopSampler:
         routes += unread_routes({row.route for row in routes}, self._rows, rows, max(1e-3, now - self._at))
         self._rows = rows
         self._at = now
-        problems = problems_of(self._node, responses)
+        problems = await mesh_problems(self._node, responses, problems_age_s)
         return TopSample(
             routes=sorted(routes, key=lambda row: (self._order(row), row.route, row.reader or "")),
             nodes=[
@@ -164,7 +164,7 @@ def top(
             sampler = TopSampler(node, by)
             await sampler.sample()
             await asyncio.sleep(every_s)
-            return await sampler.sample()
+            return await sampler.sample(problems_age_s=0)
 
         sample = call.run(once)
         call.emit(sample, _lines)

@@ -17,16 +17,26 @@ from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("leader_problems", "problem_lines", "problems_of")
+__all__ = ("REFRESH_S", "leader_problems", "mesh_problems", "problem_lines", "problems_of")
 
+#: How often a live view has the leader compute the problems, in seconds. The leader queries every member.
+REFRESH_S: Final = 5.0
 _OWN_KINDS: Final = (ProblemKind.UNANSWERED, ProblemKind.VOTERS, ProblemKind.SILENT)
 _identity: Final = attrgetter("kind", "node", "subject", "severity")
 
 
+async def mesh_problems(node: Node, responses: Responses[Report], age_s: float = 0) -> list[Problem]:
+    """Return the problems that a command shows. See `leader_problems` and `problems_of`."""
+    return problems_of(node, responses, await leader_problems(node, responses.answers, age_s))
+
+
 async def leader_problems(node: Node, reports: Mapping[str, Report], age_s: float = 0) -> list[Problem]:
-    """Return the problems that the leading voter has computed, at most `age_s` seconds ago.
+    """Return the problems that the leading voter has computed.
 
     The list is empty if no leader responds, or if this node is not an administrator.
+
+    :param age_s: the age at which the leader computes them again. In a large or slow mesh, it can still
+        return an older result (see `MeshMonitor`)
     """
     inspector = node.diagnostics.inspector
     leader = control_of(groups_of(reports, inspector.voters)).leader
