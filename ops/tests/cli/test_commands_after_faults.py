@@ -16,6 +16,7 @@ from mesh.tests.support.storing import COUNTS, eventually, store
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route
 from meshfold.core.errors import StoreUnavailable
+from meshfold.testing import SimulatedMesh
 from meshfold_mesh.log.client.entry_reader import EntryReader
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.problem import ProblemKind
@@ -41,6 +42,17 @@ async def test_a_killed_producer_is_named_and_its_tail_is_not_shown_as_no_loss(m
     assert "0 + unknown tail" in top.out
     assert "0 lost + an unknown tail" in show.out and show.code == 1
     assert " 7 " in latest.out and "no response from edge" in latest.out and latest.code == 1
+
+
+async def test_the_latest_stored_event_needs_no_producer(simulated_mesh: SimulatedMesh) -> None:
+    line = await simulated_mesh.start("line")
+    await line.publish(RATIO, 0.5, until="broker")
+    simulated_mesh.kill("line")
+    await simulated_mesh.advance("60s")
+    latest = await simulated_mesh.command(f"route latest {RATIO.text}", check=False)
+    assert " 0.5 " in latest.out and "no response from line" in latest.out
+    assert latest.code == 0
+    assert (await simulated_mesh.command(f"route latest {RATIO.text} --key none", check=False)).code == 1
 
 
 async def test_a_failover_pipeline_is_found_by_its_name_and_its_failures_outlast_a_takeover(

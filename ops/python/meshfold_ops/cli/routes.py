@@ -309,20 +309,24 @@ def latest(call: Invocation, route: RouteText, key: KeyFilter = None) -> None:
     The command prints a single event, even if the route has many keys. If several nodes publish, it chooses
     by event time. For a value larger than 64 KiB, it prints only the size.
 
-    Exits with 1 if there is no event, or if the owner may be one of the nodes that did not respond.
+    If no owner of a durable route responds, the event comes from the store. Exits with 1 if there is no
+    event, or if the route is live and its owner may be one of the nodes that did not respond.
 
     Example: meshfold route latest edge/host/memory --json
     """
     Address.parse(route)
 
-    async def operation(node: Node) -> tuple[QueriedEvent | None, tuple[str, ...]]:
+    async def operation(node: Node) -> tuple[QueriedEvent | None, tuple[str, ...], bool]:
         described, silent = await describe_route(node, route)
-        return await _latest_event(node, described, key), () if described.owners else silent
+        event = await _latest_event(node, described, key)
+        if described.owners or not silent:
+            return event, (), True
+        return event, silent, await stored_if_known(node, route) is not None
 
-    event, silent = call.run(operation)
-    nothing = "the nodes that responded have no event" if silent else "no event is retained or stored"
+    event, silent, is_complete = call.run(operation)
+    nothing = "no event is retained or stored" if is_complete else "the nodes that responded have no event"
     call.emit(event, lambda _: [_line(event) + _age(event) if event else nothing, *no_response_lines(silent)])
-    raise typer.Exit(exit_code(silent, holds=event is not None))
+    raise typer.Exit(exit_code(() if is_complete else silent, holds=event is not None))
 
 
 def _age(event: QueriedEvent) -> str:
