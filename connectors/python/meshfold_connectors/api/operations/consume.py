@@ -17,8 +17,8 @@ from meshfold_connectors.api.messages import (
 from meshfold_connectors.api.queue_pool import authorize_consumer
 from meshfold_connectors.api.values import event_message, or_none
 from meshfold_core.errors import WiringError
-from meshfold_mesh.consumers.queues.fetching import group_receipts
 from meshfold_mesh.consumers.queues.work_queue import WorkQueue
+from meshfold_mesh.protocol.receipts import group_receipts
 
 __all__ = ("ack", "fetch", "reject")
 

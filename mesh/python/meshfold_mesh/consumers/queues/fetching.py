@@ -1,32 +1,26 @@
 """Implements `WorkQueue.fetch`, `ack` and `nack`, for workers that keep no connection to a node.
 
-Each fetch joins the queue as a batch member, which belongs to no node and expires with its lease. A receipt
-names that member and one of its tickets, like a receipt handle of Amazon SQS.
+Each fetch joins the queue as a batch member, which belongs to no node and expires with its lease.
 """
 
 from __future__ import annotations
 
 import asyncio
-import base64
 import hashlib
 import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Annotated, Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
-import msgspec
 from msgspec import structs
 
-from meshfold_core.errors import DecodeError, FrameRejected, SchemaMismatch, WiringError
+from meshfold_core.errors import DecodeError, SchemaMismatch, WiringError
 from meshfold_core.model.event import Event
-from meshfold_core.record_codec import Codec
 from meshfold_core.schema import Schema
 from meshfold_mesh.consumers.queues.conversion import conversion_error, converted
 from meshfold_mesh.consumers.queues.host_client import HostClient
 from meshfold_mesh.consumers.queues.settings import QueueSettings
-from meshfold_mesh.protocol.call import Count
 from meshfold_mesh.protocol.queues import (
-    BATCH_MEMBER,
     JOBS_MAX,
     QUEUE_LEASE,
     QUEUE_SETTLE,
@@ -36,9 +30,10 @@ from meshfold_mesh.protocol.queues import (
     Outcome,
     SettleQuery,
 )
+from meshfold_mesh.protocol.receipts import Receipt, group_receipts
 from meshfold_native import unpack_events
 
-__all__ = ("FetchedJob", "Fetcher", "group_receipts")
+__all__ = ("FetchedJob", "Fetcher")
 
 T = TypeVar("T")
 
@@ -56,39 +51,6 @@ class FetchedJob(Generic[T]):
     attempt: int
     #: identifies this delivery to `WorkQueue.ack` and `WorkQueue.nack`, on any node
     receipt: str
-
-
-class _Receipt(msgspec.Struct, array_like=True):
-    group: Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
-    member: Annotated[str, msgspec.Meta(pattern=BATCH_MEMBER.pattern)]
-    incarnation: Annotated[bytes, msgspec.Meta(max_length=8)]
-    ticket: Count
-
-    def encode(self) -> str:
-        return base64.urlsafe_b64encode(_RECEIPT.encode(self)).decode()
-
-    @classmethod
-    def decode(cls, text: str) -> _Receipt:
-        try:
-            return _RECEIPT.decode_untrusted(base64.urlsafe_b64decode(text))
-        except (ValueError, FrameRejected):
-            fix = "pass the receipt of a fetched job, unchanged"
-            raise WiringError(f"{text!r:.40} is not a receipt", fix=fix, item="receipts") from None
-
-
-_RECEIPT: Final = Codec("queue.receipt", _Receipt)
-
-
-def group_receipts(receipts: Iterable[str]) -> dict[tuple[str, str, bytes], dict[int, str]]:
-    """Return receipts by batch and ticket. Settling them takes one query and one commit for each batch.
-
-    :raises WiringError: if a receipt is malformed
-    """
-    batches: dict[tuple[str, str, bytes], dict[int, str]] = {}
-    for text in receipts:
-        receipt = _Receipt.decode(text)
-        batches.setdefault((receipt.group, receipt.member, receipt.incarnation), {})[receipt.ticket] = text
-    return batches
 
 
 class Fetcher:
@@ -135,7 +97,7 @@ class Fetcher:
         route = self._settings.jobs
         jobs: list[FetchedJob[Any]] = []
         for event, lease in zip(unpack_events(route, leased.jobs), leased.leases, strict=False):
-            receipt = _Receipt(query.group, query.member, leased.incarnation, lease.ticket).encode()
+            receipt = Receipt(query.group, query.member, leased.incarnation, lease.ticket).encode()
             try:
                 jobs.append(FetchedJob(converted(event, description, route), lease.attempt, receipt))
             except DecodeError as error:
