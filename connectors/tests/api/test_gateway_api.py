@@ -10,7 +10,11 @@ import pytest
 import meshfold as mf
 from connectors.tests.support.api_client import ApiClient, values_of
 from connectors.tests.support.running_gateway import running
+from mesh.tests.support.node_parts import parts_of
 from meshfold.core.actors import Effects
+from meshfold.mesh import Reply
+from meshfold.testing import SimulatedMesh
+from meshfold_connectors.api.offline_latest import OfflineLatest
 from meshfold_connectors.conformance.harness import Harness, until
 from meshfold_connectors.conformance.peers import ServerProcess
 
@@ -52,3 +56,29 @@ async def test_it_waits_for_its_port_and_serves_its_routes_after_an_offline_rest
             assert values_of(await anext(messages)) == [2]
         assert values_of(await client.read("routes/gateway/line/alarms/latest")) == [2, 1]
         await client.read("routes/gateway/line/raw/latest", 403)
+
+
+async def test_latest_values_are_served_in_a_second_outage_after_an_eviction(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    gateway = await mesh.start("gateway")
+    parts = parts_of(gateway)
+    offline = OfflineLatest(gateway, RAW)
+
+    async def latest() -> dict[str | None, int]:
+        return {
+            key: event.value for key, event in (await Reply(offline.events(30), parts.scope.loop)).items()
+        }
+
+    await gateway.publish(RAW, 1, key="press", until="broker")
+    with mesh.disconnect("gateway"):
+        assert await latest() == {"press": 1}
+    await gateway.publish(RAW, 2, key="press", until="broker", timeout="2m")
+    await mesh.advance(10)
+    with mesh.disconnect("gateway"):
+        await Reply(parts.store.routes._shares[RAW.address].outbox.evict_up_to(2), parts.scope.loop)
+        await gateway.publish(RAW, 3, key="kiln")
+        assert await latest() == {"kiln": 3}, "the value 1 is outdated"
+        await gateway.publish(RAW, 4, key="press")
+        assert await latest() == {"kiln": 3, "press": 4}

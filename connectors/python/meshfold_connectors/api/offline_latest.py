@@ -17,12 +17,14 @@ KEYS_MAX: Final = 100_000
 
 
 class OfflineLatest:
-    """Reads the outboxes of one route. Each request continues where the last one has ended."""
+    """Reads the outboxes of one route. Each request continues where the previous one ended."""
 
     def __init__(self, node: Node, route: Route[Any]) -> None:
         self._node = node
         self._route = route
         self._events: dict[str | None, Event[Any]] = {}
+        #: the cursors between which `_events` were read
+        self._start: str | None = None
         self._cursor: str | None = None
         self._reading = asyncio.Lock()
 
@@ -46,10 +48,17 @@ class OfflineLatest:
             timeout_s=timeout_s,
         )
 
+    async def _restart_after_eviction(self) -> None:
+        """Start again if the outboxes now begin elsewhere, because only the broker has the evicted rows."""
+        async with contextlib.aclosing(self._node.follow(self._route, since="first")) as batches:
+            start = (await anext(batches)).cursor
+        if start != self._start:
+            self._start = self._cursor = start
+            self._events = {}
+
     async def _catch_up(self) -> None:
-        async with contextlib.aclosing(
-            self._node.follow(self._route, since="first", cursor=self._cursor)
-        ) as batches:
+        await self._restart_after_eviction()
+        async with contextlib.aclosing(self._node.follow(self._route, cursor=self._cursor)) as batches:
             async for batch in batches:
                 if len(self._events) > KEYS_MAX:
                     raise TooLarge(
