@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
+from mesh.tests.support.node_parts import parts_of
 from meshfold.core.errors import (
     ConfigError,
     EncodeError,
@@ -74,6 +75,17 @@ async def test_a_retry_on_another_node_is_no_second_event(simulated_mesh: Simula
     await simulated_mesh.until(lambda: 4 in handled)
     stored = [event.value for event in await c.history(ORDERS)]
     assert handled == stored == values + (await read(b, cursor))[0] == [1, 2, 3, 4]
+
+
+async def test_a_route_is_shreddable_on_a_node_that_does_not_declare_that(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    """The HTTP API builds its routes from the catalog, which does not have this option."""
+    a, b = await simulated_mesh.start("a", "b")
+    await a.publish(mf.route(ORDERS.text, int, retention="1d", shreddable=True), 0, until="broker")
+    await simulated_mesh.advance("10s")
+    await append(b, 1)
+    assert parts_of(b).store.routes.log.uses_shreddable_route, "segments would keep shredded rows on disk"
 
 
 async def test_a_cursor_survives_data_loss_and_stays_small(simulated_mesh: SimulatedMesh) -> None:

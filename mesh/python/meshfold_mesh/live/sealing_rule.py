@@ -48,6 +48,10 @@ class SealingRule:
         if self._misses_own_keys(route):
             await self._voter_client.ask(KEY_DECLARE, DeclareShreddable(route.address))
 
+    def is_shreddable(self, route: Route[Any]) -> bool:
+        """Return whether a route is shreddable, even if only another node has declared that."""
+        return route.shreddable or self._keyring.epochs.outside(route.addr.tokens)
+
     def _misses_own_keys(self, route: Route[Any]) -> bool:
         return route.shreddable and not self._keyring.epochs.outside(route.addr.tokens)
 

@@ -243,6 +243,10 @@ class DurableLog:
         stamp = self._me.clock.stamp()
         return stamp if self.may_seal(route, stamp) else None
 
+    def forbids_drafts(self, route: Route[Any]) -> bool:
+        """Return whether a batch must wait for its keys, because shredding does not erase a draft's key."""
+        return self._rule.is_shreddable(route) and self.policy_sync.hears_voters
+
     def may_seal(self, route: Route[Any], stamp: int) -> bool:
         """Return whether the policy is recent enough, and the keys for a timestamp are here."""
         return self._rule.may_seal(route, stamp >> 16)
@@ -285,7 +289,7 @@ class DurableLog:
         :param link: to the frame before it, if that is small
         :raises TooLarge: if it has more than 64 MiB
         """
-        self.uses_shreddable_route |= route.shreddable
+        self.uses_shreddable_route |= self._rule.is_shreddable(route)
         fields: BatchFields = {
             "schema_id": schema_id or route.schema.id,
             "first_seq": batch.first_seq,
@@ -495,7 +499,7 @@ class DurableLog:
             voter. Each producer's events keep their order. False reads all in the order of the stream, which
             is the same for every reader
         """
-        self.uses_shreddable_route |= any(route.shreddable for route in routes)
+        self.uses_shreddable_route |= any(map(self._rule.is_shreddable, routes))
         start = offset or ReaderOffset()
         broker = self.batches(self.entries(routes, start), routes, start, lasting=offset is not None, own=own)
         if offset is None or not own:

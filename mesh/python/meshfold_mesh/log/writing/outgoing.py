@@ -239,8 +239,7 @@ class DurablePublisher(Publisher):
         """Encrypt one batch, and return its number of events, or None if it has to wait for keys."""
         stamp = self._next_stamp()
         as_draft = not self._log.may_seal(self.route, stamp)
-        if as_draft and self.route.shreddable and self._log.policy_sync.hears_voters:
-            # Its keys are on their way, and shredding would not erase the key of a draft.
+        if as_draft and self._log.forbids_drafts(self.route):
             return None
         return self._queue.seal(events_max, stamp, rows, as_draft=as_draft, keep_open=self._keeps_open)
 

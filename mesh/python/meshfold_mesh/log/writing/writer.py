@@ -104,12 +104,8 @@ class RouteWriter:
 
     @property
     def awaits_key(self) -> bool:
-        """Whether encryption must wait for keys that are about to arrive.
-
-        A draft cannot be used, because shredding would not erase its key.
-        """
-        needs_key = self.route.shreddable and self._log.policy_sync.hears_voters
-        return needs_key and self._log.stamp(self.route) is None
+        """Whether encryption must wait for keys that are about to arrive."""
+        return self._log.forbids_drafts(self.route) and self._log.stamp(self.route) is None
 
     def seal(self, batch: Sealable, header: EntryHeader, schema_id: bytes) -> Row:
         """Add a batch to the outbox, as a draft if there is no key.
