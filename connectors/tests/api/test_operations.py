@@ -315,6 +315,11 @@ async def test_a_cursor_cannot_be_a_decompression_bomb(api: ApiMesh) -> None:
     await api.clients[0].read(path, cursor=cursor.encode(mf.route("shop/sales/bombed", int), Selection()))
 
 
+async def test_a_cursor_of_an_unknown_format_level_is_a_client_error(api: ApiMesh) -> None:
+    cursor = base64.urlsafe_b64encode(zlib.compress(b"\xc1L\xff")).decode()
+    await api.clients[0].read(await numbers(api, "bombed", 1) + "/events", 400, cursor=cursor)
+
+
 async def test_idle_strangers_displace_neither_a_stream_nor_a_request(api: ApiMesh) -> None:
     await numbers(api, "flooded", 1)
     async with ApiClient(api.urls[1], api.token) as client, client.follow("shop/sales/flooded") as messages:

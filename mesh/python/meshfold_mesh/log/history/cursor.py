@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from meshfold_core.errors import TooLarge, WiringError
+from meshfold_core.errors import FrameRejected, TooLarge, WiringError
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.history.gaps import HistoryGaps
@@ -83,8 +83,8 @@ class Cursor(msgspec.Struct, array_like=True):
             # With another fingerprint in front, it is not valid zlib data.
             data = base64.urlsafe_b64decode(text + "==").removeprefix(_fingerprint(route, selection))
             size_max = min(CURSOR_BYTES_MAX, RATIO_MAX * len(data))
-            cursor = _CURSOR.decode(zlib.decompressobj().decompress(data, size_max))
-        except (ValueError, TypeError, zlib.error):
+            cursor = _CURSOR.decode_untrusted(zlib.decompressobj().decompress(data, size_max))
+        except (ValueError, TypeError, FrameRejected, zlib.error):
             raise WiringError(
                 "the cursor is not valid for this query",
                 fix="pass the cursor of the previous page, with the same route, since, until and key",
