@@ -82,7 +82,7 @@ async def read_page(
         raise WiringError(f"limit cannot be {limit!r}", fix="use a positive int", item="limit")
     events: list[Event[T]] = []
 
-    async def take(more: list[Event[Any]], share: float) -> None:
+    async def take(more: list[Event[Any]], progress: float) -> None:
         events.extend(more)
 
     position = Cursor() if cursor is None else Cursor.decode(cursor, route, selection)

@@ -1145,6 +1145,7 @@ class Node:
         The pages have each event once, in the order of storage. They can include events that were stored
         after the first page was read. The last page has the gaps, and no cursor.
 
+        :param since, until, key, timeout: as for `history`
         :param cursor: from the previous page of the same query. It does not expire, and works on any node
         :param limit: the maximum number of events. A page also ends at about 32 MiB of values
         :raises WiringError: if the cursor belongs to another query, or `limit` is not positive
@@ -1189,6 +1190,7 @@ class Node:
         The file formats are those of `History.save`. The result has the number of `events` and the `gaps`. If
         the export fails, no file is created.
 
+        :param since, until, key, timeout: as for `history`
         :param progress: a callback that repeatedly receives the number of events so far, and the fraction of
             the query that is done, from 0 to 1
         :raises MeshfoldError: the same errors as `history` and `History.save`

@@ -44,6 +44,7 @@ class NodeTokens:
             the mesh is open
         :param ttl: the time after which the token expires
         :raises ConfigError: if the name is invalid or in use, or the role does not exist
+        :raises WiringError: if `ttl` is not a positive duration
         :raises TooLarge: if the mesh already has 1,024 tokens
         """
         if not re.match(NAME_PATTERN, name):
@@ -59,7 +60,9 @@ class NodeTokens:
         return self._lifecycle.reply(create())
 
     def revoke(self, name: str) -> Reply[TokenInfo]:
-        """Delete a token. Every node that can reach the voters rejects it within five seconds.
+        """Delete a token, and return its description.
+
+        Every node that can reach the voters rejects it within five seconds.
 
         :raises ConfigError: if there is no such token
         """

@@ -59,7 +59,7 @@ class UpgradeHandlers:
         self._recorded = (0, 0)
         handlers.serve(UPGRADE_STATUS, self._show)
         handlers.serve(UPGRADE_FINISH, self._finish)
-        handlers.serve(UPGRADE_SITE, self._take_site)
+        handlers.serve(UPGRADE_SITE, self._record_site)
 
     async def record(self) -> None:
         """Log the announcements that have changed, if this voter leads. A rollback lowers a level."""
@@ -155,7 +155,7 @@ class UpgradeHandlers:
         what = f"format level {status.target} has not been announced by {names}"
         raise ConfigError(what + (f" and {more} more" if more > 0 else ""), fix=fix, item="upgrade")
 
-    async def _take_site(self, sender: Identity, report: ReportSiteLevel) -> Empty:
+    async def _record_site(self, sender: Identity, report: ReportSiteLevel) -> Empty:
         require_link_node(self._trust.book, sender)
         if (site := self._links.site(report.site)) is not None:
             await self._save(_key_of(site), report.level)

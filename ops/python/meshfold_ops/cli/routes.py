@@ -466,8 +466,8 @@ async def _put(node: Node, r: Route[Any], item: Any, key: str | None) -> dict[st
     if r.addr.variant != "request":
         return {"event": (await node.graph.apublish(r, item, key=key)).id}
     response = await node.request(r, item, key=key)
-    said = {"event": response.write, "state": response.state, "owner": response.owner}
-    return said | ({"value": json.dumps(response.value, default=str)} if response.value is not None else {})
+    row = {"event": response.write, "state": response.state, "owner": response.owner}
+    return row | ({"value": json.dumps(response.value, default=str)} if response.value is not None else {})
 
 
 async def _texts(value: str) -> AsyncIterator[tuple[str, str]]:

@@ -52,7 +52,7 @@ class HistoryGaps(msgspec.Struct, array_like=True):
     oldest: dict[str, tuple[int, Int64]] = {}
     #: by the text of the route: the number of events that do not fit the schema, and the bounds of their
     #: times
-    unfit: dict[str, tuple[int, Int64, Int64]] = {}
+    unusable: dict[str, tuple[int, Int64, Int64]] = {}
 
     def record_read(self, batch: Batch, last: Event[Any] | None = None) -> None:
         """Record the events of a batch, or those up to `last`."""
@@ -100,10 +100,10 @@ class HistoryGaps(msgspec.Struct, array_like=True):
             last.last_seq = span.last_seq
             last.last_ns = span.last_ns
 
-    def record_unfit(self, event: Event[Any]) -> None:
+    def record_unusable(self, event: Event[Any]) -> None:
         """Record an event whose value cannot be used."""
-        count, min_ns, max_ns = self.unfit.get(event.route.text, (0, event.time, event.time))
-        self.unfit[event.route.text] = count + 1, min(min_ns, event.time), max(max_ns, event.time)
+        count, min_ns, max_ns = self.unusable.get(event.route.text, (0, event.time, event.time))
+        self.unusable[event.route.text] = count + 1, min(min_ns, event.time), max(max_ns, event.time)
 
     def offset(self) -> ReaderOffset:
         """Return an offset with which a reader drops the recorded events as duplicates."""
@@ -129,8 +129,8 @@ class HistoryGaps(msgspec.Struct, array_like=True):
                 yield Gap(route, "expired", state.expired_events, None, until_ns)
             if since_ns:
                 yield Gap(route, "no_key", None, None, since_ns)
-        for route, unfit in self.unfit.items():
-            yield Gap(route, "schema", *unfit)
+        for route, unusable in self.unusable.items():
+            yield Gap(route, "schema", *unusable)
         for route, runs in self.runs.items():
             for spans in runs.values():
                 yield from _gaps_of_run(route, sorted(spans, key=attrgetter("first_seq", "last_seq")))

@@ -40,7 +40,7 @@ class HistoryReader:
         #: With placeholders, an event gets its key from its route, so the stored key does not count.
         self._stored = selection._replace(key=None) if scanner.route.placeholders else selection
         self._cursor = cursor
-        self._room = limit
+        self._events_left = limit
         self._page_bytes = 0
         scanner.on_unreadable = cursor.seen.record_unreadable
 
@@ -114,22 +114,22 @@ class HistoryReader:
     def _select(self, batch: Batch) -> tuple[list[Event[Any]], bool]:
         """Return the selected events of a batch that fit into the page, and whether that is all of them."""
         seen = self._cursor.seen
-        events, unfit = self._scanner.decode(batch, filter_batch(batch.meta, *self._stored))
+        events, unusable = self._scanner.decode(batch, filter_batch(batch.meta, *self._stored))
         if (key := self._selection.key) != self._stored.key:
-            events, unfit = ([event for event in some if event.key == key] for some in (events, unfit))
+            events, unusable = ([event for event in some if event.key == key] for some in (events, unusable))
         last = None
-        if self._room is not None and events:
-            if not self._room or self._page_bytes >= PAGE_BYTES:
+        if self._events_left is not None and events:
+            if not self._events_left or self._page_bytes >= PAGE_BYTES:
                 return [], False
-            if len(events) > self._room:
-                del events[self._room :]
+            if len(events) > self._events_left:
+                del events[self._events_left :]
                 last = events[-1]
-            self._room -= len(events)
+            self._events_left -= len(events)
             self._page_bytes += sum(event.payload_size for event in events)
         seen.record_read(batch, last)
-        for event in unfit:
+        for event in unusable:
             if last is None or event.seq < last.seq:
-                seen.record_unfit(event)
+                seen.record_unusable(event)
         return events, last is None
 
     async def _gaps(self, index: RouteIndex, wanted: set[Block]) -> list[Gap]:

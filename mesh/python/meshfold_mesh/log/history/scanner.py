@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 
 class Scanner:
-    """The access of one query to one route. Its events do not enter the graph.
+    """Reads one route for one query. Its events do not enter the graph.
 
     :param timeout_s: how long the query may make no progress
     """
@@ -145,11 +145,11 @@ class Scanner:
             numbers = {batch.first_seq + index for index in new}
             events = [event for event in events if event.seq in numbers]
         usable: list[Event[Any]] = []
-        unfit: list[Event[Any]] = []
+        unusable: list[Event[Any]] = []
         for event in events:
             is_valid = event.seq not in invalid and (event.payload_size or event.payload is not None)
-            (usable if is_valid or event.payload_reference is not None else unfit).append(event)
-        if unfit and self.refusal is None:
-            reason = invalid.get(unfit[0].seq, "an event has no payload")
+            (usable if is_valid or event.payload_reference is not None else unusable).append(event)
+        if unusable and self.refusal is None:
+            reason = invalid.get(unusable[0].seq, "an event has no payload")
             self.refusal = DecodeError(reason, reason="decode", schema=self.route.schema.name)
-        return usable, unfit
+        return usable, unusable

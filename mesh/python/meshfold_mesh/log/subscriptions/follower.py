@@ -42,7 +42,7 @@ class FollowedBatch(Generic[T]):
 
 
 class Follower(Generic[T]):
-    """One reading of a route.
+    """Reads a route for one call of `Node.follow`.
 
     :param is_shared: whether this node shares the route, in which case its outboxes are read too
     """

@@ -32,18 +32,18 @@ _Pending = str | Cause
 class CauseTree:
     """One query.
 
-    :param recall: returns the tree that the running nodes have of an event, up to a depth
+    :param query_nodes: returns the tree that the running nodes have of an event, up to a depth
     :param add_value: adds the key and the value to an event that a node has reported
     """
 
     def __init__(
         self,
         stored: StoredCauses,
-        recall: Callable[[str, int], Awaitable[Cause]],
+        query_nodes: Callable[[str, int], Awaitable[Cause]],
         add_value: Callable[[Cause], Awaitable[Cause]],
     ) -> None:
         self._stored = stored
-        self._recall = recall
+        self._query_nodes = query_nodes
         self._add_value = add_value
         self._lookups_left = LOOKUPS_MAX
         self._values_left = VALUES_MAX
@@ -59,9 +59,9 @@ class CauseTree:
         ids = [pending if isinstance(pending, str) else pending.event for pending in level]
         stored = await self._stored.find(ids[: max(0, self._lookups_left)])
         self._lookups_left -= len(ids)
-        asks = Counter[bytes]()
+        queries = Counter[bytes]()
         results = await all_of(
-            self._merge(pending, stored.get(event), depth, asks)
+            self._merge(pending, stored.get(event), depth, queries)
             for pending, event in zip(level, ids, strict=True)
         )
         below = self._next_level(results, depth, offset)
@@ -74,17 +74,19 @@ class CauseTree:
         return trees
 
     async def _merge(
-        self, pending: _Pending, stored: StoredCause | None, depth: int, asks: Counter[bytes]
+        self, pending: _Pending, stored: StoredCause | None, depth: int, queries: Counter[bytes]
     ) -> StoredCause:
         """Return the stored event, or else what the running nodes know about it."""
         if stored is not None and (stored.cause.known or stored.cause.missing == "denied"):
             return stored
         if isinstance(pending, str):
             tag = parse_event_id(pending)[2]
-            asks[tag] += 1
-            if asks[tag] > ASKS_MAX or (stored is not None and stored.cause.missing in ("expired", "no_key")):
+            queries[tag] += 1
+            if queries[tag] > ASKS_MAX or (
+                stored is not None and stored.cause.missing in ("expired", "no_key")
+            ):
                 return stored or StoredCause(structs.replace(unknown_event(pending), truncated=True))
-            pending = await self._recall(pending, depth)
+            pending = await self._query_nodes(pending, depth)
         cause = structs.replace(pending, key=None, value=None, stored=False, missing=None)
         if not cause.known and stored is not None:
             absent = stored.cause

@@ -285,10 +285,10 @@ class Inspector:
 
         if type(offset) is not int or offset < 0:
             raise WiringError(f"offset cannot be {offset!r}", fix="use an int from 0", item="offset")
-        tree = CauseTree(StoredCauses(self._store, self._discovery), self._recall, self._with_value)
+        tree = CauseTree(StoredCauses(self._store, self._discovery), self._query_nodes, self._with_value)
         return await self._lineage.complete(await tree.build(event, offset))
 
-    async def _recall(self, event: str, depth: int) -> Cause:
+    async def _query_nodes(self, event: str, depth: int) -> Cause:
         """Return what running nodes know about an event. For the root of a query, any node may know it."""
         tree = await self._lineage.causes(event, depth)
         if not tree.known and depth == DEPTH_MAX:

@@ -61,6 +61,7 @@ class TokenPrincipal:
         """Check a permission as `allows` does, and record the decision in the node's audit log.
 
         :raises GrantDenied: if the role lacks the permission
+        :raises WiringError: if the target is invalid
         """
         is_allowed = self.allows(verb, target)
         self._audit(self.name, verb, target, is_allowed, f"role {self.role}" if self.role else "no role")

@@ -82,16 +82,12 @@ SCAN_WORK: Final = 5
 _COMMAND: Final = Codec("control.consumer_command", ConsumerCommand)
 
 
-def _decode(value: bytes) -> TaskRecord:
-    return TASK_RECORD.decode(value)
-
-
 def _has_moved(value: bytes) -> bool:
     """Return whether a record belongs to a checkpoint that was moved off a disk.
 
     Such a record only names the producer of earlier outputs.
     """
-    record = _decode(value)
+    record = TASK_RECORD.decode(value)
     return record.is_removed and not record.token
 
 
@@ -174,7 +170,7 @@ class ConsumerRecords:
         record = self._checked(sender, query)
         key = task_key(record.name, "" if record.token else record.node, record.task)
         known = await self._log.get(TASKS + key)
-        if known is not None and _decode(known.value).token > record.token:
+        if known is not None and TASK_RECORD.decode(known.value).token > record.token:
             # Another node has taken over.
             return PendingCommand(None)
         value = TASK_RECORD.encode(record)
@@ -202,11 +198,11 @@ class ConsumerRecords:
             if (waiting := next(filter(self._command, values), None)) is not None:
                 command = self._log.state.values[COMMANDS + waiting].value
                 keys = {task_key(query.name, "", task): task for task in query.tasks}
-                await self._add_placeholders(sender, _decode(values[waiting]), keys)
+                await self._add_placeholders(sender, TASK_RECORD.decode(values[waiting]), keys)
                 for key in keys:
                     await self._log.put(COMMANDS + key, command)
             for key, value in values.items():
-                record = _decode(value)
+                record = TASK_RECORD.decode(value)
                 if record.task not in query.tasks and record.token < query.token:
                     await self._remove(key, record, query.token)
         return NOTHING
@@ -255,7 +251,7 @@ class ConsumerRecords:
             on_disk = await self._values(task_key(name, sender.name, ""))
             earlier = at_broker if to_disk else on_disk
             if query.to != "nowhere":
-                if any(_decode(value).token > token for value in at_broker.values()):
+                if any(TASK_RECORD.decode(value).token > token for value in at_broker.values()):
                     # Another node has taken over, so the changelog rejects the sender.
                     return NOTHING
                 key = task_key(name, sender.name if to_disk else "", record.task)
@@ -264,13 +260,13 @@ class ConsumerRecords:
                 if (command := next(filter(None, map(self._command, earlier)), None)) is not None:
                     await self._log.put(COMMANDS + key, _COMMAND.encode(command))
             for key, value in earlier.items():
-                await self._remove(key, _decode(value), token if to_disk else 0)
+                await self._remove(key, TASK_RECORD.decode(value), token if to_disk else 0)
         return NOTHING
 
     def has_task(self, name: TaskName) -> bool:
         """Return whether a task with failover has run, and its consumer still has it."""
         saved = self._log.state.values.get(TASKS + task_key(name.consumer, "", name.task))
-        return saved is not None and not _decode(saved.value).is_removed
+        return saved is not None and not TASK_RECORD.decode(saved.value).is_removed
 
     def _may_list(self, sender: Identity, record: TaskRecord) -> bool:
         return may_list_consumer(self._book, sender, record.name, record.routes)
@@ -287,7 +283,7 @@ class ConsumerRecords:
         for key, value in values.items():
             if (
                 key > query.after
-                and not (record := _decode(value)).is_removed
+                and not (record := TASK_RECORD.decode(value)).is_removed
                 and self._may_list(sender, record)
             ):
                 tasks.append(self._listed(key, record, await self._stored_counts(payer, record, states)))
@@ -301,7 +297,7 @@ class ConsumerRecords:
         tasks: list[ListedTask] = []
         states: dict[str, RouteState | None] = {}
         for key, value in (await self._values("")).items():
-            if not (record := _decode(value)).is_removed:
+            if not (record := TASK_RECORD.decode(value)).is_removed:
                 tasks.append(self._listed(key, record, await self._stored_counts(None, record, states)))
                 await asyncio.sleep(0)
         return tasks
@@ -353,7 +349,7 @@ class ConsumerRecords:
         if not self._book.grants_of(sender.tag):
             require_action(self._book, sender, Action.META_READ, "see who runs a consumer")
         for value in (await self._values("")).values():
-            if query.producer in value and (record := _decode(value)).producer == query.producer:
+            if query.producer in value and (record := TASK_RECORD.decode(value)).producer == query.producer:
                 task = TaskName(record.name, record.task).text if self._may_list(sender, record) else ""
                 return ProducingTask(record.node, record.node_id, task)
         return ProducingTask()
@@ -365,7 +361,7 @@ class ConsumerRecords:
         if not consumer.node:
             require_consumer_control(self._book, sender, consumer.name, (), action, failover=True)
         values = await self._values(task_key(consumer.name, consumer.node, ""))
-        records = {key: _decode(value) for key, value in values.items()}
+        records = {key: TASK_RECORD.decode(value) for key, value in values.items()}
         fix = "`meshfold consumer ls` lists all"
         unknown = WiringError(f"there is no consumer {consumer.name}", fix=fix, item=consumer.name)
         if not records:
