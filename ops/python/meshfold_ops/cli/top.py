@@ -29,7 +29,7 @@ from meshfold_mesh.protocol.route_rows import Rows, RowsQuery
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.cli.support import parse_duration
-from meshfold_ops.lookup.problems import REFRESH_S, mesh_problems, problem_lines
+from meshfold_ops.lookup.problems import PROBLEMS_S, mesh_problems, problem_lines
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
@@ -110,7 +110,7 @@ class TopSampler:
         self._rows: Mapping[str, Rows] = {}
         self._at = 0.0
 
-    async def sample(self, problems_age_s: float = REFRESH_S) -> TopSample:
+    async def sample(self, problems_age_s: float = PROBLEMS_S) -> TopSample:
         """Query all nodes for a new sample. The leader may reuse its problems up to the given age."""
         peers = await self._node.diagnostics.inspector.peers(follow=True)
         responses = await peers.each(

@@ -42,14 +42,12 @@ from meshfold_ops.console.parts import (
     site_of,
 )
 from meshfold_ops.console.schedule import PERIODS_S, STEP_S, Part, Schedule, interval_after
-from meshfold_ops.lookup.problems import leader_problems, problems_of
+from meshfold_ops.lookup.problems import PROBLEMS_S, leader_problems, problems_of
 
 __all__ = ("SLOW_S", "MeshPoller")
 
 #: Seconds between queries for the member list and the leaders.
 VOTERS_S: Final = 2.0
-#: Seconds between queries for the problems that the leading voter has computed.
-PROBLEMS_S: Final = 5.0
 #: How often the clock of this machine is compared with those of the voters.
 CLOCKS_S: Final = 30.0
 #: Seconds between queries for the durable routes.

@@ -17,10 +17,10 @@ from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("REFRESH_S", "leader_problems", "mesh_problems", "problem_lines", "problems_of")
+__all__ = ("PROBLEMS_S", "leader_problems", "mesh_problems", "problem_lines", "problems_of")
 
 #: How often a live view has the leader compute the problems, in seconds. The leader queries every member.
-REFRESH_S: Final = 5.0
+PROBLEMS_S: Final = 5.0
 _OWN_KINDS: Final = (ProblemKind.UNANSWERED, ProblemKind.VOTERS, ProblemKind.SILENT)
 _identity: Final = attrgetter("kind", "node", "subject", "severity")
 
