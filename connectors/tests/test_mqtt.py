@@ -18,7 +18,7 @@ from connectors.tests.support.real_peers import Mosquitto, program
 from meshfold.connectors import MqttSink, MqttSource, Readings, Sink, Source, Tls
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
 from meshfold.core.errors import Rejected
-from meshfold_connectors import mqtt_connection
+from meshfold_connectors import mqtt_connection, mqtt_retained
 from meshfold_connectors.conformance.harness import NUMBERS, WAIT_S
 
 pytestmark = pytest.mark.slow
@@ -108,7 +108,10 @@ async def test_messages_without_a_result_are_acknowledged_and_stall_nothing(brok
 
 @pytest.mark.parametrize("version", ["5", "3.1.1"])
 @pytest.mark.parametrize("retained", [True, False])
-async def test_a_retained_message_comes_at_most_once(broker: Mosquitto, version: Any, retained: bool) -> None:
+async def test_complete_retained_messages_are_not_repeated(
+    broker: Mosquitto, monkeypatch: pytest.MonkeyPatch, version: Any, retained: bool
+) -> None:
+    monkeypatch.setattr(mqtt_retained, "PAUSE_S", 0)
     await broker.start()
     await broker.publish("a", [1], retain=True)
     source = MqttSource(broker.url, topics=["a"], retained=retained, version=version)
@@ -117,7 +120,7 @@ async def test_a_retained_message_comes_at_most_once(broker: Mosquitto, version:
     for marker in (2, 3):
         async with opened(source, offset=offset):
             await broker.publish("a", [marker])
-            while marker not in seen:
+            while marker not in seen or b'"loading":[]' not in (offset or b""):
                 readings = await source.read()
                 await source.ack()
                 offset = readings.offset
@@ -125,6 +128,24 @@ async def test_a_retained_message_comes_at_most_once(broker: Mosquitto, version:
             # The answer to this shows that the broker has the acknowledgements.
             await broker.publish("b", [0])
     assert seen == ([1, 2, 3] if retained else [2, 3])
+
+
+@pytest.mark.parametrize(("version", "qos"), [("3.1.1", 1), ("5", 0)])
+async def test_a_disconnection_among_the_retained_messages_skips_none(
+    broker: Mosquitto, monkeypatch: pytest.MonkeyPatch, version: Any, qos: int
+) -> None:
+    monkeypatch.setattr(mqtt_connection, "IN_FLIGHT_MAX", 5)
+    await broker.start()
+    retained: Any = [(f"a/{number}", str(number), qos, True) for number in range(60)]
+    await asyncio.to_thread(publish.multiple, [*retained, ("b", "0", 1, False)], "127.0.0.1", broker.port)
+    make = partial(MqttSource, broker.url, topics=["a/#"], retained=True, version=version)
+    async with opened(source := make()):
+        first = await source.read()
+        await source.ack()
+    async with opened(source := make(), offset=first.offset):
+        await broker.publish("a/end", [60])
+        rest = await read_until(source, lambda items: 60 in values(items))
+    assert set(values([*first.items, *rest])) == set(range(61))
 
 
 async def test_a_filter_that_was_removed_is_unsubscribed(broker: Mosquitto) -> None:

@@ -19,6 +19,7 @@ from meshfold_connectors.decoder import MessageDecoder
 from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.messages import name_for, payload_of
 from meshfold_connectors.mqtt_connection import PORTS, Broker, Message, MqttConnection
+from meshfold_connectors.mqtt_retained import RetainedBarrier
 from meshfold_connectors.tls import Tls
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import ConfigError, Rejected
@@ -46,6 +47,8 @@ class _Session(msgspec.Struct):
     topics: list[str] = []
     #: the broker's last count of dropped messages
     dropped: int | None = None
+    #: the filters whose retained messages may be incomplete
+    loading: list[str] = []
 
 
 _SESSION: Final = Codec("mqtt.session", _Session, "json")
@@ -71,8 +74,9 @@ class MqttSource:
     :param topics: the topic filters, which must not overlap
     :param fields: expressions that split, filter and convert messages into readings. See
         `docs/guide/messages.md`. By default, the whole message is the value
-    :param retained: whether to ingest retained messages, once, when a filter is first subscribed. Their age
-        is unknown unless they have a `time` field
+    :param retained: whether to ingest retained messages when a filter is first subscribed. They are
+        repeated if the connection ends while they arrive, or within a few seconds. Their age is unknown
+        unless they have a `time` field
     :param dropped_topic: the topic on which the broker counts the messages that it has dropped for any
         client, such as Mosquitto's `$SYS/broker/publish/messages/dropped`. An increase is reported as a gap
     :param password: the password of the user in the URL
@@ -120,8 +124,11 @@ class MqttSource:
         await connection.connect()
         saved = _SESSION.decode(setup.offset or b"{}")
         self._is_session_new |= not connection.had_session
-        self._request_filters(connection, [] if self._is_session_new else saved.topics)
-        self._session = _Session(self._topics, saved.dropped)
+        known = [] if self._is_session_new else saved.topics
+        loading = [topic for topic in self._topics if topic not in known or topic in saved.loading]
+        self._session = _Session(self._topics, saved.dropped, loading if self._takes_retained else [])
+        self._barrier = RetainedBarrier(connection)
+        self._request_filters(connection, known)
         self._gap = "the broker has lost the session" if saved.topics and self._is_session_new else ""
         self._was_offline = bool(saved.topics)
         self._has_news = self._is_session_new or self._session != saved
@@ -135,13 +142,16 @@ class MqttSource:
         session.
         """
         client = connection.client
+        loading = self._session.loading
         #: the filters whose retained messages arrive a second time, which MQTT 3.1.1 cannot prevent
-        self._repeated = [] if connection.is_v5 else [topic for topic in known if topic in self._topics]
+        self._repeated = [] if connection.is_v5 else [topic for topic in self._topics if topic not in loading]
         #: the topics of the requests without a response, by their number
         self._requests = {client.unsubscribe(topic)[1]: topic for topic in known if topic not in self._topics}
         for topic in self._topics:
             if connection.is_v5:
-                options = SubscribeOptions(qos=1, retainHandling=1 if self._takes_retained else 2)
+                # Send retained messages: 0 always, 1 for a new subscription, 2 never.
+                handling = 0 if topic in loading else 1 if self._takes_retained else 2
+                options = SubscribeOptions(qos=1, retainHandling=handling)
                 self._requests[client.subscribe(topic, options=options)[1]] = topic
             else:
                 self._requests[client.subscribe(topic, qos=1)[1]] = topic
@@ -153,10 +163,9 @@ class MqttSource:
 
         Raises `PermissionError` if it has rejected one.
         """
-        while connection.answers:
-            number, codes = connection.answers.popitem()
+        for number in [number for number in connection.answers if number in self._requests]:
             topic = self._requests.pop(number)
-            for code in codes:
+            for code in connection.answers.pop(number):
                 if code.is_failure:
                     raise PermissionError(f"the broker rejected the subscription to {topic}: {code}")
         return not self._requests
@@ -165,9 +174,8 @@ class MqttSource:
         """See `Source.read`."""
         connection = self._connection
         assert connection is not None
-        await connection.until(
-            lambda: (self._is_answered(connection) and self._has_news) or connection.messages
-        )
+        self._check_loading(connection)
+        await connection.until(lambda: self._is_readable(connection))
         self._unacknowledged = connection.messages
         connection.messages = []
         items = [reading for message in self._unacknowledged for reading in self._readings_of(message)]
@@ -180,12 +188,26 @@ class MqttSource:
         self._gap = ""
         return readings
 
+    def _is_readable(self, connection: MqttConnection) -> bool:
+        is_answered = self._is_answered(connection)
+        self._check_loading(connection)
+        return (is_answered and self._has_news) or bool(connection.messages)
+
+    def _check_loading(self, connection: MqttConnection) -> None:
+        if self._session.loading and not self._requests and not connection.messages and self._barrier.poll():
+            self._session.loading = []
+            self._has_news = True
+
     def _readings_of(self, message: Message) -> list[Reading]:
         topic = message.topic
         payload = message.payload
         if topic == self._dropped_topic:
             self._record_dropped(payload)
             return []
+        loading = self._session.loading
+        # Retained messages can be queued behind the backlog of another filter.
+        if loading and (message.retain or (message.qos and not _matches(loading, topic))):
+            self._barrier.postpone(pause=message.retain)
         if message.retain and not self._is_retained_wanted(message):
             return []
         if self._was_offline and message.qos == 0:
