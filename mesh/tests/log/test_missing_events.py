@@ -57,6 +57,36 @@ async def test_whole_runs_and_their_ends_are_counted_when_they_expire(
     assert handler.counters["dropped"] == {}
 
 
+@pytest.mark.parametrize("first", ["office", pytest.param("edge", marks=pytest.mark.soak)])
+async def test_expired_events_that_a_restarted_producer_stores_again_are_not_missed(
+    simulated_mesh: SimulatedMesh, first: str
+) -> None:
+    mesh = simulated_mesh
+    _, office = await mesh.start("edge", "office")
+    shared = await run_producer(mesh, [0], retention="1m")
+    consume(office, [])
+    await shared.reached("processed")
+    await mesh.stop("office")
+    await run_producer(mesh, [1, 2], retention="1m")
+    shared = await run_producer(mesh, [3, 4, 5], retention="1m")
+    await shared.reached("local")
+    mesh.kill("edge")
+    await mesh.advance(90)
+
+    events: list[Event[Any]] = []
+    if first == "edge":
+        await run_producer(mesh, [6], retention="1m")
+    handler = consume(await mesh.start("office"), events)
+    await mesh.advance(3)
+    if first == "office":
+        await run_producer(mesh, [6], retention="1m")
+    await mesh.advance(5)
+    assert values(events) == [3, 4, 5, 6]
+    (row,) = (await mesh.command("consumer ls --json", check=False)).json["consumers"]
+    assert (row["missed"], row["lag"], handler.counters["dropped"]) == (2, 0, {"expired": 2})
+    assert row["counters"]["recovered"] == 3
+
+
 async def test_a_new_reader_has_missed_nothing_that_expired_before_it(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     edge, office = await mesh.start("edge", "office")

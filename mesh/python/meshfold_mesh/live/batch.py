@@ -46,6 +46,8 @@ class Batch(msgspec.Struct, frozen=True):
     late: bool = False
     #: Whether the batch is late because it was missing, rather than left unfinished by an earlier run.
     is_recovered: bool = False
+    #: how many of its events were counted as expired before their producer stored them again
+    resent: int = 0
     #: The writer's hybrid logical clock when it signed the batch.
     hlc: int = 0
     #: The description of the schema `schema_id`. It is empty in a live batch, or if none is available.
@@ -66,7 +68,7 @@ class Batch(msgspec.Struct, frozen=True):
     def part(self, start: int, stop: int) -> Batch:
         """Return the events from index `start` up to, but not including, `stop`.
 
-        `seen` and `missed` are 0 in the result.
+        `seen`, `missed` and `resent` are 0 in the result.
 
         :raises DecodeError: if the sections are malformed or contain too few events
         """
@@ -84,4 +86,5 @@ class Batch(msgspec.Struct, frozen=True):
             payload=payload,
             seen=0,
             missed=0,
+            resent=0,
         )

@@ -129,6 +129,8 @@ class PassedCount(msgspec.Struct, array_like=True, frozen=True):
     unclaimed: int = 0
     #: when the entry `seq` was stored; 0 if that is not known
     time_ns: int = 0
+    #: `ExpiredRun.hlc` and the number of the last event that was recovered from that run
+    recovered: tuple[int, int] | None = None
 
 
 def _sum_of(counts: Sequence[PassedCount]) -> PassedCount | None:

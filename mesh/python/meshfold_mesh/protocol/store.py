@@ -54,6 +54,7 @@ __all__ = (
     "DeclareResponse",
     "DeclareRoute",
     "ExpectedEntry",
+    "ExpiredRun",
     "FetchChunk",
     "FollowResponse",
     "FollowRoutes",
@@ -259,6 +260,18 @@ class RouteLayout(Record, frozen=True):
     extents: list[tuple[bytes, Count, Count]]
 
 
+class ExpiredRun(Record, frozen=True, array_like=True):
+    """The last frame of a producer's run whose entries have all expired.
+
+    An outbox is sent in order, so a later entry with events up to this frame is a copy of an expired one.
+    """
+
+    #: producer + incarnation
+    source: bytes
+    last_seq: int
+    hlc: int
+
+
 class RouteState(Record, frozen=True):
     """A route as the voters know it."""
 
@@ -282,6 +295,8 @@ class RouteState(Record, frozen=True):
     generation: str = ""
     #: only on request
     layout: RouteLayout | None = None
+    #: the most recent one
+    expired_run: ExpiredRun | None = None
 
     def declare(self, route: Route[Any]) -> Route[Any]:
         """Return a route with the options that a reader needs. A reader does not use the retention."""

@@ -212,6 +212,8 @@ class HandlerInputs:
     def _count_gaps(self, batch: Batch) -> None:
         if batch.missed:
             self._drop(batch, batch.loss_reason, batch.missed)
+        if batch.resent:
+            self._state.counters["recovered"] += batch.resent
         if batch.is_recovered:
             self._drop(batch, "link_loss", -batch.count)
             self._state.counters["recovered"] += batch.count - batch.seen

@@ -59,7 +59,7 @@ class SplitBatch:
         shares = {number: without_events(items, earlier) for number, items in self.shares.items()}
         return replace(
             self,
-            batch=structs.replace(self.batch, seen=seq - self.batch.first_seq, missed=0),
+            batch=structs.replace(self.batch, seen=seq - self.batch.first_seq, missed=0, resent=0),
             common=self.common._replace(items=without_events(self.common.items, earlier)),
             shares={number: items for number, items in shares.items() if items},
         )
@@ -68,7 +68,7 @@ class SplitBatch:
         """Return only the event time, for a partition that has already received its events, which end before
         `seq`.
         """
-        batch = structs.replace(self.batch, seen=seq - self.batch.first_seq, missed=0)
+        batch = structs.replace(self.batch, seen=seq - self.batch.first_seq, missed=0, resent=0)
         return SplitBatch(batch, self.stream_offset, DecodedBatch([]), {}, time=self.time)
 
 

@@ -335,6 +335,8 @@ class TaskInputs(ABC):
         account.drop(batch.loss_reason, batch.missed)
         account.drop("epoch_unknown", self.reader.unreadable - self._unreadable)
         self._unreadable = self.reader.unreadable
+        if batch.resent:
+            self._graph.counters["recovered"] += batch.resent
         if batch.is_recovered:
             self._graph.counters["recovered"] += batch.count - batch.seen
             account.drop("link_loss", batch.seen - batch.count)

@@ -186,7 +186,7 @@ class BrokerBatches:
         batch = self._add(last.entry, last.route, run.opened, run.description)
         self.missing.reach(first.route, first.entry.seq)
         self._frames.pass_over(len(run.frames))
-        return batch
+        return batch and self.missing.recover(batch)
 
     async def _check_end(self) -> None:
         """Count the events that expired after the last entry while the reader was lagging."""
@@ -293,7 +293,7 @@ class BrokerBatches:
         if batch is None or not self._lasting or batch.schema_id == SNAPSHOT_SCHEMA:
             return batch
         self.missing.reach(batch.route, batch.seq)
-        return self.missing.explain(batch)
+        return self.missing.recover(self.missing.explain(batch))
 
     async def _query_if_missing(self, route: Route[Any], opened: Opened) -> None:
         """Query the voters if events may be missing before a frame. At a gap, they also check the route."""

@@ -123,11 +123,12 @@ class MissingEvents:
             self._pass_all(route.address, state)
 
     def _pass_all(self, address: str, state: RouteState) -> None:
-        known = self._offset.passed.get(address)
-        events = state.expired_events + state.events
-        unclaimed = 0 if known is None else known.unclaimed
-        self._offset.passed[address] = PassedCount(
-            state.generation, state.newest.seq, events, unclaimed, state.newest.time_ns
+        self._offset.passed[address] = replace(
+            self._offset.passed.get(address, _NOTHING_PASSED),
+            generation=state.generation,
+            seq=state.newest.seq,
+            events=state.expired_events + state.events,
+            time_ns=state.newest.time_ns,
         )
 
     def reach(self, route: Route[Any], seq: float = _END) -> None:
@@ -233,6 +234,27 @@ class MissingEvents:
                 self._add_unseen(address, max(0, state.expired_events + state.events - passed.events))
             self._pass_all(address, state)
             self._overtaken.discard(address)
+
+    def recover(self, batch: Batch) -> Batch:
+        """Return a batch with the number of its events that were counted as expired. Each counts once."""
+        address = batch.route.address
+        passed = self._offset.passed.get(address)
+        if passed is None or not passed.unclaimed or batch.late:
+            return batch
+        state = self._states.get(address)
+        run = state.expired_run if state is not None and state.expired_seq < batch.seq else None
+        if run is None or run.source != batch.producer + batch.incarnation or batch.hlc > run.hlc:
+            return batch
+        after = batch.first_seq + batch.seen - 1
+        if passed.recovered is not None and passed.recovered[0] == run.hlc:
+            after = max(after, passed.recovered[1])
+        last = min(batch.first_seq + batch.count - 1, run.last_seq)
+        if (events := min(last - after, passed.unclaimed)) <= 0:
+            return batch
+        unclaimed = passed.unclaimed - events
+        self._offset.passed[address] = replace(passed, unclaimed=unclaimed, recovered=(run.hlc, last))
+        self._unseen[address] = max(0, self._unseen[address] - events)
+        return replace(batch, resent=events)
 
     def explain(self, batch: Batch) -> Batch:
         """Count the events that are missing before a batch. Return it with their number and the reason."""

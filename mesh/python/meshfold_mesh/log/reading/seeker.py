@@ -41,7 +41,7 @@ class Seeker:
         if batch is not None and (since == "last" or batch.last_seq >= since):
             first = batch.last_seq if since == "last" else since
             self.start = (
-                replace(batch, seen=max(batch.seen, first - batch.first_seq), missed=0),
+                replace(batch, seen=max(batch.seen, first - batch.first_seq), missed=0, resent=0),
                 stream_offset,
             )
             return since != "last"

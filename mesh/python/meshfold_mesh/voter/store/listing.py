@@ -37,6 +37,7 @@ def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
         expired_events=usage.expired_events,
         newest=usage.newest,
         generation=usage.generation,
+        expired_run=usage.expired_run,
     )
 
 

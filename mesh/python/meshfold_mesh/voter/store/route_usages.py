@@ -7,22 +7,25 @@ all usages.
 
 from __future__ import annotations
 
+import contextlib
 import heapq
 from collections.abc import Mapping
 from functools import cache
 from typing import Final
 
 from meshfold_core.concurrency.tasks import all_of
+from meshfold_core.errors import MeshfoldError
+from meshfold_mesh.log.entry import events_in, unpack
 from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import account_of, is_mirror
-from meshfold_mesh.protocol.store import StreamOffset
+from meshfold_mesh.protocol.store import ExpiredRun, StreamOffset
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.voter.store.catalog import RouteRecord, StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.stream import StoreStream
 from meshfold_mesh.voter.store.usage import RouteUsage
-from meshfold_security import Identity
+from meshfold_security import Header, Identity
 
 __all__ = ("RouteUsages",)
 
@@ -98,9 +101,11 @@ class RouteUsages:
     async def expire(self, addresses: set[str], now_ns: int) -> None:
         """Remove what is beyond the retention of these routes at a time."""
         sent_patterns = cache(self._catalog.sent_patterns)
+        run_ends: dict[str, tuple[int, bytes]] = {}
         for address in addresses:
             usage = self.of(address)
             expired = usage.expired_events
+            extents = usage.extents
             if usage.expire(self._routes[address].retention, now_ns):
                 usage.expired_before_link = {
                     site: usage.expired_before_link.get(site, expired)
@@ -109,8 +114,24 @@ class RouteUsages:
                 }
                 self.quotas.refund(usage.refund())
                 self._unpurged.add(address)
+                ends = ((last, writer) for writer, ranges in extents.items() for _, last in ranges)
+                if expired_ends := [end for end in ends if end[0] <= usage.expired_seq]:
+                    run_ends[address] = max(expired_ends)
         for address in sorted(self._unpurged):
+            if address in run_ends and not is_mirror(address):
+                await self._record_expired_run(self.of(address), *run_ends[address])
             await self._purge(address)
+
+    async def _record_expired_run(self, usage: RouteUsage, seq: int, writer: bytes) -> None:
+        """Read the last entry of a run before it is purged. A failure must not prevent the purge."""
+        with contextlib.suppress(MeshfoldError):
+            if (message := await self._stream.message(self._head.stream, seq=seq)) is None:
+                return
+            frame = unpack(message.data)[-1]
+            header = Header.parse(frame)
+            last_seq = header.first_seq + header.n_events - 1
+            if header.sender_tag == writer and events_in([frame]) and last_seq < 2**63:
+                usage.expired_run = ExpiredRun(writer + header.incarnation, last_seq, header.hlc)
 
     async def trim(self, address: str, before_seq: int, mark: int = 0) -> None:
         """Remove the messages of a route before a number."""

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from meshfold_mesh.log.ranges import SeqRange, coalesce, difference, union
-from meshfold_mesh.protocol.store import Retention, StreamOffset
+from meshfold_mesh.protocol.store import ExpiredRun, Retention, StreamOffset
 
 __all__ = ("RouteUsage",)
 
@@ -64,6 +64,7 @@ class RouteUsage(msgspec.Struct):
     extents: dict[bytes, list[SeqRange]] = {}
     #: when the newest message that only the size limit has removed was stored, and that limit
     evicted: tuple[int, int] = (0, 0)
+    expired_run: ExpiredRun | None = None
 
     def known_extents(self) -> dict[bytes, list[SeqRange]]:
         """Return the extents. Entries that were counted without them belong to an unknown writer."""
