@@ -143,6 +143,39 @@ async def test_other_keys_are_refused_unless_all_partitions_reset_their_state(pl
     await plant.has([1] * 6 + [2] * 6 + [3] * 6)
 
 
+def at_least(lowest: int, **options: Any) -> Callable[[Any], object]:
+    """Only a variable differs between these versions, and it affects none of the recent events."""
+    return by_key(lambda number: max(number, lowest), **options)
+
+
+async def test_a_changed_variable_of_by_rebuilds_the_state(plant: Plant) -> None:
+    await plant.workers(at_least(0))
+    await plant.store(range(30))
+    await plant.has([1] * 30)
+    await plant.deploy(at_least(8))
+    await plant.store(range(8))
+    await plant.has([1] * 30 + [2] * 8)
+
+
+async def test_an_edit_of_by_needs_same_keys_if_the_state_cannot_be_rebuilt(plant: Plant) -> None:
+    plant.mesh.allow_failures("cannot continue")
+    await plant.store([98])
+    await plant.store([99])
+    await plant.workers(by_key(lambda number: number, since="last"))
+    await plant.has([1])
+    await plant.deploy(at_least(0))
+    await plant.mesh.advance(3)
+    assert "same_keys=True" in " ".join((await plant.mesh.status()).problems)
+    # The last version is a rollback, which does not have the option.
+    for count, declare in enumerate((at_least(0, same_keys=True), by_key(lambda number: number)), 2):
+        await plant.deploy(declare)
+        await plant.store([99])
+        await plant.has(list(range(1, count + 1)))
+    await plant.deploy(at_least(100, same_keys=True))
+    await plant.mesh.advance(3)
+    assert "`by` gives different keys" in " ".join((await plant.mesh.status()).problems)
+
+
 def counting(partitions: int, **options: Any) -> Callable[[Any], object]:
     def build(graph: Graph) -> None:
         graph.pipe(NUMBERS).window(9, aggregate=len, partition_by=value).into(RESULTS)

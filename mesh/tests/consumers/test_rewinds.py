@@ -251,22 +251,6 @@ async def test_a_table_that_is_added_after_a_seek_has_all_its_rows(plant: Plant)
     await plant.has([2, 21])
 
 
-async def test_an_edit_of_by_that_moves_only_a_rare_key_rebuilds_the_state(plant: Plant) -> None:
-    def counting(by: Any) -> Declare:
-        return lambda node: (
-            node.pipe(NUMBERS)
-            .window(9, aggregate=len, partition_by=mf.value)
-            .into(RESULTS, name="sums", by=by, partitions=2)
-        )
-
-    await plant.workers(counting(lambda number: number))
-    await plant.store(range(30))
-    await plant.has([1] * 30)
-    await plant.deploy(counting(lambda number: max(number, 8)))
-    await plant.store(range(8))
-    await plant.has([1] * 30 + [2] * 8)
-
-
 async def test_a_seek_that_repairs_a_rejected_version_marks_its_results(plant: Plant) -> None:
     plant.mesh.allow_failures("cannot continue")
     await plant.workers(version())

@@ -34,6 +34,7 @@ class ConsumerArguments(TypedDict, total=False):
     lease: Duration
     state_bytes: int | None
     reset_state: bool
+    same_keys: bool
 
 
 @dataclass(frozen=True, slots=True)

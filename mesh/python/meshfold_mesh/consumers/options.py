@@ -45,6 +45,7 @@ class ConsumerOptions:
     partitions: int | None
     lease_s: float
     state_bytes: int
+    same_keys: bool = False
 
     @classmethod
     def of(
@@ -57,6 +58,7 @@ class ConsumerOptions:
         partitions: int | None = None,
         lease: Duration = LEASE_S,
         state_bytes: int | None = None,
+        same_keys: bool = False,
     ) -> ConsumerOptions:
         """Return the options. `partitions` implies `failover`.
 
@@ -82,7 +84,9 @@ class ConsumerOptions:
                 f"state_bytes of {name} is out of range", fix="use 1 to 60 MiB", item="state_bytes"
             )
         has_failover = failover or partitions is not None
-        options = cls(name, retry, since, has_failover, partitions, to_seconds(lease, "lease"), state_bytes)
+        options = cls(
+            name, retry, since, has_failover, partitions, to_seconds(lease, "lease"), state_bytes, same_keys
+        )
         options.reading()
         return options
 

@@ -615,6 +615,7 @@ class Node:
         lease: Duration = LEASE_S,
         state_bytes: int | None = None,
         reset_state: bool = False,
+        same_keys: bool = False,
     ) -> Callable[[Build], Consumer]:
         """Run several pipelines or actors as one consumer with one checkpoint: `@node.pipeline("alarms")`.
 
@@ -658,6 +659,9 @@ class Node:
             rebuild it from the retained input without publishing. Results that depend on expired input are
             tainted STATE_PARTIAL.
             Without it, the consumer fails with an error that names those operators
+        :param same_keys: declare that an edited `by` gives every event the same key as before, so that the
+            state is kept. Without it, the state is rebuilt, or the consumer fails if that would lose state.
+            Remove it after the deploy
         :raises GrantDenied: if no role of this node `reads` the inputs and `publishes` the outputs or, with
             failover, `runs` the name
         :raises WiringError: if an option is invalid; if the name is already in use on this node; if the
@@ -677,6 +681,7 @@ class Node:
             partitions=partitions,
             lease=lease,
             state_bytes=state_bytes,
+            same_keys=same_keys,
         )
 
         def declare(build: Build) -> Consumer:
@@ -698,6 +703,7 @@ class Node:
         lease: Duration = LEASE_S,
         state_bytes: int | None = None,
         reset_state: bool = False,
+        same_keys: bool = False,
     ) -> MeshJoinPlan:
         """Choose a strategy for joining two durable routes, as `graph.shapes.plan_join` does for local ones.
 
@@ -709,7 +715,13 @@ class Node:
         from meshfold_mesh.consumers.pipelines.join import MeshJoinPlan
 
         options = ConsumerOptions.of(
-            name, retry=retry, since=since, partitions=partitions, lease=lease, state_bytes=state_bytes
+            name,
+            retry=retry,
+            since=since,
+            partitions=partitions,
+            lease=lease,
+            state_bytes=state_bytes,
+            same_keys=same_keys,
         )
         start = partial(self._consumers.pipeline, options)
         return MeshJoinPlan(options, left, right, within, start, reset_state=reset_state)

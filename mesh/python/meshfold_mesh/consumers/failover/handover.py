@@ -49,6 +49,8 @@ _log = get_logger("meshfold.mesh")
 
 #: The name of the pending part.
 PENDING: Final = "next assignment"
+#: The length of `Assignment.equivalent`.
+EQUIVALENT_MAX: Final = 8
 
 
 class AssignmentChange(NamedTuple):
@@ -171,10 +173,12 @@ class Handover:
         saved = max((Assignment.of(task.saved) for task in used), key=lambda assignment: assignment.epoch)
         change = await find_change(self._context, saved, [task.saved for task in used])
         change.require_permission(self._first)
-        if change.rewritten and (change.moves_keys or await self._can_move_without_loss(saved)):
+        if change.rewritten and not self._has_same_keys(saved, change):
             # The samples cannot prove that all keys are the same.
+            if self._first.has_state and not change.moves_keys:
+                await self._require_rebuildable(saved)
             change = change._replace(moved={**change.rewritten, **change.moved})
-        plan = await (self._plan_move(saved, change) if change.moves_keys else self._plan_same(saved))
+        plan = await (self._plan_move(saved, change) if change.moves_keys else self._plan_same(saved, change))
         try:
             await all_of(
                 self._tasks[name].write({PENDING: _PENDING_PARTS.encode(pending)}, keeps_rest=True)
@@ -193,34 +197,38 @@ class Handover:
         await announce(self._declared, self._epoch)
         await self._apply({name: plan[name] for name in self._declared})
 
-    async def _can_move_without_loss(self, saved: Assignment) -> bool:
-        """Return whether the keys can be reassigned without losing state. If not, log a warning.
+    def _has_same_keys(self, saved: Assignment, change: AssignmentChange) -> bool:
+        """Return whether this or an earlier version has declared that the edits of `by` change no key."""
+        return not change.moved and (
+            self._options.same_keys
+            or all((address, self._rules[address]) in saved.equivalent for address in change.rewritten)
+        )
 
-        :raises WiringError: if the partitions of a pipeline have stopped at different offsets
-        """
-        if not self._first.has_state:
-            return True
-        name = self._options.name
+    async def _require_rebuildable(self, saved: Assignment) -> None:
+        """Raise `WiringError` unless the state can be rebuilt completely, or `reset_state` allows a loss."""
+        edited = (
+            f"{self._options.name} cannot continue: `by`, code or data that it uses, or Python has changed"
+        )
+        otherwise = "if all keys are unchanged, declare the pipeline with same_keys=True. Otherwise"
         old = [self._tasks[task] for task in task_names(saved.partitions)]
         offsets = [task.definition.offset(task.checkpoints.state.joined()) or ReaderOffset() for task in old]
         if any(event_numbers(offset) != event_numbers(offsets[0]) for offset in offsets):
             raise WiringError(
-                f"{name} cannot continue: `by` was edited, and its partitions are at different offsets",
-                fix="run the earlier version until its lag is 0, stop it cleanly, and deploy again",
+                f"{edited}, and its partitions are at different offsets",
+                fix=f"{otherwise} run the earlier version until its lag is 0, stop it cleanly,"
+                " and deploy again",
                 item="by",
             )
         states = [await self._context.log.state(route) for route in self._first.inputs]
         is_complete = not any(state and state.expired_events for state in states) and not any(
             offset.since_ns or offset.missed for offset in offsets
         )
-        if self._first.resets_state or (self._first.is_replayable and is_complete):
-            return True
-        _log.warning(
-            "%s cannot rebuild its state, and keeps it: its edited `by` gives recent events the same keys"
-            ". If other keys have changed, rebuild it with `meshfold consumer seek`",
-            name,
-        )
-        return False
+        if not (self._first.resets_state or (self._first.is_replayable and is_complete)):
+            raise WiringError(
+                f"{edited}, and the retained events are not enough to rebuild its state",
+                fix=f"{otherwise} roll back, or accept the loss of state with reset_state=True",
+                item="by",
+            )
 
     @property
     def _rules(self) -> dict[str, str]:
@@ -244,12 +252,14 @@ class Handover:
             {name: part if part.epoch in applied else unchanged for name, part in pending.items()}
         )
 
-    async def _plan_same(self, saved: Assignment) -> dict[str, _PendingParts]:
+    async def _plan_same(self, saved: Assignment, change: AssignmentChange) -> dict[str, _PendingParts]:
         """Plan a handover in which no key moves, so that offsets and state are preserved."""
+        equivalent = [*saved.equivalent, *change.rewritten.items()][-EQUIVALENT_MAX:]
+        rules = saved.rules | self._rules
         plan: dict[str, _PendingParts] = {}
         for name, task in self._tasks.items():
             earlier = Assignment.of(task.saved).earlier
-            parts = Assignment(self._epoch, saved.partitions, saved.rules | self._rules, earlier).parts
+            parts = Assignment(self._epoch, saved.partitions, rules, earlier, equivalent).parts
             if has_run(task.saved):
                 parts |= await task.definition.hand_over(self._context, task.checkpoints)
             plan[name] = _PendingParts(self._epoch, parts, keeps_rest=True)

@@ -7,11 +7,9 @@ event is unknown.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
-from types import CodeType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from meshfold_core.concurrency.async_functions import require_plain
@@ -23,6 +21,7 @@ from meshfold_core.operators.expressions import Expr
 from meshfold_mesh.base.partition_key import Key
 from meshfold_mesh.consumers.fair_scheduler import STEP_S
 from meshfold_mesh.consumers.options import ConsumerOptions
+from meshfold_mesh.consumers.partitions.fingerprint import fingerprint
 from meshfold_native import expression_keys, plain_scalar, split_by_key
 
 __all__ = ("SIDE_INPUT", "KeyedEvents", "PartitionBy", "Partitioner", "is_function")
@@ -200,17 +199,4 @@ def _rule_of(key: Key, name: str) -> str:
             fix='pass an expression such as mf.field("id"), or a function of the value',
             item="by",
         )
-    code = getattr(key, "__code__", None)
-    words = _words_of(code) if code else [getattr(key, "__qualname__", type(key).__qualname__)]
-    return _FUNCTION + hashlib.sha256(repr(list(words)).encode()).hexdigest()[:16]
-
-
-def _words_of(code: CodeType) -> Iterator[object]:
-    """Yield the elements of a function's code that are the same in every process."""
-    yield code.co_code
-    yield code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _words_of(constant)
-        elif isinstance(constant, str | bytes | int | float):
-            yield constant
+    return _FUNCTION + fingerprint(key)
