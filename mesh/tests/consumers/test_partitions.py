@@ -188,8 +188,8 @@ async def test_missed_events_count_once(plant: Plant, kind: str) -> None:
     await plant.has([1, 2])
     await plant.mesh.advance(3)
     assert (await total(plant, "missed"), await dropped(plant)) == (7, {"expired": 7})
-    assert [line for line in (await plant.mesh.status()).warnings if "7 events missed" in line] != []
-    assert " ".join((await plant.mesh.status()).warnings).count("events missed") == 1
+    assert [line for line in (await plant.mesh.status()).warnings if "(7 missed in total)" in line] != []
+    assert " ".join((await plant.mesh.status()).warnings).count("missed in total") == 1
 
 
 async def test_partitions_share_a_reader_and_a_full_one_neither_holds_up_the_others_nor_fills_the_memory(
