@@ -139,13 +139,14 @@ def _path(folder: Path, level: int) -> Path:
     return folder / "levels" / f"{level}.txt"
 
 
-def _is_released(folder: Path, level: int) -> bool:
+def is_released(folder: Path, level: int) -> bool:
+    """Return whether a release has a level, which freezes its formats."""
     return any(int(path.read_text()) >= level for path in folder.glob(f"*/{LEVEL_FILE}"))
 
 
 def record(folder: Path, registered: Mapping[str, VersionedCodec[Any]], layouts: Shapes, newest: int) -> None:
     """Write the shapes of the newest level, unless a release has that level."""
-    if not _is_released(folder, newest):
+    if not is_released(folder, newest):
         shapes = record_shapes(registered, newest) | layouts
         path = _path(folder, newest)
         path.parent.mkdir(exist_ok=True)
@@ -165,7 +166,7 @@ def differences(
             re.findall(r"# (.*)\n(.+(?:\n.+)*)", path.read_text() if path.exists() else "")
         )
         actual = record_shapes(registered, level) | layouts
-        is_frozen = level < newest or _is_released(folder, level)
+        is_frozen = level < newest or is_released(folder, level)
         fix = (
             "it needs a new level; see docs/contributing/formats.md"
             if is_frozen
