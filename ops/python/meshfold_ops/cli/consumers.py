@@ -228,12 +228,13 @@ def _retention_warning(task: ListedTask) -> str:
     return f"events have expired ({', '.join(expired)}), so {effect}"
 
 
-def _replay_warning(task: ListedTask) -> str:
-    """Return what a replay of this consumer lacks and what it does to its readers, or an empty string."""
-    warnings = [_retention_warning(task)]
-    if task.kind == "pipeline":
+async def _replay_warning(client: Node, tasks: list[ListedTask]) -> str:
+    """Return what a replay of this consumer lacks or cannot repair, or an empty string."""
+    warnings = [_retention_warning(tasks[0])]
+    if tasks[0].kind == "pipeline" and any(row.dead for row in await consumer_rows(client, tasks)):
         warnings.append(
-            "its results are published again, so windows and scans in other consumers can count them twice"
+            "it has dead letters: redrive them first if a stateful pipeline downstream needs their results,"
+            " because such a pipeline skips recomputed results"
         )
     return "; ".join(filter(None, warnings))
 
@@ -255,7 +256,7 @@ def _seek(
         nonlocal warning
         tasks = await find_consumer(client, name, node)
         if action in ("seek_backward", "reset"):
-            warning = _replay_warning(tasks[0])
+            warning = await _replay_warning(client, tasks)
         confirm(f"{effect}; {warning}" if warning else effect, yes=yes)
         return await submit_command(client, tasks, action, since_ns, event)
 
@@ -346,8 +347,8 @@ def seek(
 
     Seeking forward skips events and preserves the state. Seeking backward replays events. A pipeline first
     rebuilds its state from the retained input, and then publishes its results from that time on again, with
-    the taint STATE_RECOMPUTED. Without `--yes`, the command only reports its effect, and whether input has
-    expired.
+    the taint STATE_RECOMPUTED. Stateful pipelines downstream skip these results. Without `--yes`, the
+    command only reports its effect, and whether input has expired.
 
     A stopped consumer applies the command when it next starts.
 

@@ -135,12 +135,12 @@ class Outputs:
             for event in batch_events(
                 route, output.meta, output.payload, origin.producer, origin.incarnation, ()
             ):
+                # This graph does not know the parent, so the taints are not inherited.
+                envelope: dict[str, Any] = {"key": event.key, "time": event.time, "taints": event.taints}
                 try:
-                    publisher.try_publish(route, event.value, key=event.key, time=event.time, parents=[event])
+                    publisher.try_publish(route, event.value, parents=[event], **envelope)
                 except WouldBlock:
-                    await publisher.apublish(
-                        route, event.value, key=event.key, time=event.time, parents=[event]
-                    )
+                    await publisher.apublish(route, event.value, parents=[event], **envelope)
         await self._durable.wait_for_outputs(latest, at_broker=False)
 
     def written(self) -> None:

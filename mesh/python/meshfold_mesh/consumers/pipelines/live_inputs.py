@@ -21,6 +21,7 @@ from meshfold_core.kernel.stream import EventStream
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.pipelines.read_time import is_read_time, publish_read_time
+from meshfold_mesh.consumers.pipelines.recomputed_inputs import RecomputedInputs
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.work_item import WorkItem
 
@@ -49,7 +50,8 @@ class LiveInputs:
     :param graph: the task's graph
     """
 
-    def __init__(self, graph: Graph) -> None:
+    def __init__(self, graph: Graph, recomputed: RecomputedInputs) -> None:
+        self._recomputed = recomputed
         self._graph = graph
         #: what the task has to do, in order
         self.items = deque[WorkItem]()
@@ -83,10 +85,11 @@ class LiveInputs:
             )
         for route in routes:
             if route.latest:
-                values = Graph()
+                values, copies = Graph(), Graph()
+                scope.defer(copies.close)
                 scope.defer(values.close)
                 # All initial values must fit, because the task consumes none until it has received them all.
-                values.observe(route, self._add_latest)
+                values.observe(route, partial(self._add_latest, copies))
                 reader = context.durable.read_latest(scope, route, values)
                 if context.log.policy_sync.hears_voters:
                     with contextlib.suppress(TransportTimeout):
@@ -107,7 +110,8 @@ class LiveInputs:
                 await self._room.wait()
             if (event := await anext(stream, None)) is None:
                 return
-            self._add(WorkItem([event]))
+            if not self._recomputed.skip([item := WorkItem([event])]):
+                self._add(item)
 
     def _notify(self, routes: list[Route[int]], read_ns: int) -> None:
         def publish() -> None:
@@ -120,11 +124,13 @@ class LiveInputs:
             self._read_ns = read_ns
             self._add(WorkItem([], action=publish, needs_checkpoint=False))
 
-    def _add_latest(self, event: Event[Any]) -> None:
+    def _add_latest(self, copies: Graph, received: Event[Any]) -> None:
         """Queue a latest value. If the task lags far behind, it replaces the queued value of the same key.
 
         The queue is therefore bounded by the number of keys.
         """
+        if (event := self._recomputed.latest(received, copies)) is None:
+            return
         waiting = self._latest.get((event.route, event.key))
         if waiting is not None and len(self.items) >= AHEAD_MAX and waiting is not self.items[0]:
             waiting.events[0] = event

@@ -23,6 +23,7 @@ from meshfold_mesh.consumers.checkpoints.records import SavedParts
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.packed import convert_event, described, split_described
 from meshfold_mesh.consumers.partitions.keys import Partitioner
+from meshfold_mesh.consumers.pipelines.lookback import is_stateful
 from meshfold_mesh.consumers.pipelines.saved_operators import SavedOperators
 from meshfold_mesh.consumers.pipelines.step_attempts import DEFAULT_RETRY, StepAttempts
 from meshfold_mesh.consumers.pipelines.step_planner import EVENTS_MAX, GROWTH, STEP_S
@@ -84,6 +85,7 @@ class OperatorWiring:
     #: the ports of its networks that are connected to other nodes
     remote_ports: tuple[RemotePort, ...] = ()
     has_actors: bool = False
+    has_stateful_stages: bool = False
 
     @classmethod
     def of(
@@ -150,6 +152,7 @@ class OperatorWiring:
                 live,
                 remote_ports=remote,
                 has_actors=actors.has_sources,
+                has_stateful_stages=is_stateful(graph),
             )
 
 
@@ -221,6 +224,7 @@ def pipeline_spec(
         resets_state=wiring.reset_state,
         start=options.reading(),
         is_replayable=not (wiring.has_actors or wiring.live_inputs),
+        is_stateful=wiring.has_actors or wiring.has_stateful_stages,
     )
 
 

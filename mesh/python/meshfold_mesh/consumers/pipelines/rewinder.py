@@ -10,6 +10,7 @@ from typing import Final
 from meshfold_core.logs import get_logger
 from meshfold_mesh.consumers.commands import moved, skipped_events
 from meshfold_mesh.consumers.pipelines.read_time import is_read_time
+from meshfold_mesh.consumers.pipelines.recomputed_inputs import SKIPPED_RECOMPUTED
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.step_attempts import RESULT_PREFIX
@@ -138,7 +139,7 @@ class Rewinder:
         state.head.rewind = Rewind(self._passed, self._now_ns, None, is_reset=True)
         state.head.start = b""
         self._inputs.discard_earlier_assignments()
-        del state.counters["missed"], state.counters["recovered"]
+        del state.counters["missed"], state.counters["recovered"], state.counters[SKIPPED_RECOMPUTED]
         self._restart(b"")
 
     def end_if_replayed(self) -> None:

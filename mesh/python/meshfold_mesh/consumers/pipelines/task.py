@@ -202,5 +202,7 @@ class TaskSpec:
     partitioner: Partitioner | None = None
     resets_state: bool = False
     is_replayable: bool = False
+    #: whether it is a pipeline with a stateful stage or an actor
+    is_stateful: bool = False
     #: where it begins without a checkpoint; None is the first stored event
     start: ReadOptions | None = None

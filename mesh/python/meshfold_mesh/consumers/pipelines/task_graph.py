@@ -27,6 +27,7 @@ from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.pipelines.lookback import lookbacks
+from meshfold_mesh.consumers.pipelines.recomputed_inputs import SKIPPED_RECOMPUTED
 from meshfold_mesh.consumers.pipelines.result_filter import ResultFilter
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
@@ -50,7 +51,7 @@ UNKNOWN_EVENT_BYTES: Final = 16 * 1024
 #: The room for the outputs of one step, if checkpoints have no limit.
 ROOM_BYTES: Final = 2 * 1024 * 1024
 #: The counters that a replay must not increase again.
-_COUNTED_ONCE: Final = ("late", "invalid", "missed", "recovered")
+_COUNTED_ONCE: Final = ("late", "invalid", "missed", "recovered", SKIPPED_RECOMPUTED)
 _HEAD: Final = "head"
 _STAND_INS: Final = ("consumers", "removed")
 

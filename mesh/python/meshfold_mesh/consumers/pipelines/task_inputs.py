@@ -29,6 +29,7 @@ from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.split_batch import without_events
 from meshfold_mesh.consumers.partitions.totals import SKIPPED_BY_TIME
 from meshfold_mesh.consumers.pipelines.live_inputs import LiveInputs
+from meshfold_mesh.consumers.pipelines.recomputed_inputs import RecomputedInputs
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.runner import RunContext
@@ -83,7 +84,8 @@ class TaskInputs(ABC):
     def __init__(self, context: RunContext, graph: TaskGraph, reader: LogReader | PartitionReader) -> None:
         inputs = graph.spec.inputs
         self.reader = reader
-        self.live = LiveInputs(graph.graph)
+        self._recomputed = RecomputedInputs(graph.spec, graph.counters)
+        self.live = LiveInputs(graph.graph, self._recomputed)
         #: Whether the last work item came from the live inputs.
         self._is_live = False
         #: The total size of the finished batches.
@@ -213,6 +215,8 @@ class TaskInputs(ABC):
     def _selected(self, batch: Batch, decoded: DecodedBatch) -> DecodedBatch:
         """Return a batch without the events that a rewind or a seek leaves out."""
         graph = self._graph
+        if repeated := self._recomputed.skip(decoded.items):
+            decoded = decoded._replace(items=without_events(decoded.items, repeated))
         if graph.rewind is None and not (graph.commands.skip_rules or graph.head.marks.recomputed):
             return decoded
         events = [event for item in decoded.items for event in item.events]
