@@ -65,3 +65,42 @@ async def test_a_full_store_stops_the_consumer_until_its_dead_letters_are_redriv
     await plant.is_well()
     assert sorted(plant.results) == list(range(0, 2 * COUNT, 2))
     mesh.kill("worker")
+
+
+async def test_a_full_store_does_not_block_a_rewind(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broken = range(20, 40)
+
+    def check(number: int) -> int:
+        if number in broken:
+            raise mf.Rejected("a bug" * 200)
+        return number
+
+    async def is_full() -> bool:
+        await mesh.advance(3)
+        return any("store is full" in line for line in (await mesh.status()).problems)
+
+    monkeypatch.setattr(dead_letters, "DEAD_BYTES_MAX", 4096)
+    mesh = simulated_mesh
+    mesh.allow_failures("a bug")
+    plant = await Plant.start(mesh)
+    await plant.store(range(20))
+    await plant.mesh.advance(1)
+    await plant.store(range(20, 40))
+    await plant.workers(lambda node: node.pipeline("sums")(doubling(check)))
+    assert await is_full()
+
+    # The fix has another bug, so the replay fills the store too.
+    broken = range(2, 20)
+    plant.results.clear()
+    assert "redrive them first" in (await mesh.command("consumer seek sums --to first --yes")).out
+    await plant.has([0, 2])
+    mesh.kill("w1")
+    await mesh.restart("w1")
+    assert await is_full()
+
+    broken = range(0)
+    await mesh.command("consumer redrive sums")
+    await plant.has(list(range(0, 80, 2)))
+    assert not await plant.dead_letters()

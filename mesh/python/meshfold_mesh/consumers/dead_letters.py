@@ -9,6 +9,7 @@ Invariants:
 - Invalid values never fill the store. They are charged to their producer, and are skipped beyond its share.
 - An event has at most one dead letter per group.
 - A redriven dead letter is kept until its event has been processed or has a new dead letter.
+- A rewind redrives only its own dead letters. It may yet replay the events of earlier ones, so they wait.
 """
 
 from __future__ import annotations
@@ -71,6 +72,8 @@ class DeadLetterRecord(msgspec.Struct, array_like=True, frozen=True):
     is_shared: bool = False
     #: For an invalid value, the name of the producer that is charged for it.
     producer: str = ""
+    #: Identifies the rewind that created it, by its start time. 0 if there was none.
+    rewind_ns: int = 0
 
     @property
     def size_bytes(self) -> int:
@@ -102,6 +105,8 @@ class DeadLetters:
     :param limit_bytes: the size limit of a checkpoint, if any. The store uses at most a quarter of it, and
         the last step may exceed that share by 25%. An event that is larger than this reserve is kept without
         its payload
+    :param rewind_ns: when the rewind of this run began, or 0. A rewind gets 50% more room, because earlier
+        dead letters stay until it reaches their events
     """
 
     def __init__(
@@ -111,10 +116,15 @@ class DeadLetters:
         limit_bytes: int | None,
         now_ms: Callable[[], int],
         shares: ProducerShares | None = None,
+        *,
+        rewind_ns: int = 0,
     ) -> None:
         self._shares = shares or ProducerShares(limit_bytes)
         self._routes = RouteFinder(routes)
         self._bytes_max = DEAD_BYTES_MAX if limit_bytes is None else min(DEAD_BYTES_MAX, limit_bytes // 4)
+        if rewind_ns:
+            self._bytes_max += self._bytes_max // 2
+        self._rewind_ns = rewind_ns
         self._keeps_large_payloads = limit_bytes is None
         self._now_ms = now_ms
         self._letters: dict[int, DeadLetterRecord] = {}
@@ -190,7 +200,16 @@ class DeadLetters:
     @property
     def is_full(self) -> bool:
         """Whether the task must pause. Events that it has already accepted can still be added."""
+        if self._rewind_ns:
+            # It pauses only if a redrive can make room.
+            return self._failed_bytes >= self._bytes_max and any(
+                self._is_current(letter) and not letter.producer
+                for letter in reversed(self._letters.values())
+            )
         return self._failed >= DEAD_MAX or self._failed_bytes >= self._bytes_max
+
+    def _is_current(self, letter: DeadLetterRecord) -> bool:
+        return self._rewind_ns in (0, letter.rewind_ns)
 
     @property
     def has_reserve(self) -> bool:
@@ -295,7 +314,15 @@ class DeadLetters:
             self.remove([earlier])
         printable = reason[: 2 * REASON_CHARS_MAX].encode(errors="replace").decode()
         return DeadLetterRecord(
-            self._number + 1, letter_id, group, address, events, self._now_ms(), attempts, printable
+            self._number + 1,
+            letter_id,
+            group,
+            address,
+            events,
+            self._now_ms(),
+            attempts,
+            printable,
+            rewind_ns=self._rewind_ns,
         )
 
     def _retain(self, letter: DeadLetterRecord, description: bytes) -> None:
@@ -376,8 +403,8 @@ class DeadLetters:
         self._saved_bytes = 0
 
     def redriven(self) -> Iterator[DeadLetterRecord]:
-        """Yield the dead letters that are marked for redelivery. Do not modify the store while iterating."""
-        return map(self._letters.__getitem__, self._redriven)
+        """Yield the dead letters that are due for redelivery. Do not modify the store while iterating."""
+        return filter(self._is_current, map(self._letters.__getitem__, self._redriven))
 
     def remove(self, letters: Iterable[DeadLetterRecord]) -> None:
         """Remove letters, unless they are gone."""

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Sequence
 from typing import Final
 
 from meshfold_core.concurrency.tasks import first_of
-from meshfold_core.errors import NotLeader, SchemaMismatch, WiringError
+from meshfold_core.errors import NotLeader, SchemaMismatch
 from meshfold_core.graph import Graph
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.base.polling import poll_until
@@ -183,15 +183,6 @@ class GraphRunner(TaskRunner):
 
     def redrive(self, letters: Sequence[DeadLetterRecord]) -> list[DeadLetterRecord]:
         """See `TaskRunner.redrive`."""
-        if letters and self.state.head.rewind is not None:
-            name = self.spec.name.consumer
-            raise WiringError(
-                f"{name} is reading events again after a backward seek or a reset of its state,"
-                " so a redrive could count them twice",
-                fix="wait until it has caught up. If its dead-letter store is full,"
-                " discard the dead letters that the backward seek covers",
-                item=name,
-            )
         redriven = self.task.redrive([letter for letter in letters if self._can_take(letter)])
         self.state.counters["redriven"] += self.totals.letters(redriven)
         return redriven

@@ -175,6 +175,7 @@ class TaskGraph:
             checkpoints.limit_bytes,
             lambda: clock.now()[0] // 1_000_000,
             shares,
+            rewind_ns=0 if rewind is None else rewind.began_ns,
         )
         self.commands = AppliedCommands.of(saved)
         #: bytes for the outputs of one step. A commit is due when they are used,

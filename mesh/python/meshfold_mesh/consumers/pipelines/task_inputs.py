@@ -153,11 +153,9 @@ class TaskInputs(ABC):
         self._is_live = False
         dead = self._graph.dead
         self._record_start()
-        if (
-            self._graph.rewind is None
-            and (letter := next(dead.redriven(), None)) is not None
-            and (event := dead.event_of(letter)) is not None
-        ):
+        if (letter := next(dead.redriven(), None)) is not None and (
+            event := dead.event_of(letter)
+        ) is not None:
             description = dead.description_of(letter)
             self._redriven = _Redriven(letter, event, description, self._graph.task.late_events())
             return self._redriven_item(letter, converted_item(event, description))
@@ -204,6 +202,8 @@ class TaskInputs(ABC):
     def is_replayed(self, rewind: Rewind) -> bool:
         """Return whether no stored event is left for a rewind."""
         rewind.check_retention(self.reader.route_states)
+        if any(self._graph.dead.redriven()):
+            return False
         if self._is_at_new_event or self._current is not None or self.is_seeking:
             return self._is_at_new_event
         read = self.reader.offset
