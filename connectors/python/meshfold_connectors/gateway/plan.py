@@ -9,9 +9,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Generator, Mapping
 from dataclasses import dataclass, field
-from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 from msgspec import structs
@@ -27,6 +26,7 @@ from meshfold_core.actors.files.syntax import convert, located
 from meshfold_core.actors.names import unknown
 from meshfold_core.actors.network import Network
 from meshfold_core.actors.spec import ConnectionSpec, NetworkSpec
+from meshfold_core.durations import bound_ns
 from meshfold_core.errors import EffectDenied, MeshfoldError, WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.model.failure_policy import Retry
@@ -40,8 +40,6 @@ if TYPE_CHECKING:
     from meshfold_connectors.api.server import HttpApi
 
 __all__ = ("GatewayEnvironment", "Plan", "PlannedConnector")
-
-_Since: TypeAlias = Literal["first", "last"] | datetime | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +109,7 @@ class Plan:
         self.retry: Retry | None = None
         with self._at("retry"):
             self.retry = None if document.retry is None else _retry_of(document.retry)
-        self.since: _Since = None
+        self.since: str | None = None
         with self._at("since"):
             self.since = _since_of(document.since)
         if self.errors:
@@ -390,12 +388,10 @@ class Plan:
         return {key: sorted(set(texts)) for key, texts in rules.items() if texts}
 
 
-def _since_of(since: str | None) -> _Since:
-    if since in (None, "first", "last"):
-        return cast("_Since", since)
-    with contextlib.suppress(ValueError):
-        if (time := datetime.fromisoformat(since or "")).tzinfo is not None:
-            return time
+def _since_of(since: str | None) -> str | None:
+    with contextlib.suppress(WiringError):
+        if since is None or since in ("first", "last") or bound_ns(since, "since") >= 0:
+            return since
     fix = 'write "first", "last", or a time such as "2030-01-01T08:00Z"'
     raise WiringError(f"since = {since!r:.100} is not valid", fix=fix, item="since")
 

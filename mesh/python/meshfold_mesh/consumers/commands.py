@@ -12,7 +12,7 @@ import msgspec
 
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
-from meshfold_mesh.consumers.skip_rules import SkipRule
+from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS, SkipRule
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.protocol.consumers import ChangedDeadLetters, CommandResult, ConsumerCommand, InputCount
 
@@ -50,6 +50,16 @@ class AppliedCommands(msgspec.Struct, array_like=True):
         # Of the rules of one seek, that of the slowest partition is safe for all keys.
         rules.sort(key=lambda rule: -rule.offset.stream_offset.time_ns)
         return cls(skip_rules=list({(rule.before_ns, rule.is_counted): rule for rule in rules}.values()))
+
+    def start_at(self, time_ns: int | None) -> None:
+        """Have a new consumer skip the events before an event time, if there is one. Idempotent."""
+        self.skip_rules = [rule for rule in self.skip_rules if not rule.is_start]
+        if time_ns is not None:
+            self.skip_rules.append(SkipRule(ReaderOffset(since_ns=END_OF_TIME_NS), time_ns, is_counted=True))
+
+    def expire_skip_rules(self, now_ns: int) -> None:
+        """Record that the task has caught up. Only a `since` in the future still applies."""
+        self.skip_rules = [rule for rule in self.skip_rules if rule.is_start and rule.before_ns > now_ns]
 
     def update_skip_rules(self, command: ConsumerCommand, processed: ReaderOffset | None = None) -> None:
         """Apply a seek or a reset to the skip rules.

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import datetime
 from typing import Final, Literal, TypeAlias
 
 from meshfold_consensus import LEASE_S
-from meshfold_core.durations import Duration, to_seconds
+from meshfold_core.durations import Duration, TimeBound, bound_ns, to_seconds
 from meshfold_core.errors import WiringError
 from meshfold_core.model.failure_policy import Retry
 from meshfold_mesh.log.options import ReadOptions
@@ -16,7 +15,9 @@ from meshfold_mesh.member.consumer_names import is_valid_name
 __all__ = ("PARTITIONS_MAX", "STATE_BYTES_MAX", "ConsumerOptions", "Since", "name_in_use")
 
 #: Where a consumer without a checkpoint begins.
-Since: TypeAlias = Literal["first", "last"] | int | datetime | None
+Since: TypeAlias = Literal["first", "last"] | TimeBound | None
+#: An integer `since` from here on is a time in nanoseconds. A smaller one is a sequence number.
+TIME_NS_MIN: Final = 10**15
 
 #: The limit for a checkpoint at the broker: its default and its range.
 #: A checkpoint must fit the 64 MiB of a batch.
@@ -95,4 +96,13 @@ class ConsumerOptions:
 
         :raises WiringError: if `since` is invalid
         """
-        return ReadOptions("at_least_once", self.since)
+        since = self.since
+        if since is None or (isinstance(since, int) and since < TIME_NS_MIN):
+            return ReadOptions("at_least_once", since)
+        if since in ("first", "last"):
+            return ReadOptions("at_least_once", "first" if since == "first" else "last")
+        if not 0 <= (time_ns := bound_ns(since, "since")) < 2**63:
+            raise WiringError(
+                f"since={since!r} is out of range", fix="use a time from 1970 to 2261", item="since"
+            )
+        return ReadOptions("at_least_once", None, time_ns)

@@ -32,6 +32,11 @@ class SkipRule(msgspec.Struct, array_like=True):
     #: The addresses of the inputs to which it applies. Empty means all.
     inputs: list[str] = []
 
+    @property
+    def is_start(self) -> bool:
+        """Whether it is the `since` of a new consumer, which also covers events that are not stored yet."""
+        return self.offset.since_ns == END_OF_TIME_NS
+
     def applies_to(self, route: Route[Any]) -> bool:
         """Return whether it can skip events of a route."""
         return not self.inputs or any(parse_address(text).covers(route.addr) for text in self.inputs)

@@ -75,6 +75,8 @@ class ReadOptions:
 
     delivery: str
     since: Literal["first", "last"] | int | datetime | None
+    #: The event time at which a new consumer starts. The consumer applies it, not the reader.
+    event_time_ns: int | None = None
 
     def __post_init__(self) -> None:
         since = self.since

@@ -458,7 +458,7 @@ class Node:
         batch: int | None = None,
         linger: Duration | None = None,
         name: str | None = None,
-        since: Literal["first", "last"] | int | datetime | None = None,
+        since: Since = None,
         failover: bool = False,
         partitions: int | None = None,
         by: Key = None,
@@ -636,8 +636,9 @@ class Node:
             When the retries are exhausted, the event becomes a dead letter. The state changes and outputs of
             a failed attempt are rolled back. Defaults to `Retry(3)`
         :param since: where to start if there is no checkpoint: at the `first` (default) or `last` stored
-            event, at the first event with at least this sequence number, or at the first event that was
-            stored at or after this time
+            event, at the first event with at least this sequence number, or at an event time as for
+            `history` (an integer from 10**15 on is a time). Earlier events only build the state. Results
+            whose state lacks some of them are tainted `STATE_PARTIAL`
         :param failover: run the consumer on only one of the nodes that declare this name, and store its
             checkpoints at the broker. By default it runs on this node, with checkpoints on the local disk. If
             a new version of your program changes this option, the checkpoint is migrated

@@ -104,6 +104,8 @@ class HandlerInputs:
         )
         self._read = ReaderOffset.decode(self._start.encode())
         self._is_new = offset is None
+        if self._is_new:
+            self._state.commands.start_at(self._options.reading().event_time_ns)
         self._seeker = Seeker.of(self._options.reading()) if offset is None else None
         #: whether an earlier run may have delivered the next events
         self.redelivers = not exact
@@ -207,7 +209,7 @@ class HandlerInputs:
     def expire_skip_rules(self) -> None:
         """Call it when the handler has caught up. Without the broker, there may be further stored events."""
         if self._context.log.reachable and self.progress.is_idle:
-            self._state.commands.skip_rules.clear()
+            self._state.commands.expire_skip_rules(self._context.me.clock.physical.now()[0])
 
     def _count_gaps(self, batch: Batch) -> None:
         if batch.missed:

@@ -159,6 +159,7 @@ class GraphDefinition(TaskDefinition):
         head.start = next((other.start for other in old if other.offset), b"")
         head.offset = head.start or ReaderOffset().encode()
         head.rewind = Rewind(new.offset, now_ns)
+        head.backfill = next((other.backfill for other in old if other.backfill), None)
         for other in old:
             head.rewind.include(other.rewind)
             if other.offset and any(route.address not in other.inputs for route in self.inputs):

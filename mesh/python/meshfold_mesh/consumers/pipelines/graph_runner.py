@@ -334,7 +334,7 @@ class GraphRunner(TaskRunner):
                 was_probing |= await steps.work_on(item, self.commit, max(1, self._room_events()))
             elif self.inputs.caught_up:
                 steps.caught_up()
-            if self.state.rewind is not None:
+            if self.state.rewind or self.state.backfill:
                 async with steps.between_steps:
                     self._rewinder.end_if_replayed()
             has_passed_probe = was_probing and self.state.head.probe is None

@@ -225,6 +225,7 @@ def pipeline_spec(
         start=options.reading(),
         is_replayable=not (wiring.has_actors or wiring.live_inputs),
         is_stateful=wiring.has_actors or wiring.has_stateful_stages,
+        backfills=wiring.has_stateful_stages and not (wiring.has_actors or wiring.remote_ports),
     )
 
 

@@ -2,6 +2,10 @@
 
 A rewind is a separate run of the task. It starts with empty operators, and replays exactly the events that
 it had passed. The next run resumes from the earlier offset, so new events are never mistaken for old ones.
+
+A **backfill** does the same for a new task whose `since` is an event time. It has passed no events, so it
+reads all of them, and its results are not tainted as recomputed.
+
 This module uses no network and no clock.
 """
 
@@ -28,7 +32,7 @@ def _ns_after(hlc: int) -> int:
 
 
 class Rewind(msgspec.Struct, array_like=True):
-    """A rewind in progress."""
+    """A rewind or a backfill in progress."""
 
     #: The offset that the task had reached.
     passed: ReaderOffset

@@ -123,6 +123,10 @@ class Rewinder:
     def _seek_backward(self, time_ns: int | None) -> None:
         state = self._state
         state.clear("state")
+        if time_ns is None:
+            state.head.backfill = None
+        elif (backfill := state.head.backfill) is not None:
+            backfill.since_ns = min(backfill.since_ns or 0, time_ns)
         if state.head.start:
             start = ReaderOffset.decode(state.head.start)
             if time_ns is None or time_ns < max(start.since_ns or 0, start.stream_offset.time_ns):
@@ -143,10 +147,26 @@ class Rewinder:
         self._restart(b"")
 
     def end_if_replayed(self) -> None:
-        """End the rewind of this run if nothing is left to replay."""
-        rewind = self._state.rewind
-        if rewind is None or self._steps.has_stopped:
+        """End the rewind or the backfill of this run if nothing is left to replay."""
+        if self._steps.has_stopped:
             return
+        if self._state.rewind is not None:
+            self._check_rewind(self._state.rewind)
+        elif self._state.backfill is not None:
+            self._check_backfill(self._state.backfill)
+
+    def _check_backfill(self, backfill: Rewind) -> None:
+        """Catching up does not end it, because windows from before its time can still be open."""
+        state = self._state
+        since_ns = backfill.since_ns or 0
+        backfill.check_retention(self._inputs.reader.route_states)
+        has_caught_up = self._inputs.caught_up and self._context.log.reachable
+        if has_caught_up and since_ns <= self._now_ns and state.has_results_since(since_ns):
+            self._mark_partial(backfill, backfill.missing_until_ns)
+            state.head.backfill = None
+            self._restart(self._inputs.encoded_offset())
+
+    def _check_rewind(self, rewind: Rewind) -> None:
         self._report_if_slow(rewind)
         if not self._inputs.is_replayed(rewind):
             self._drained_at = None

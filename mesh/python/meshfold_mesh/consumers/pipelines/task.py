@@ -204,5 +204,7 @@ class TaskSpec:
     is_replayable: bool = False
     #: whether it is a pipeline with a stateful stage or an actor
     is_stateful: bool = False
+    #: whether a new task builds its state from the events before its `since`, instead of skipping them
+    backfills: bool = False
     #: where it begins without a checkpoint; None is the first stored event
     start: ReadOptions | None = None

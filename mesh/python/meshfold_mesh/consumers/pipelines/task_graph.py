@@ -75,6 +75,8 @@ class TaskHeader(msgspec.Struct, array_like=True):
     start: bytes = b""
     rewind: Rewind | None = None
     marks: ResultMarks = msgspec.field(default_factory=ResultMarks)
+    #: It pauses during a rewind, except that of a reset.
+    backfill: Rewind | None = None
 
     @classmethod
     def of(cls, spec: TaskSpec, saved: Mapping[str, bytes], wall_ns: int) -> TaskHeader:
@@ -156,9 +158,14 @@ class TaskGraph:
         #: The rewind that this run replays. `head.rewind` is that of the next run.
         self.rewind = rewind = head.rewind
         self.has_new_input = bool(head.offset) and any(r.address not in head.inputs for r in spec.inputs)
+        self.commands = AppliedCommands.of(saved)
+        skips_until_ns = None if head.offset else self._apply_since(clock.now()[0])
+        #: The backfill of this run.
+        self.backfill = head.backfill if rewind is None or rewind.is_reset else None
+        replay = self.backfill or rewind
         self._filter = None
-        if rewind is not None and rewind.since_ns is not None:
-            self._filter = ResultFilter(rewind.since_ns, spec.outputs, head.incarnation, head.numbers)
+        if replay is not None and replay.since_ns is not None:
+            self._filter = ResultFilter(replay.since_ns, spec.outputs, head.incarnation, head.numbers)
         graph = Graph(
             name=spec.name.consumer,
             clock=self._clock,
@@ -177,7 +184,6 @@ class TaskGraph:
             shares,
             rewind_ns=0 if rewind is None else rewind.began_ns,
         )
-        self.commands = AppliedCommands.of(saved)
         #: bytes for the outputs of one step. A commit is due when they are used,
         #: so it has at most twice as many
         self.room_bytes = 0
@@ -201,7 +207,24 @@ class TaskGraph:
                 restore(graph, route, [], number + 1)
             self._taps = self._attach_taps()
 
-        self._lookbacks = {} if rewind is None else self.lookbacks(rewind)
+        self._lookbacks = {} if replay is None else self.lookbacks(replay)
+        if skips_until_ns and spec.is_stateful:
+            skipped = rewind or Rewind(ReaderOffset(), 0)
+            skipped.add_gap(skips_until_ns)
+            head.marks.add_gap(skips_until_ns, self.lookbacks(skipped))
+
+    def _apply_since(self, now_ns: int) -> int | None:
+        """Start a new task at its event time, if any. Return that time if it skips the earlier events."""
+        since_ns = None if self.spec.start is None else self.spec.start.event_time_ns
+        backfills = since_ns is not None and self.spec.backfills
+        self.head.backfill = Rewind(ReaderOffset(), now_ns, since_ns) if backfills else None
+        skips_until_ns = None if backfills else since_ns
+        self.commands.start_at(skips_until_ns)
+        return skips_until_ns
+
+    def has_results_since(self, time_ns: int) -> bool:
+        """Return whether each output whose state this run rebuilds has reached an event time."""
+        return all(self.head.marks.newest.get(address, -1) >= time_ns for address in self._lookbacks)
 
     def lookbacks(self, rewind: Rewind) -> dict[str, int]:
         """Return the lookbacks of the outputs that depend on the state which a rewind rebuilds."""
@@ -344,6 +367,9 @@ class TaskGraph:
         if self.rewind is not None:
             marks = ResultMarks(recomputed={output.address: END_OF_TIME_NS for output in outputs})
             marks.add_gap(self.rewind.missing_until_ns, self._lookbacks)
+        elif self.backfill is not None:
+            marks = msgspec.structs.replace(marks, partial=dict(marks.partial))
+            marks.add_gap(self.backfill.missing_until_ns, self._lookbacks)
         return [marks.tainted(output) for output in outputs]
 
     def _drain(self, route: Route[Any], tap: Tap) -> list[OutputBatch]:

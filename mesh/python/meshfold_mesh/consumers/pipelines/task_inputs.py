@@ -180,7 +180,7 @@ class TaskInputs(ABC):
             and self._log.reachable
             and self.caught_up
         ):
-            self._graph.commands.skip_rules.clear()
+            self._graph.commands.expire_skip_rules(self._clock.physical.now()[0])
         return None
 
     def _record_start(self) -> None:
@@ -217,20 +217,22 @@ class TaskInputs(ABC):
         graph = self._graph
         if repeated := self._recomputed.skip(decoded.items):
             decoded = decoded._replace(items=without_events(decoded.items, repeated))
-        if graph.rewind is None and not (graph.commands.skip_rules or graph.head.marks.recomputed):
+        rewind = graph.rewind
+        if not (rewind or graph.backfill or graph.commands.skip_rules or graph.head.marks.recomputed):
             return decoded
         events = [event for item in decoded.items for event in item.events]
-        if (rewind := graph.rewind) is None:
+        for replay in filter(None, (rewind, graph.backfill)):
+            replay.check_retention(self.reader.route_states)
+            lacks_keys = self.reader.unreadable > self._unreadable
+            replay.check_batch(
+                batch, events[0].time if events else 0, self.reader.offset, follows_gap=lacks_keys
+            )
+        if rewind is None or rewind.is_reset:
             omitted, count = skipped_numbers(graph.commands.skip_rules, batch, events)
             graph.counters[SKIPPED_BY_TIME] += count
             graph.head.marks.add_inputs(events)
         else:
-            rewind.check_retention(self.reader.route_states)
-            lacks_keys = self.reader.unreadable > self._unreadable
-            rewind.check_batch(
-                batch, events[0].time if events else 0, self.reader.offset, follows_gap=lacks_keys
-            )
-            omitted = set() if rewind.is_reset else self._not_passed(rewind, batch)
+            omitted = self._not_passed(rewind, batch)
             if rewind.since_ns is not None and len(graph.dead):
                 # Their results would not be published, so they stay dead letters.
                 early = {event.id: event.seq for event in events if event.time < rewind.since_ns}

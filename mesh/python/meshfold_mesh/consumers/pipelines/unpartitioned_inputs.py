@@ -108,7 +108,7 @@ class UnpartitionedInputs(TaskInputs):
     @property
     def _may_join(self) -> bool:
         """Whether frames may be joined. They then lose their own times of storage."""
-        rewind = self._graph.rewind
+        rewind = self._graph.rewind or self._graph.backfill
         needs_times = rewind is not None and (rewind.expired != {} or rewind.passed.since_ns)
         return not (needs_times or self._graph.commands.skip_rules or self._log.jetstream.uplink.is_slow)
 

@@ -5,12 +5,10 @@ and their decorator types.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
-from datetime import datetime
 from typing import (
     TYPE_CHECKING,
     Any,
     Generic,
-    Literal,
     Protocol,
     Self,
     TypedDict,
@@ -28,6 +26,7 @@ from meshfold_mesh.live import Bridge
 
 if TYPE_CHECKING:
     from meshfold_mesh.base.partition_key import Key
+    from meshfold_mesh.consumers.options import Since
 
 __all__ = ("Handler", "OnDecorator", "OnOptions", "ServeDecorator", "handler_name")
 
@@ -135,7 +134,7 @@ class OnOptions(TypedDict, total=False):
     retry: Retry | None
     linger: Duration | None
     name: str | None
-    since: Literal["first", "last"] | int | datetime | None
+    since: Since
     failover: bool
     partitions: int | None
     by: Key
