@@ -12,6 +12,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
+from meshfold_mesh.protocol.expired_run import ExpiredRun
 from meshfold_mesh.protocol.live import ChunkQuery
 from meshfold_mesh.protocol.paging import ROUTES_MAX, Page, RouteName
 
@@ -54,7 +55,6 @@ __all__ = (
     "DeclareResponse",
     "DeclareRoute",
     "ExpectedEntry",
-    "ExpiredRun",
     "FetchChunk",
     "FollowResponse",
     "FollowRoutes",
@@ -260,18 +260,6 @@ class RouteLayout(Record, frozen=True):
     extents: list[tuple[bytes, Count, Count]]
 
 
-class ExpiredRun(Record, frozen=True, array_like=True):
-    """The last frame of a producer's run whose entries have all expired.
-
-    An outbox is sent in order, so a later entry with events up to this frame is a copy of an expired one.
-    """
-
-    #: producer + incarnation
-    source: bytes
-    last_seq: int
-    hlc: int
-
-
 class RouteState(Record, frozen=True):
     """A route as the voters know it."""
 
@@ -295,7 +283,6 @@ class RouteState(Record, frozen=True):
     generation: str = ""
     #: only on request
     layout: RouteLayout | None = None
-    #: the most recent one
     expired_run: ExpiredRun | None = None
 
     def declare(self, route: Route[Any]) -> Route[Any]:

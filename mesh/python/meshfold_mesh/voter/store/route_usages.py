@@ -17,9 +17,10 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.log.entry import events_in, unpack
 from meshfold_mesh.member.enrolment.link_grants import selects
+from meshfold_mesh.protocol.expired_run import ExpiredRun
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import account_of, is_mirror
-from meshfold_mesh.protocol.store import ExpiredRun, StreamOffset
+from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.voter.store.catalog import RouteRecord, StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.quotas import Quotas

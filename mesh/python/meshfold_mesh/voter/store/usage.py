@@ -11,7 +11,8 @@ from typing import Final
 import msgspec
 
 from meshfold_mesh.log.ranges import SeqRange, coalesce, difference, union
-from meshfold_mesh.protocol.store import ExpiredRun, Retention, StreamOffset
+from meshfold_mesh.protocol.expired_run import ExpiredRun
+from meshfold_mesh.protocol.store import Retention, StreamOffset
 
 __all__ = ("RouteUsage",)
 

@@ -1,0 +1,19 @@
+"""`ExpiredRun`: lets a reader recognise events that were stored again after they had expired."""
+
+from __future__ import annotations
+
+from meshfold_mesh.protocol.call import Record
+
+__all__ = ("ExpiredRun",)
+
+
+class ExpiredRun(Record, frozen=True, array_like=True):
+    """The last frame of a route's most recent run whose entries have all expired.
+
+    An outbox is sent in order, so a later entry with events up to this frame is a copy of an expired one.
+    """
+
+    #: producer + incarnation
+    source: bytes
+    last_seq: int
+    hlc: int
