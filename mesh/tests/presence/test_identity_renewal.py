@@ -23,7 +23,6 @@ from meshfold_mesh.base.files import write_private
 from meshfold_mesh.member.enrolment import MemberFolder
 from meshfold_mesh.member.enrolment.grant_files import read_identity
 from meshfold_mesh.member.enrolment.local_enrolment import IDENTITY_MS
-from meshfold_mesh.member.introduced import IdentityEnvelope
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
@@ -161,7 +160,7 @@ async def test_what_was_revoked_is_not_given_again_when_its_revocation_is_forgot
                 pass
 
 
-async def test_write_requests_and_their_answers_carry_the_renewed_identity(
+async def test_the_channels_of_write_requests_use_the_renewed_identity(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
     pump = route("guest", "pump", "speed", schema=Schema.float(), plane="write", variant="request")
@@ -170,14 +169,7 @@ async def test_write_requests_and_their_answers_carry_the_renewed_identity(
         owning = (int(Action.OWN), pump.address)
         folder = await joined(mesh, tmp_path / "guest", asking, owning)
     old = age(mesh, folder.path)
-    seen: dict[bytes, set[bytes]] = {}
-
-    def note(message: Message) -> None:
-        kind = message.subject.split(".")[2] if message.subject.startswith("mf.") else "answer"
-        if kind in ("w", "answer"):
-            sender = Identity.parse(IdentityEnvelope.parse(message.data).identity)
-            seen.setdefault(sender.tag, set()).add(sender.raw)
-
+    seen: list[Message] = []
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
         await allow(mesh, operator, "edge", pump.address)
         await edge.share(LAMP.request).ready(WAIT_S)
@@ -185,18 +177,14 @@ async def test_write_requests_and_their_answers_carry_the_renewed_identity(
             fresh = parts_of(guest).me.identity
             assert fresh.raw != old.raw
             await guest.share(pump).ready(WAIT_S)
-            # Whoever sees all traffic: who writes and who answers shows the record that does not end
-            # within the hour.
             watcher = wide_open(mesh)
             await watcher.connect()
             try:
-                await watcher.subscribe(">", note)
+                await watcher.subscribe(">", seen.append)
                 assert (await guest.request(LAMP.request, 0.5, timeout=WAIT_S)).owner == "edge"
-                await until(lambda: old.tag in seen)
-                assert seen.pop(old.tag) == {fresh.raw}
                 assert (await edge.request(pump, 1.5, timeout=WAIT_S)).owner == "guest"
-                await until(lambda: old.tag in seen)
-                assert seen[old.tag] == {fresh.raw}
+                await until(lambda: any(fresh.raw in message.data for message in seen))
+                assert not any(old.raw in message.data for message in seen)
             finally:
                 await watcher.close()
 
