@@ -1,7 +1,7 @@
 # Shortcuts for uv, pytest and Cargo. Every target works in a new clone, and installs uv into target/uv if you have none.
 .DEFAULT_GOAL := help
-.PHONY: help uv bootstrap up test test-slow coverage soak rehearse test-deploy test-connectors test-clients test-library test-wheels lint check imports clippy types \
-	fix hooks docs lock wheels ci
+.PHONY: help uv bootstrap up test test-slow coverage soak rehearse test-deploy test-connectors test-clients test-library test-wheels lint check imports clippy mypy pyright \
+	test-rust collect fix hooks docs lock wheels ci
 
 # Do not print the commands: `make up ARGS="--for 15s --json"` must print only a JSON document.
 .SILENT:
@@ -51,8 +51,15 @@ up: $(UV)
 	$(UV) sync --inexact --no-dev --group image --extra server
 	exec $(BIN)/meshfold up $(ARGS)
 
-test: bootstrap
+test-rust:
 	cargo test --locked --workspace -- --quiet
+
+# Compile the tests to bytecode once. Otherwise each worker of pytest does it, at the same time.
+collect: bootstrap
+	$(PYTEST) --collect-only >/dev/null || true # the test run reports the errors
+
+test:
+	$(MAKE) -j2 collect test-rust
 	$(PYTEST) $(PARALLEL) -m "not slow and not soak and not deploy and not rehearsal and not peers" $(ARGS)
 
 test-slow: bootstrap
@@ -109,7 +116,7 @@ lint: $(UV)
 	$(BIN)/python -m tools.examples --check
 
 # Its parts are independent, so `make -j3 check` uses both cores while the engine is built.
-check: lint imports clippy types
+check: lint mypy pyright imports clippy
 
 # The checks that import Meshfold.
 imports: bootstrap
@@ -120,8 +127,10 @@ imports: bootstrap
 clippy:
 	cargo clippy --locked --workspace --all-targets -- -D warnings
 
-types: bootstrap
+mypy: bootstrap
 	$(BIN)/mypy
+
+pyright: bootstrap
 	$(BIN)/pyright
 
 fix: bootstrap

@@ -5,13 +5,14 @@ from __future__ import annotations
 import gc
 import os
 import signal
+from collections.abc import Generator
 
 import pytest
 
 from security.tests.leak_watch import pytest_runtest_makereport
 
 __all__ = (
-    "pytest_collection_finish",
+    "pytest_collection",
     "pytest_itemcollected",
     "pytest_runtest_makereport",
     "pytest_xdist_auto_num_workers",
@@ -33,11 +34,16 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker("in_simulation")
 
 
-def pytest_collection_finish() -> None:
-    """Hide the collected tests and their modules from the garbage collector,
-    which would examine them again and again.
-    """
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Exempt the tests and their modules from garbage collection, which would scan them repeatedly."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_xdist_auto_num_workers() -> int:

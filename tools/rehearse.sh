@@ -22,7 +22,7 @@ part_pythons() {
     trap 'rm -rf "$work"' EXIT
     git clone --quiet . "$work/clone"
     for version in $(sed -n 's/.*Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml | sed -n '1p;$p'); do
-        micromamba create --quiet --yes --prefix "$work/$version" --channel conda-forge "python=$version" python-gil
+        micromamba create --quiet --yes --prefix "$work/$version" --channel conda-forge "python=$version" "python_abi=*=*_cp${version/./}"
         UV_PYTHON=$work/$version/bin/python make -C "$work/clone" test
     done
 }

@@ -20,8 +20,8 @@ from testing.tests.life.life import Life
 
 ROOT: Final = Path(__file__).parents[3]
 #: These take about a minute of one core. `make soak` runs many more.
-QUICK_SEEDS: Final = range(1, 3)
-SLOW_SEEDS: Final = range(3, 9)
+QUICK_SEEDS: Final = range(8, 10)
+SLOW_SEEDS: Final = range(3, 8)
 #: One of them has a link, which compresses encrypted bytes.
 #: So its digest shows any that are not from the seed.
 REPEATED_SEEDS: Final = "1..2"
@@ -37,7 +37,7 @@ def digests(seeds: str, hash_seed: int) -> list[str]:
     command = [sys.executable, "-m", "testing.tests.life", "--seeds", seeds, "--json"]
     environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
-    assert done.stdout, done.stderr
+    assert done.returncode == 0, done.stderr
     return [life["digest"] for life in json.loads(done.stdout)["lives"]]
 
 
