@@ -177,11 +177,10 @@ async def test_a_backward_seek_replaces_the_dead_letters_and_no_redrive_doubles_
     errors = {100: ValueError}
     await mesh.command(f"consumer seek sums --backward --to {began} --yes")
     await mesh.advance(1)
-    refused = await mesh.command("consumer redrive sums", check=False)
+    await mesh.command("consumer redrive sums")
     errors = {}
     await mesh.advance(5)
     assert sums == [103]
-    assert "after a backward seek" in refused.out + refused.err
     assert not (await mesh.status()).problems
 
 

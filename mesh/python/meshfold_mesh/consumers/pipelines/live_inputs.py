@@ -85,7 +85,8 @@ class LiveInputs:
             )
         for route in routes:
             if route.latest:
-                values, copies = Graph(), Graph()
+                values = Graph()
+                copies = Graph()
                 scope.defer(copies.close)
                 scope.defer(values.close)
                 # All initial values must fit, because the task consumes none until it has received them all.
