@@ -75,6 +75,11 @@ def sources() -> dict[Path, ast.Module]:
     return {path.relative_to(api_pages.ROOT): ast.parse(path.read_text("utf-8")) for path in paths}
 
 
+def teardown_module() -> None:
+    """Free the syntax trees, which would slow down garbage collection in all later tests."""
+    sources.cache_clear()
+
+
 @functools.cache
 def parameters() -> frozenset[str]:
     """Return the names of all parameters, and of all fields, which constructors take as parameters."""
