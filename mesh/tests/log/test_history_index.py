@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Iterable
 from typing import Any, TypeVar
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -19,7 +20,7 @@ from meshfold.testing import SimulatedMesh
 from meshfold_mesh.log import ranges
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.history import index
-from meshfold_mesh.log.summary import BlockSummary
+from meshfold_mesh.log.summary import BlockSummary, key_hash
 from meshfold_mesh.log.writing import indexer
 
 T = TypeVar("T")
@@ -261,3 +262,23 @@ async def test_a_summary_needs_the_key_of_its_events(simulated_mesh: SimulatedMe
         return [block.summary for block in route_index.blocks]
 
     assert [summary.min_ns for summary in await Reply(summaries(), parts_of(newcomer).scope.loop)] == [2]
+
+
+@pytest.mark.usefixtures("small_blocks")
+async def test_the_work_for_a_summary_is_linear_in_its_size(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def inflate(block: Any) -> dict[str, BlockSummary]:
+        first = block.summary.events[0]
+        events = [msgspec.structs.replace(first, incarnation=run.to_bytes(8)) for run in range(100)]
+        return {"summaries": msgspec.structs.replace(block.summary, events=events, keys=key_hash("a") * 100)}
+
+    plant, lab = await simulated_mesh.start("plant", "lab")
+    monkeypatch.setattr("meshfold_mesh.log.writing.indexer._Block.parts", inflate)
+    for time in range(2):
+        await store(plant, time, ["a"])
+        await simulated_mesh.advance(2)
+    compare = Mock(return_value=False)
+    monkeypatch.setattr("meshfold_mesh.log.history.latest._Candidate.is_older_than", compare)
+    assert (await lab.latest(NOTES))["a"].time == 1
+    assert 0 < compare.call_count <= 300

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from bisect import insort
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -103,7 +104,7 @@ class RouteIndex:
             writer = block.route.address, block.writer
             # The first summary wins, so that a writer cannot retract events later.
             if not overlaps(covered[writer], *block.range):
-                covered[writer] = union([*covered[writer], block.range])
+                insort(covered[writer], block.range)
                 self.blocks.append(block)
 
     async def load_keys(self, blocks: Iterable[Block], on_progress: Callable[[], object]) -> None:

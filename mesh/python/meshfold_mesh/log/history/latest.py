@@ -90,15 +90,20 @@ class LatestSearch:
 
     def _may_be_newer(self, block: Block, by_hash: dict[bytes, _Candidate]) -> bool:
         hlc = _capped(block.summary.max_hlc, block.stored_ns)
-        runs = [
-            (events.producer(block.writer) + events.incarnation, events.last_seq)
-            for events in block.summary.events
-        ]
-        return any(
-            name not in by_hash or by_hash[name].is_older_than(*run, hlc)
-            for name in self._keys_of(block)
-            for run in runs
-        )
+        last_seqs: dict[bytes, int] = {}
+        for events in block.summary.events:
+            run = events.producer(block.writer) + events.incarnation
+            last_seqs[run] = max(events.last_seq, last_seqs.get(run, 0))
+        # A writer chooses the numbers of keys and runs, so the work must not grow with their product.
+        # All runs except the candidate's own compare alike, and any two runs include one of them.
+        sample = list(last_seqs)[:2]
+        for name in self._keys_of(block) if last_seqs else ():
+            if (known := by_hash.get(name)) is None:
+                return True
+            runs = (run for run in (known.run, *sample) if run in last_seqs)
+            if any(known.is_older_than(run, last_seqs[run], hlc) for run in runs):
+                return True
+        return False
 
     async def _read(self, index: RouteIndex, plan: ScanPlan) -> None:
         async with self._scanner.read(index, plan, ReaderOffset()) as batches:
