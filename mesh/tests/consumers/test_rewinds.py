@@ -348,3 +348,27 @@ async def test_a_recomputed_side_input_does_not_taint_new_results(plant: Plant, 
         )
         await plant.has([7, 14])
     assert not any(Taint.STATE_RECOMPUTED in event.taints for event in await plant.source.history(RESULTS))
+
+
+async def test_a_device_with_a_future_time_does_not_keep_the_fleet_partial(plant: Plant) -> None:
+    mesh = plant.mesh
+    fleet = mf.route("{device}/line/counts", int, retention="7d")
+    good, bad = await mesh.start("good", "bad")
+    await plant.workers(
+        lambda node: node.pipeline("sums")(
+            lambda graph: graph.pipe(fleet).window(width="4s", aggregate=mf.sum_()).map(int).into(SUMS)
+        )
+    )
+    await good.publish(fleet.of("good"), 1)
+    expiring = fleet.of("bad").with_options(retention_events=2)
+    for _ in range(6):
+        await bad.publish(expiring, 1, time=datetime(2200, 1, 1, tzinfo=UTC), until="broker")
+    await mesh.advance(10)
+    await mesh.command("consumer seek sums --backward --to first --yes")
+    for _ in range(8):
+        await mesh.advance(12)
+        await good.publish(fleet.of("good"), 1)
+    sums = await plant.source.history(SUMS, key="good")
+    is_partial = [Taint.STATE_PARTIAL in event.taints for event in sums]
+    assert any(is_partial)
+    assert not is_partial[-1]

@@ -12,7 +12,7 @@ This module uses no network and no clock.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -25,6 +25,10 @@ from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.store import RouteState
 
 __all__ = ("Rewind",)
+
+#: How far a producer's times may be ahead when they bound a gap. Without a limit, one device could taint all
+#: future results of its fleet.
+CLOCK_SKEW_NS: Final = 60 * 10**9
 
 
 def _ns_after(hlc: int) -> int:
@@ -93,7 +97,8 @@ class Rewind(msgspec.Struct, array_like=True):
         previous = batch.source, batch.first_seq - 1, batch.first_seq - 1
         is_first_retained = bool(self.expired and self.expired.pop(batch.route.address, 0))
         if follows_gap or is_first_retained or (self.passed.has(*previous) and not read.has(*previous)):
-            self.add_gap(max(time_ns, _ns_after(batch.hlc)))
+            limit_ns = max(self.began_ns, batch.stored_ns) + CLOCK_SKEW_NS
+            self.add_gap(min(limit_ns, max(time_ns, _ns_after(batch.hlc))))
 
     def unread_until_ns(self, read: ReaderOffset, inputs: Sequence[Route[Any]]) -> int:
         """Return when the last passed event was written that a reader has not reached. 0 if there is none."""
@@ -108,4 +113,4 @@ class Rewind(msgspec.Struct, array_like=True):
             and source[8:16] not in (TIMES, EARLIER_RUNS)
             and not (read.has(source, seen.last, seen.last) or read.is_of_earlier_run(source, seen.last_hlc))
         )
-        return max(unread, default=0)
+        return min(self.began_ns + CLOCK_SKEW_NS, max(unread, default=0))
