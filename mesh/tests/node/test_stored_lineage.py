@@ -102,3 +102,16 @@ async def test_both_inputs_of_a_join_are_explained(simulated_mesh: SimulatedMesh
     await simulated_mesh.stop(monitor)
     causes = (await panel.diagnostics.why(result.id)).causes
     assert {cause.event for cause in causes if cause.stored} == {event.id for event in inputs}
+
+
+async def test_a_value_without_a_preview_hides_no_other_cause(simulated_mesh: SimulatedMesh) -> None:
+    pa = pytest.importorskip("pyarrow")
+    # Python has no datetime for this timestamp.
+    table = pa.record_batch({"at": pa.array([2**60], pa.timestamp("s"))})
+    tables = mf.route("device/thermal/table", mf.Schema.arrow(table.schema), retention="1h")
+    kiln, device, monitor = await simulated_mesh.start("kiln", "device", "monitor")
+    hostile = await device.publish(tables, table, until="broker")
+    reading = await kiln.publish(CELSIUS, 912.0, until="broker")
+    alarm = await monitor.publish(ALARMS, True, parents=[hostile, reading], until="broker")
+    causes = (await monitor.diagnostics.why(alarm.id)).causes
+    assert {cause.node: cause.value for cause in causes} == {"device": None, "kiln": "912.0"}

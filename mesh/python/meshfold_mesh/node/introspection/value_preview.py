@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.event import Event
+from meshfold_core.schema.codec import CODEC_ERRORS
 
 __all__ = ("preview_event", "preview_json", "preview_value")
 
@@ -17,6 +18,8 @@ JSON_CHARS_MAX: Final = 400
 ITEMS_MAX: Final = 6
 #: A larger payload is not decoded: a table may have thousands of routes.
 PAYLOAD_BYTES_MAX: Final = 16 * 1024
+#: A valid value may have no Python form, such as an Arrow timestamp after the year 9999.
+_PREVIEW_ERRORS: Final[tuple[type[BaseException], ...]] = (MeshfoldError, *CODEC_ERRORS)
 
 
 def preview_value(value: Any) -> str:
@@ -36,7 +39,7 @@ def preview_json(value: Any) -> str:
 def preview_event(event: Event[Any] | None, formatter: Callable[[Any], str] = preview_value) -> str:
     """Format the value of an event, or its size if it is large.
 
-    The result is empty if there is no event, or if its payload is not available.
+    The result is empty if there is no event, or if its payload is not available or cannot be formatted.
     """
     if event is None:
         return ""
@@ -45,7 +48,7 @@ def preview_event(event: Event[Any] | None, formatter: Callable[[Any], str] = pr
         return f"({size_bytes} bytes)"
     try:
         return formatter(event.route.schema.plain(event.value))
-    except MeshfoldError:
+    except _PREVIEW_ERRORS:
         return ""
 
 
