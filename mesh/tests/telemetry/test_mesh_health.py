@@ -10,7 +10,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import meshfold as mf
 from meshfold.testing import SimulatedMesh, simulate
-from meshfold_mesh.protocol.report import REPORT, ReportQuery
+from meshfold_mesh.protocol.problem import Problem
+from meshfold_mesh.protocol.report import REPORT, MeshHealth, ReportQuery
 from meshfold_mesh.telemetry.metrics import METRIC_SECTIONS, render
 
 ORDERS = mf.route("shop/sales/orders", int, retention="7d")
@@ -99,3 +100,11 @@ async def test_the_age_of_the_newest_backup_survives_a_restart(simulated_mesh: S
     await simulated_mesh.advance("330s")
     await simulated_mesh.restart("hub")
     assert await scraped(simulated_mesh, "backup_age_seconds") == [pytest.approx(35, abs=10)]
+
+
+def test_a_flood_of_problems_displaces_none_of_another_node() -> None:
+    flood = [Problem("node", "device", str(number), "x" * 100) for number in range(2000)]
+    warning = Problem("consumers", "worker", "", "y" * 1000, severity="warning")
+    *kept, last = MeshHealth([*flood, warning], []).truncated().problems
+    assert last == warning
+    assert 0 < len(kept) < len(flood)

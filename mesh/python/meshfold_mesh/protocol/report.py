@@ -9,6 +9,7 @@ not read.
 
 from __future__ import annotations
 
+from collections import Counter
 from itertools import accumulate
 from typing import Annotated, Final, Literal
 
@@ -137,12 +138,20 @@ class MeshHealth(Record, frozen=True):
     lags: list[ConsumerLag]
 
     def truncated(self) -> MeshHealth:
-        """Return as much as fits in a response."""
-        sizes = accumulate(len(f"{problem!r}".encode()) for problem in self.problems)
-        count = sum(size <= HEALTH_BYTES_MAX for size in sizes)
+        """Return as much as fits in a response. Nodes get equal shares, so that none displaces the others."""
+        used = Counter[str]()
+        queue: list[tuple[int, int, int]] = []
+        for position, problem in enumerate(self.problems):
+            size = len(f"{problem!r}".encode())
+            used[problem.node] += size
+            queue.append((used[problem.node], position, size))
+        queue.sort()
+        count = sum(total <= HEALTH_BYTES_MAX for total in accumulate(size for *_, size in queue))
+        kept = {position for _, position, _ in queue[:count]}
         problems = [
             msgspec.structs.replace(problem, text=problem.text[:TEXT_CHARS_MAX])
-            for problem in self.problems[:count]
+            for position, problem in enumerate(self.problems)
+            if position in kept
         ]
         return MeshHealth(problems, self.lags[:LAGS_MAX])
 
