@@ -104,7 +104,7 @@ async def test_both_inputs_of_a_join_are_explained(simulated_mesh: SimulatedMesh
     assert {cause.event for cause in causes if cause.stored} == {event.id for event in inputs}
 
 
-async def test_a_value_without_a_preview_hides_no_other_cause(simulated_mesh: SimulatedMesh) -> None:
+async def test_a_timestamp_out_of_range_hides_no_other_cause(simulated_mesh: SimulatedMesh) -> None:
     pa = pytest.importorskip("pyarrow")
     # Python has no datetime for this timestamp.
     table = pa.record_batch({"at": pa.array([2**60], pa.timestamp("s"))})
@@ -114,4 +114,7 @@ async def test_a_value_without_a_preview_hides_no_other_cause(simulated_mesh: Si
     reading = await kiln.publish(CELSIUS, 912.0, until="broker")
     alarm = await monitor.publish(ALARMS, True, parents=[hostile, reading], until="broker")
     causes = (await monitor.diagnostics.why(alarm.id)).causes
-    assert {cause.node: cause.value for cause in causes} == {"device": None, "kiln": "912.0"}
+    assert {cause.node: cause.value for cause in causes} == {
+        "device": f'[{{"at": {2**60}}}]',
+        "kiln": "912.0",
+    }

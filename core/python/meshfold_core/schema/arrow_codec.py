@@ -100,8 +100,24 @@ class ArrowCodec:
         return _joined([self.encode(batch) for batch in _batches(values)])
 
     def plain(self, value: Any) -> Any:
-        """Return a list of rows."""
-        return finite(_texts(pa.record_batch(value).to_pylist()))
+        """Return a list of rows. A date or a time outside Python's range stays an integer."""
+        batch = pa.record_batch(value)
+        try:
+            rows = batch.to_pylist()
+        except (OverflowError, ValueError):
+            rows = list(map(_python_value, batch.to_struct_array()))
+        return finite(_texts(rows))
+
+
+def _python_value(scalar: Any) -> Any:
+    try:
+        return scalar.as_py()
+    except (OverflowError, ValueError):
+        if isinstance(scalar, pa.StructScalar):
+            return {name: _python_value(item) for name, item in scalar.items()}
+        if isinstance(scalar, pa.ListScalar):
+            return list(map(_python_value, scalar.values))
+        return _python_value(scalar.value) if isinstance(scalar, pa.DictionaryScalar) else scalar.value
 
 
 def _texts(value: Any) -> Any:

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.event import Event
-from meshfold_core.schema.codec import CODEC_ERRORS
 
 __all__ = ("preview_event", "preview_json", "preview_value")
 
@@ -18,8 +17,6 @@ JSON_CHARS_MAX: Final = 400
 ITEMS_MAX: Final = 6
 #: A larger payload is not decoded: a table may have thousands of routes.
 PAYLOAD_BYTES_MAX: Final = 16 * 1024
-#: A valid value may have no Python form, such as an Arrow timestamp after the year 9999.
-_PREVIEW_ERRORS: Final[tuple[type[BaseException], ...]] = (MeshfoldError, *CODEC_ERRORS)
 
 
 def preview_value(value: Any) -> str:
@@ -39,7 +36,7 @@ def preview_json(value: Any) -> str:
 def preview_event(event: Event[Any] | None, formatter: Callable[[Any], str] = preview_value) -> str:
     """Format the value of an event, or its size if it is large.
 
-    The result is empty if there is no event, or if its payload is not available or cannot be formatted.
+    The result is empty if there is no event, or if its payload is not available.
     """
     if event is None:
         return ""
@@ -48,7 +45,7 @@ def preview_event(event: Event[Any] | None, formatter: Callable[[Any], str] = pr
         return f"({size_bytes} bytes)"
     try:
         return formatter(event.route.schema.plain(event.value))
-    except _PREVIEW_ERRORS:
+    except MeshfoldError:
         return ""
 
 
