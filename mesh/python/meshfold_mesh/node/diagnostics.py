@@ -56,7 +56,8 @@ class NodeDiagnostics:
 
         Events of durable routes are read from the store, so their producers may be offline. Other events are
         known only while a running node retains them. If `known` is false, `missing` says why the store does
-        not have the event, and `silent` lists the nodes that did not respond.
+        not have the event, and `silent` lists the nodes that did not respond. An event with `reported_by`
+        is unverified: that node described it, but is not known to have produced it.
 
         :param offset: for a stored event, the number of direct causes to skip on each route. One call
             returns up to 64 for each route

@@ -434,7 +434,7 @@ class Session:
         responder.serve(ROWS, tables.page)
         responder.serve(INVOKE, lambda caller, invocation: self.calls.answer(caller, invocation))
         lineage = LineageResolver(
-            me, trust.directory, self.requester, self.presence.discovery, self.consumer_runtime
+            me, trust.directory, self.requester, self.presence.discovery, self.consumer_runtime, trust.book
         )
         NodeQueries(me, trust, diagnostics, responder, self.consumer_runtime, lineage)
         self.inspector = Inspector(

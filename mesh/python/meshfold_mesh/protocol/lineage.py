@@ -74,6 +74,9 @@ class Cause(Record, frozen=True, kw_only=True, omit_defaults=True):
     missing: Missing | None = None
     #: False for the start of the chain, which is listed if the events in between are not known
     direct: bool = True
+    #: the node that described this event and listed its causes, if it is not known to have produced it.
+    #: The other fields are then unverified
+    reported_by: Name | None = None
 
 
 class LineageQuery(Record, frozen=True):

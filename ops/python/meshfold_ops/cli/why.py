@@ -139,6 +139,7 @@ def event_line(tree: Cause | Effect) -> str:
         place = f"in consumer {tree.task} {place}"
     what = tree.route or "an event"
     if isinstance(tree, Cause):
+        what += f" (reported by {tree.reported_by})" if tree.reported_by else ""
         what += "" if tree.key is None else f" key {json.dumps(tree.key, ensure_ascii=False)}"
         what += "" if tree.value is None else f" = {tree.value}"
     return f"{what} {place}{by}{_clock(tree.time)}  {tree.event}"

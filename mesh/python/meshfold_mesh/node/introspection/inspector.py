@@ -20,6 +20,7 @@ from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.node.introspection.attribution import attribute
 from meshfold_mesh.node.introspection.lineage_resolver import LineageResolver
 from meshfold_mesh.node.introspection.value_preview import preview_json
 from meshfold_mesh.presence.discovery import Discovery
@@ -293,8 +294,13 @@ class Inspector:
         tree = await self._lineage.causes(event, depth)
         if not tree.known and depth == DEPTH_MAX:
             everyone = await self.ask_all(WHY, LineageQuery(event))
-            unknown = structs.replace(tree, silent=list(everyone.silent))
-            tree = next((answer for answer in everyone.answers.values() if answer.known), unknown)
+            tree = structs.replace(tree, silent=list(everyone.silent))
+            for name, answer in everyone.answers.items():
+                try:
+                    if answer.known:
+                        return attribute(answer, event, name, {})
+                except FrameRejected as error:
+                    tree.silent.append(f"{name}: {error}")
         return tree
 
     async def _with_value(self, cause: Cause) -> Cause:

@@ -5,15 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
+from collections.abc import Mapping
+from functools import partial
 from typing import Final
 
 from msgspec import structs
 
 from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.errors import MeshfoldError
+from meshfold_core.model.address import Address
 from meshfold_core.model.ids import parse_event_id
+from meshfold_core.model.registry import Action
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.node.introspection.attribution import attribute
 from meshfold_mesh.node.introspection.lineage_walk import LineageWalk
 from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
 from meshfold_mesh.presence.discovery import Discovery
@@ -29,7 +34,7 @@ from meshfold_mesh.protocol.lineage import (
 )
 from meshfold_mesh.protocol.site_names import LINK_PREFIX
 from meshfold_mesh.rpc.requester import Requester
-from meshfold_security import Identity
+from meshfold_security import GrantStore, Identity
 
 __all__ = ("LineageResolver",)
 
@@ -51,7 +56,9 @@ class LineageResolver:
         requester: Requester,
         discovery: Discovery,
         consumer_runtime: ConsumerRuntime,
+        book: GrantStore,
     ) -> None:
+        self._book = book
         self._me = me
         self._directory = directory
         self._requester = requester
@@ -81,7 +88,7 @@ class LineageResolver:
             return await self._ask_task(producer, event, depth)
         if identity is None or self._me.is_ours(identity):
             return None
-        return await self._ask(identity, WHY, event, depth, ASK_S + LEVEL_S * min(depth, DEPTH_MAX))
+        return await self._ask(identity, WHY, event, depth, {identity.tag: None})
 
     async def _ask_task(self, producer: bytes, event: str, depth: int) -> Cause | None:
         """Query the node that runs a task.
@@ -94,15 +101,27 @@ class LineageResolver:
         identity = await self._discovery.find(id=task.node_id)
         answer = None
         if identity is not None and not self._me.is_ours(identity):
-            answer = await self._ask(identity, WHY, event, depth, ASK_S + LEVEL_S * min(depth, DEPTH_MAX))
+            answer = await self._ask(
+                identity, WHY, event, depth, {identity.tag: None, producer: task.task or None}
+            )
         return answer or structs.replace(unknown_event(event, task.node), task=task.task or None)
 
     async def _ask(
-        self, node: Identity, call: Call[LineageQuery, Cause], event: str, depth: int, timeout_s: float
+        self,
+        node: Identity,
+        call: Call[LineageQuery, Cause],
+        event: str,
+        depth: int,
+        producers: Mapping[bytes, str | None],
     ) -> Cause | None:
+        timeout_s = SITES_S if call is SITE_WHY else ASK_S + LEVEL_S * min(depth, DEPTH_MAX)
         answer = await self._requester.ask(node, call, LineageQuery(event, depth), timeout_s)
+        answer = attribute(answer, event, node.name, producers, partial(self._may_publish, node))
         # A producer that no longer retains the event still knows its route.
         return answer if answer.known or answer.route else None
+
+    def _may_publish(self, node: Identity, address: Address) -> bool:
+        return self._book.probe(node.tag, Action.OWN, address).allowed
 
     async def complete(self, tree: Cause) -> Cause:
         """Return the tree, completed with what other sites know about its unknown events.
@@ -144,7 +163,7 @@ class LineageResolver:
 
     async def _ask_sites(self, links: list[Identity], event: str, depth: int) -> Cause | None:
         async with Subtasks() as subtasks:
-            tasks = [subtasks.start(self._ask(link, SITE_WHY, event, depth, SITES_S)) for link in links]
+            tasks = [subtasks.start(self._ask(link, SITE_WHY, event, depth, {})) for link in links]
             for answer in asyncio.as_completed(tasks):
                 with contextlib.suppress(MeshfoldError):
                     if (tree := await answer) is not None:
@@ -157,7 +176,9 @@ def _merged(leaf: Cause, answer: Cause) -> Cause:
     if answer.known:
         return structs.replace(answer, silent=[], key=leaf.key, value=leaf.value, stored=leaf.stored)
     if leaf.stored:
-        return structs.replace(leaf, node=answer.node or leaf.node)
+        if answer.node in ("", leaf.node):
+            return leaf
+        return structs.replace(leaf, node=answer.node, reported_by=answer.reported_by)
     return structs.replace(answer, silent=answer.silent or leaf.silent)
 
 

@@ -21,6 +21,7 @@ function cause(event) {
         ${event.value && html`<code>${event.value}</code>`}
         ${event.direct === false && badge("start of the chain")}
         ${event.node && badge(event.task ? `${event.task}, now on ${event.node}` : event.node, "good")}
+        ${event.reported_by && badge(`reported by ${event.reported_by}`, "warn")}
         ${event.operator && html`<span>by ${event.operator}</span>`}
         ${event.taints?.map((taint) => badge(taint))}
         ${!event.known && (event.silent?.length ? badge("no response", "bad") : badge(MISSING[event.missing] ?? "causes unknown", "warn"))}
