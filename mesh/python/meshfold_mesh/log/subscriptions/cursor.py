@@ -33,7 +33,7 @@ class _Cursor(msgspec.Struct, array_like=True):
     stream_offset: StreamOffset
     since_ns: Count
     sources: dict[bytes, tuple[list[tuple[_Clock, _Clock]], Count, _Clock, _Clock]]
-    passed: tuple[str, Count, Count, Count, Count] | None
+    passed: tuple[str, Count, Count, Count, Count, tuple[_Clock, _Clock] | None] | None
     ahead: Count
     rows: dict[str, tuple[Count, Count]]
 
