@@ -77,6 +77,9 @@ def _lines(label: str, kind: inspect.Type, outer: tuple[type, ...] = ()) -> Iter
     if cls in outer:
         yield f"{label}: recursion {outer.index(cls)}"
         return
+    if isinstance(kind, inspect.FloatType):
+        # Python caches equal annotations, so the order of imports decides between 1 and 1.0.
+        facts = {name: float(bound) for name, bound in facts.items() if bound is not None}
     if isinstance(kind, inspect.EnumType):
         facts["values"] = [member.value for member in kind.cls]
     if isinstance(kind, inspect.StructType):

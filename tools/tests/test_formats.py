@@ -112,3 +112,10 @@ def test_a_released_shape_changes_only_with_a_new_level(tmp_path: Path, changed:
     versioned = VersionedCodec[Any]("a", changed, since=2, earlier=[EarlierShape(1, original)])
     assert "raise NEWEST_LEVEL" in recorded(versioned, 1)
     assert not recorded(versioned, 2)
+
+
+def test_equal_bounds_of_a_float_give_the_same_shape() -> None:
+    whole, fractional = (
+        list(formats._lines("seconds", msgspec.inspect.FloatType(le=bound))) for bound in (60, 60.0)
+    )
+    assert whole == fractional
