@@ -35,8 +35,11 @@ class DecodedBatch(NamedTuple):
 class BatchDecoder:
     """Decodes the batches of a set of inputs."""
 
-    def __init__(self, log: DurableLog, inputs: Sequence[Route[Any]], refusals: Refusals) -> None:
+    def __init__(
+        self, log: DurableLog, inputs: Sequence[Route[Any]], refusals: Refusals, *, cache_values: bool
+    ) -> None:
         self._log = log
+        self._cache_values = cache_values
         self._reject = refusals.reject
         self._routes = RouteFinder(inputs)
         self._intakes = {route: Intake(route, refusals) for route in inputs}
@@ -62,7 +65,7 @@ class BatchDecoder:
     async def _converted(self, batch: Batch, intake: Intake) -> list[WorkItem]:
         route = batch.route
         try:
-            events, invalid = intake.events(batch)
+            events, invalid = intake.events(batch, cache_values=self._cache_values)
         except SchemaMismatch as error:
             if not intake.route.placeholders and await self._log.awaits_newer_program(batch):
                 raise _waiting_for_program(route.text, error.what) from None

@@ -76,11 +76,19 @@ class Intake:
         self._refusals.reject_values(batch.sender, batch.route.text)
         return payload, sorted(index for index, _ in invalid)
 
-    def events(self, batch: Batch, taints: Sequence[Taint] = ()) -> ValidatedEvents:
-        """Return the events that no earlier batch had. It raises the errors of `payloads`."""
+    def events(
+        self, batch: Batch, taints: Sequence[Taint] = (), *, cache_values: bool = True
+    ) -> ValidatedEvents:
+        """Return the events that no earlier batch had. It raises the errors of `payloads`.
+
+        :param cache_values: let each event keep the value that validation has decoded
+        """
         payload, invalid = self._convert(batch)
         events = self._events(batch, payload, taints)
-        invalid += invalid_events(self.route, events)
+        if cache_values:
+            invalid += invalid_events(self.route, events)
+        elif payload is not None:
+            invalid += invalid_payloads(self.route, payload)
         reasons = {events[index].seq: reason for index, reason in invalid if index >= batch.seen}
         if reasons:
             self._refusals.reject_values(batch.sender, batch.route.text)

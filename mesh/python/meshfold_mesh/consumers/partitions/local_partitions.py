@@ -46,7 +46,7 @@ class LocalPartitions:
         self.now_ms = now_ms
         self.samples = KeySamples(partitioner)
         self.pool = ReaderPool(scope, log, inputs, self._split)
-        self._decoder = BatchDecoder(log, inputs, refusals)
+        self._decoder = BatchDecoder(log, inputs, refusals, cache_values=True)
         self._open: dict[int, PartitionReader] = {}
         #: the last saved offset of each partition that runs here
         self._offsets: dict[int, ReaderOffset] = {}

@@ -34,7 +34,10 @@ class UnpartitionedInputs(TaskInputs):
         super().__init__(context, graph, log_reader)
         self._log_reader = log_reader
         self._seeker = seeker
-        self._decoder = BatchDecoder(context.log, graph.spec.inputs, context.diagnostics.refusals)
+        # A graph reads payloads, so cached values would only add work for the garbage collector.
+        self._decoder = BatchDecoder(
+            context.log, graph.spec.inputs, context.diagnostics.refusals, cache_values=False
+        )
         self._saved_mark = self._mark()
         #: with live inputs: set while the background task is to poll,
         #: and when it has or a live work item has come
