@@ -341,6 +341,7 @@ async def test_a_recomputed_side_input_does_not_taint_new_results(plant: Plant, 
     await plant.store([1])
     await plant.has([7])
     assert "skipped_recomputed" in (await plant.mesh.command("consumer show sums")).out
+    assert "events skipped as recomputed" in (await plant.mesh.command("status", check=False)).out
     if latest:
         # The recomputed value is the only one that a new consumer can get.
         await plant.deploy(

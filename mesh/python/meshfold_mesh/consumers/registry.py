@@ -36,6 +36,7 @@ COUNTERS: Final = (
     "lost_commits",
     "skipped",
     "invalid",
+    "skipped_recomputed",
 )
 
 

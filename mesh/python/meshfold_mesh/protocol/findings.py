@@ -236,6 +236,12 @@ def _of_losses(report: Report) -> Iterator[Problem]:
     if report.totals.unexplained:
         text = f"{name}: {report.totals.unexplained} events are unexplained"
         yield Problem(ProblemKind.UNEXPLAINED, name, "", text, "see `meshfold audit flow`", "warning")
+    yield from _of_task_losses(report)
+    yield from _of_spans(report)
+
+
+def _of_task_losses(report: Report) -> Iterator[Problem]:
+    name = report.name
     for row in report.tasks:
         counters = Counter(row.counters)
         task = f"{row.consumer}/{row.task}"
@@ -257,6 +263,17 @@ def _of_losses(report: Report) -> Iterator[Problem]:
             text = f"{name}: {task}: events dropped as late since the consumer was first declared: {late}"
             fix = "to accept such events, increase `idle`, `out_of_orderness` or `grace`"
             yield Problem(ProblemKind.TASKS, name, f"{task} late", text, fix, "warning")
+        if "skipped_recomputed" in row.recent_losses and (skipped := counters["skipped_recomputed"]):
+            text = f"{name}: {task}: events skipped as recomputed ({skipped} in total)"
+            fix = (
+                "this is expected during an upstream rewind; otherwise new events have the taint"
+                " STATE_RECOMPUTED, and `meshfold why` shows their causes"
+            )
+            yield Problem(ProblemKind.TASKS, name, f"{task} recomputed", text, fix, "warning")
+
+
+def _of_spans(report: Report) -> Iterator[Problem]:
+    name = report.name
     spans = Counter(report.spans)
     fates = {"not accepted by the collector": spans["failed"], "dropped": spans["dropped"]}
     if lost := ", ".join(f"{count} {fate}" for fate, count in fates.items() if count):
