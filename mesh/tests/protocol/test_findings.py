@@ -21,7 +21,16 @@ from meshfold_mesh.protocol.problem import (
     shortlist,
     without_free_text,
 )
-from meshfold_mesh.protocol.report import REPORT, DiskSpace, Report, SavedTask, TaskRow, VoterReport
+from meshfold_mesh.protocol.report import (
+    REPORT,
+    ConnectorRow,
+    DiskSpace,
+    Report,
+    SavedTask,
+    TaskRow,
+    VoterReport,
+    truncated_report,
+)
 from meshfold_mesh.protocol.route_rows import Rows
 
 
@@ -179,3 +188,19 @@ def test_a_reading_and_the_totals_agree_on_what_is_lost_and_what_waits() -> None
     totals = totals_of(flow, queues)
     assert reading.losses == {"link_loss": 3, "overflow_oldest (stream)": 9}
     assert (reading.lost, reading.lag) == (totals.lost, totals.pending) == (12, 7)
+
+
+@pytest.mark.parametrize("field", ["tasks", "connectors", "declares", "campaigns", "leads"])
+def test_a_long_list_is_rejected_unless_its_sender_truncates_it(field: str) -> None:
+    names = [f"n{number}" for number in range(3000)]
+    lists = {
+        "tasks": [TaskRow("j", name, "main", {}, {"dead_letters": int(name == "n2999")}) for name in names],
+        "connectors": [ConnectorRow(name, "sink", "j", "connected", {}) for name in names],
+        "campaigns": dict.fromkeys(names, 0.0) | {"n2999": 60.0},
+    }
+    report = replace(well(), **{field: lists.get(field, names)})
+    with pytest.raises(FrameRejected):
+        REPORT.decode_response(msgspec.json.encode(report), "hub")
+    received = REPORT.decode_response(msgspec.json.encode(truncated_report(report)), "hub")
+    warning = f"hub: its report lists only {len(getattr(received, field))} of 3000 entries in `{field}`"
+    assert set(lines(received)) == {*lines(report), warning}

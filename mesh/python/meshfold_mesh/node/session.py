@@ -430,7 +430,7 @@ class Session:
             requester=self.requester,
             scope=self._stages.services,
         )
-        responder.serve(REPORT, self.reporter.report)
+        responder.serve(REPORT, self.reporter.respond)
         responder.serve(ROWS, tables.page)
         responder.serve(INVOKE, lambda caller, invocation: self.calls.answer(caller, invocation))
         lineage = LineageResolver(

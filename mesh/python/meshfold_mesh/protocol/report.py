@@ -10,6 +10,7 @@ not read.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sized
 from itertools import accumulate
 from typing import Annotated, Final, Literal
 
@@ -31,7 +32,7 @@ from meshfold_mesh.protocol.field_types import (
 )
 from meshfold_mesh.protocol.flow_totals import FlowTotals
 from meshfold_mesh.protocol.link_report import LinkSummary
-from meshfold_mesh.protocol.problem import Problem
+from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.protocol.route_rows import Rows, RowsQuery
 
 __all__ = (
@@ -48,11 +49,16 @@ __all__ = (
     "TaskRow",
     "VoterReport",
     "queries_for",
+    "truncated_report",
 )
 
 #: The limits of `MeshHealth` in a response: the size of its problems, and the number of its tasks.
 HEALTH_BYTES_MAX: Final = 192 * 1024
 LAGS_MAX: Final = 256
+#: The limits of the lists of a `Report` in a response. A member cannot lead more elections than this.
+TASKS_MAX: Final = 256
+CONNECTORS_MAX: Final = 1024
+ELECTIONS_MAX: Final = 2048
 #: The name for `VoterReport.health` among the sections of a node's own report,
 #: and the seconds for which it is reused there.
 HEALTH: Final = "health"
@@ -89,7 +95,7 @@ class TaskRow(Record, frozen=True):
     #: only in an unfiltered report: its progress, and for a queue the age of its oldest job
     progress: TaskProgress | None = None
     oldest_job_s: Measure = 0.0
-    #: which of the counters `missed`, `late` and `invalid` have increased in the last 24 hours
+    #: the loss counters, such as `missed` and `late`, that have increased in the last 24 hours
     recent_losses: Annotated[list[Name], msgspec.Meta(max_length=8)] = []
 
 
@@ -228,16 +234,16 @@ class Report(Record, frozen=True, kw_only=True):
     #: problems can be stale by one second per thousand routes
     shared: Int64 = 0
     totals: FlowTotals = FlowTotals()
-    #: the tasks that it runs. Another member receives a limited number, starting with those that have dead
-    #: letters or losses
-    tasks: list[TaskRow] = []
-    connectors: list[ConnectorRow] = []
+    #: the tasks that it runs. A response has a limited number, starting with those that have dead letters
+    #: or losses
+    tasks: Annotated[list[TaskRow], msgspec.Meta(max_length=TASKS_MAX)] = []
+    connectors: Annotated[list[ConnectorRow], msgspec.Meta(max_length=CONNECTORS_MAX)] = []
     #: the names of the consumers that it declares, whether they are running, waiting or failed
-    declares: list[ElectionName] = []
+    declares: Annotated[list[ElectionName], msgspec.Meta(max_length=ELECTIONS_MAX)] = []
     #: the elections in which it is a candidate, with the seconds since it last knew of a leader,
     #: and those that it leads
-    campaigns: dict[ElectionName, Measure] = {}
-    leads: list[ElectionName] = []
+    campaigns: Annotated[dict[ElectionName, Measure], msgspec.Meta(max_length=ELECTIONS_MAX)] = {}
+    leads: Annotated[list[ElectionName], msgspec.Meta(max_length=ELECTIONS_MAX)] = []
 
     # Optional sections.
     members: list[MemberRow] = []
@@ -246,6 +252,25 @@ class Report(Record, frozen=True, kw_only=True):
     links: Annotated[list[LinkSummary], msgspec.Meta(max_length=1024)] = []
     #: empty in a response. A requester that needs rows fetches their pages and adds them
     rows: Rows = msgspec.field(default_factory=Rows)
+
+
+def truncated_report(report: Report) -> Report:
+    """Return a report within the limits of a response, with a warning for each list that was truncated."""
+    tasks = sorted(report.tasks, key=lambda row: (not row.gauges.get("dead_letters"), not row.recent_losses))
+    campaigns = sorted(report.campaigns.items(), key=lambda campaign: -campaign[1])
+    lists: dict[str, Sized] = {
+        "tasks": tasks[:TASKS_MAX],
+        "connectors": report.connectors[:CONNECTORS_MAX],
+        "declares": report.declares[:ELECTIONS_MAX],
+        "campaigns": dict(campaigns[:ELECTIONS_MAX]),
+        "leads": report.leads[:ELECTIONS_MAX],
+    }
+    for field, kept in lists.items():
+        if len(kept) < (total := len(getattr(report, field))):
+            text = f"{report.name}: its report lists only {len(kept)} of {total} entries in `{field}`"
+            warning = Problem(ProblemKind.NODE, report.name, f"truncated {field}", text, "", "warning")
+            report = msgspec.structs.replace(report, problems=[*report.problems, warning], **{field: kept})
+    return report
 
 
 class ReportQuery(Record, frozen=True):

@@ -47,9 +47,9 @@ from meshfold_mesh.protocol.report import (
     Report,
     ReportQuery,
     SavedTask,
-    TaskRow,
     VoterReport,
     queries_for,
+    truncated_report,
 )
 from meshfold_mesh.protocol.route_rows import RowsQuery
 from meshfold_mesh.rpc.clock_check import ClockCheck
@@ -67,8 +67,6 @@ __all__ = ("Reporter",)
 #: From this number of rows, their totals are cached, for one second per this many rows. Otherwise a console
 #: that polls every few seconds would use most of the node's CPU time.
 MANY_ROWS: Final = 1000
-#: Maximum number of tasks in a report for another member.
-TASKS_MAX: Final = 256
 
 
 class _Sums(NamedTuple):
@@ -137,8 +135,12 @@ class Reporter:
         report = await self.report(identity, asked)
         return structs.replace(report, rows=rows)
 
+    async def respond(self, sender: Identity, asked: ReportQuery) -> Report:
+        """Handle the query `REPORT`. It raises the errors of `report`."""
+        return truncated_report(await self.report(sender, asked))
+
     async def report(self, sender: Identity, asked: ReportQuery) -> Report:
-        """Handle the query `REPORT`.
+        """Return all that the sender may see.
 
         :raises GrantDenied: if the sender holds no grant
         """
@@ -156,6 +158,7 @@ class Reporter:
         echo_age_s = self._receiver.echo_age_s()
         grant_ends = (link.not_after_ms for grant in me.grants.values() for link in grant.links)
         connectors = [] if self.connectors is None else self.connectors.rows()
+        tasks = self._consumer_runtime.task_rows(with_progress=is_unfiltered)
         return Report(
             name=me.name,
             id=me.identity.tag.hex(),
@@ -194,7 +197,7 @@ class Reporter:
                 authorizer.may_read_address(bridge.route.addr) for bridge in self._bridges.outgoing.values()
             ),
             totals=sums.totals,
-            tasks=self._task_rows(sender, authorizer, with_progress=is_unfiltered),
+            tasks=[row for row in tasks if authorizer.may_read(row.route)],
             connectors=[row for row in connectors if authorizer.may_read(row.route)],
             declares=self._consumer_runtime.declared(),
             campaigns=self._consumer_runtime.electorate.campaigns(),
@@ -203,17 +206,6 @@ class Reporter:
             voter=voter,
             links=self._links(viewer),
         )
-
-    def _task_rows(self, sender: Identity, authorizer: GrantFilter, *, with_progress: bool) -> list[TaskRow]:
-        rows = [
-            row
-            for row in self._consumer_runtime.task_rows(with_progress=with_progress)
-            if authorizer.may_read(row.route)
-        ]
-        if len(rows) <= TASKS_MAX or self._me.is_ours(sender):
-            return rows
-        rows.sort(key=lambda row: (not row.gauges.get("dead_letters"), not row.counters.get("missed")))
-        return rows[:TASKS_MAX]
 
     async def _sums_for(self, sender: Identity, authorizer: GrantFilter) -> _Sums:
         me = self._me
