@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 import meshfold as mf
-from meshfold.core.errors import WiringError
+from meshfold.core.errors import FrameRejected, WiringError
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.pipelines import live_inputs
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
@@ -207,6 +207,9 @@ async def test_a_node_that_may_not_run_a_consumer_cannot_make_it_wait(simulated_
     progress = msgspec.msgpack.encode(TaskProgress([]))
     with pytest.raises(WiringError):
         await feed.admin.query(CONSUMER_REGISTER, RegisterTask("x" * 100, "main", "handler", 0, progress))
+    of_newer_level = b"\xc1L\xff" + progress
+    with pytest.raises(FrameRejected, match="format level 255"):
+        await feed.admin.query(CONSUMER_REGISTER, RegisterTask("x", "main", "handler", 0, of_newer_level))
 
 
 async def test_latest_values_do_not_pile_up_while_a_pipeline_retries(

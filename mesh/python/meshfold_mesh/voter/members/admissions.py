@@ -157,7 +157,7 @@ class Admissions:
         """Handle `invite_put`: record a token that was created or withdrawn in a voter's folder."""
         if sender.tag not in self._trust.known_voters.replicas:
             require_admin(self._trust.book, sender, "invite nodes")
-        invite = INVITE_RECORD.decode(request.invite)
+        invite = INVITE_RECORD.decode_untrusted(request.invite, "format")
         if request.withdrawn:
             await self.invites.withdraw(invite)
         else:

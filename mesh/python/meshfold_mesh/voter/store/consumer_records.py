@@ -143,10 +143,7 @@ class ConsumerRecords:
     def _checked(self, sender: Identity, query: RegisterTask) -> TaskRecord:
         name = TaskName(query.name, query.task)
         consumer_pattern(name.consumer)
-        try:
-            progress = TASK_PROGRESS.decode(query.progress)
-        except msgspec.MsgspecError as error:
-            raise WiringError(f"the progress of {name.text} is not valid: {error}", item="progress") from None
+        progress = TASK_PROGRESS.decode_untrusted(query.progress, "format")
         self._request_work.add(sender, INPUT_WORK * len(progress.inputs))
         if query.token:
             require_consumer_grant(self._book, sender, name.consumer, Action.OWN)
