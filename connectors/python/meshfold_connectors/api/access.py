@@ -96,6 +96,10 @@ class Access:
 
     def admit_producer(self, principal: TokenPrincipal, producer: str) -> str:
         """Return a producer id that no other token can use. Raises `WouldBlock` after too many new ones."""
+        if principal.name not in self._producers:
+            self._producers = {
+                name: ids for name, ids in self._producers.items() if self._tokens.has_token(name)
+            }
         known = self._producers.setdefault(principal.name, {})
         if producer not in known:
             self._new_producers.charge(principal.name)

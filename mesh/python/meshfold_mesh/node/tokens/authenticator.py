@@ -127,6 +127,10 @@ class Authenticator(BudgetPolicy):
             self._principals[name] = TokenPrincipal(token.name, token.role, role, self._record)
         return self._principals[name]
 
+    def has_token(self, principal: str) -> bool:
+        """Return whether the token of the principal with this name existed at the last refresh."""
+        return principal in self._roles
+
     def anonymous(self, reads: Iterable[str]) -> TokenPrincipal:
         """Return the principal of clients without a token, who may read these routes."""
         return TokenPrincipal("(none)", "", TokenRole([("reads", route) for route in reads]), self._record)
