@@ -33,7 +33,7 @@ class _Cursor(msgspec.Struct, array_like=True):
     stream_offset: StreamOffset
     since_ns: Count
     sources: dict[bytes, tuple[list[tuple[_Clock, _Clock]], Count, _Clock, _Clock]]
-    passed: tuple[str, Count, Count, Count, Count, tuple[_Clock, _Clock] | None] | None
+    passed: PassedCount | None
     ahead: Count
     rows: dict[str, tuple[Count, Count]]
 
@@ -44,7 +44,6 @@ _CURSOR: Final = Codec("log.follow_cursor", _Cursor)
 def encode_cursor(route: Route[Any], offset: ReaderOffset) -> str:
     """Return the cursor of an offset."""
     sources = [(name[8:], seen) for name, seen in offset.sources.items() if name[8:16] != TIMES]
-    passed = offset.passed.get(route.address)
     cursor = _Cursor(
         route.addr.tag,
         offset.stream_offset,
@@ -53,7 +52,7 @@ def encode_cursor(route: Route[Any], offset: ReaderOffset) -> str:
             name: (seen.ranges[-RANGES_MAX:], seen.entry_seq, seen.first_hlc, seen.last_hlc)
             for name, seen in sources[-SOURCES_MAX:]
         },
-        None if passed is None else structs.astuple(passed),
+        offset.passed.get(route.address),
         max(0, offset.ahead.get(route.address, 0)),
         offset.rows,
     )
@@ -67,6 +66,9 @@ def decode_cursor(route: Route[Any], text: str) -> ReaderOffset:
     """
     try:
         cursor = _CURSOR.decode_untrusted(base64.urlsafe_b64decode(text + "=="))
+        if cursor.passed is not None:
+            # `PassedCount` has no bounds of its own, because a checkpoint must always be readable.
+            msgspec.convert(structs.astuple(cursor.passed), list[str | Count | list[_Clock] | None])
     except (ValueError, FrameRejected):
         cursor = None
     if cursor is None or cursor.route != route.addr.tag:
@@ -76,7 +78,7 @@ def decode_cursor(route: Route[Any], text: str) -> ReaderOffset:
         cursor.stream_offset,
         cursor.since_ns,
         {cursor.route + name: SequenceRanges(*seen) for name, seen in cursor.sources.items()},
-        {} if cursor.passed is None else {route.address: PassedCount(*cursor.passed)},
+        {} if cursor.passed is None else {route.address: cursor.passed},
         rows=cursor.rows,
         ahead={route.address: cursor.ahead} if cursor.ahead else {},
     )

@@ -1,0 +1,29 @@
+"""The cursors of `Node.follow`."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+import meshfold as mf
+from meshfold.core.errors import WiringError
+from meshfold_mesh.log.offset import PassedCount, ReaderOffset
+from meshfold_mesh.log.subscriptions.cursor import decode_cursor, encode_cursor
+
+ORDERS = mf.route("shop/sales/orders", int, retention="1d")
+PASSED = PassedCount("generation", 1, 2, 3, 4, (2**64 - 1, 6))
+
+
+def round_trip(passed: PassedCount) -> PassedCount:
+    cursor = encode_cursor(ORDERS, ReaderOffset(passed={ORDERS.address: passed}))
+    return decode_cursor(ORDERS, cursor).passed[ORDERS.address]
+
+
+def test_a_cursor_keeps_the_count_of_passed_events() -> None:
+    assert round_trip(PASSED) == PASSED
+
+
+@pytest.mark.parametrize("forged", [{"events": -1}, {"unclaimed": 2**63}, {"recovered": (1, -1)}])
+def test_a_count_out_of_range_is_rejected(forged: dict[str, object]) -> None:
+    with pytest.raises(WiringError, match="not a cursor"):
+        round_trip(replace(PASSED, **forged))
