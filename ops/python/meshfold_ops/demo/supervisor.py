@@ -36,7 +36,7 @@ from meshfold_ops.demo.demo_mesh import DemoMesh, Stopped
 from meshfold_ops.demo.members import OUTSIDER, UpMembers
 from meshfold_ops.demo.node_main import PRESSURE
 from meshfold_ops.demo.summary import BrokerView, ControlLeader, NoCause, ProcessSummary, Summary
-from meshfold_ops.lookup.problems import problems_of
+from meshfold_ops.lookup.problems import PROBLEMS_S, mesh_problems
 
 __all__ = ("Supervisor",)
 
@@ -167,7 +167,7 @@ class Supervisor:
             if self._show is not None and time.monotonic() - shown >= SHOW_S:
                 shown = time.monotonic()
                 with contextlib.suppress(MeshfoldError):
-                    self._show(await self._summary(operator))
+                    self._show(await self._summary(operator, PROBLEMS_S))
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._stop.wait(), WATCH_S)
 
@@ -177,7 +177,7 @@ class Supervisor:
         before = await self._summary(operator)
         await self._demo.children["edge"].stop()
         await asyncio.sleep(SETTLE_S)
-        after = await self._summary(operator)
+        after = await self._summary(operator, PROBLEMS_S)
         # The rows of the edge as a reader are from before it stopped.
         # So are the problems and the leader, because it may be a voter.
         routes = after.routes + [row for row in before.routes if row.reader == "edge"]
@@ -221,11 +221,11 @@ class Supervisor:
                 return Trace(trace_id, event, spans)
             await asyncio.sleep(WATCH_S)
 
-    async def _summary(self, operator: Node) -> Summary:
+    async def _summary(self, operator: Node, problems_age_s: float = 0) -> Summary:
         responses = await _query_all(operator, ReportQuery(), RowsQuery(("flow",), values=True))
         audit = audit_of(Responses({name: report.rows for name, report in responses.answers.items()}))
         control = control_of(groups_of(responses.answers, operator.diagnostics.inspector.voters))
-        problems = problems_of(operator, responses)
+        problems = await mesh_problems(operator, responses, problems_age_s)
         tap = self._demo.tap
         broker = None
         if tap is not None:
