@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from typing import Any, cast
 from unittest.mock import AsyncMock
 
 import pytest
 
 import meshfold as mf
 from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, doubling
+from meshfold.connectors import Sink
 from meshfold.core.errors import WiringError
 from meshfold_mesh.node.local_mesh import LocalMesh
 
 
 async def test_they_are_consumers_and_have_their_names(mesh: LocalMesh) -> None:
     node = mesh.node("hub")
-    sink = AsyncMock(spec=["open", "write", "close"])
+    sink = AsyncMock(spec=Sink)
     consumers = [
         node.pipe(NUMBERS).map(abs).into(RESULTS, name="copy"),
         node.pipeline("double")(doubling()),
-        node.sink("table", cast("Any", sink), of=NUMBERS),
+        node.sink("table", sink, of=NUMBERS),
         node.queue("mail", NUMBERS),
     ]
     assert all(isinstance(consumer, mf.Consumer) for consumer in consumers)
