@@ -263,17 +263,24 @@ class GrantHandlers:
             if grant.leaf.issuer_pub not in self._book.policy.revoked:
                 with contextlib.suppress(FrameRejected):
                     self._book.add(grant, self._me.clock.now_ms())
-        for grant in self._book.grants_of(sender.tag):
-            is_new = GRANTS + grant.hash.hex() not in self._log.state.values
-            if is_new and (renewal_policy := self._renewal.renewal_policy_of(grant, sender)) is not None:
-                # For example, a voter's first grant. Without its renewal policy, it would not be reissued
-                # after it expires.
-                await self._log.put(RENEWABLE + grant.hash.hex(), renewal_policy.encode())
-            await self._record_grant(grant)
-            if self._rules.revision.closed and closed_counterpart(member_of(sender.name), grant.capabilities):
-                # It may have been issued while the mesh was being closed.
-                self._rules.late_grants += 1
+        # A concurrent query, such as one that the sender has retried, can add grants during a write.
+        recorded: set[Grant] = set()
+        while pending := [grant for grant in self._book.grants_of(sender.tag) if grant not in recorded]:
+            for grant in pending:
+                await self._record_held_grant(sender, grant)
+            recorded.update(pending)
         return self._store.grants_with_keys(sender.tag)
+
+    async def _record_held_grant(self, holder: Identity, grant: Grant) -> None:
+        is_new = GRANTS + grant.hash.hex() not in self._log.state.values
+        if is_new and (renewal_policy := self._renewal.renewal_policy_of(grant, holder)) is not None:
+            # For example, a voter's first grant. Without its renewal policy, it would not be reissued
+            # after it expires.
+            await self._log.put(RENEWABLE + grant.hash.hex(), renewal_policy.encode())
+        await self._record_grant(grant)
+        if self._rules.revision.closed and closed_counterpart(member_of(holder.name), grant.capabilities):
+            # It may have been issued while the mesh was being closed.
+            self._rules.late_grants += 1
 
     async def member(self, sender: Identity, request: MemberName) -> MemberIdentity:
         """Handle `member`: the identity of the member with a name; empty if there is none."""
