@@ -22,26 +22,23 @@ till = ["till"]
 
 
 @pytest.mark.simulated
-async def test_a_retried_key_request_gets_the_grant_that_the_first_one_is_writing(
+async def test_the_first_keys_come_with_a_grant_that_is_issued_concurrently(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     record = HeldPermissions.record
-    writes: list[Grant] = []
-    retried = asyncio.Event()
+    is_writing_role = asyncio.Event()
 
     async def record_slowly(permissions: HeldPermissions, grant: Grant) -> None:
-        """Stall the first write until the retry has caught up with it."""
-        if grant in writes:
-            retried.set()
-        writes.append(grant)
-        delay_s = 0.05 * len(writes)
-        await retried.wait()
-        await asyncio.sleep(delay_s)
+        """Finish writing the default grant while the grant of the role is being written."""
+        if any(".shop." in capability.pattern for capability in grant.capabilities):
+            is_writing_role.set()
+            await asyncio.sleep(0.5)
+        await is_writing_role.wait()
         await record(permissions, grant)
 
     async with mesh.node("hub"), mesh.node("operator") as operator:
         await operator.admin.query(RULES_APPLY, RulesText(RULES))
         monkeypatch.setattr(HeldPermissions, "record", record_slowly)
-        monkeypatch.setattr("meshfold_mesh.node.startup.ALONE_S", 60)
+        monkeypatch.setattr("meshfold_mesh.presence.credentials.KEYS_ASK_S", 10)
         async with mesh.node("till") as till:
             await till.append(mf.route("shop/sales/orders", int, retention="1d"), [(1, {})])

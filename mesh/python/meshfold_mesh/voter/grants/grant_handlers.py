@@ -263,7 +263,7 @@ class GrantHandlers:
             if grant.leaf.issuer_pub not in self._book.policy.revoked:
                 with contextlib.suppress(FrameRejected):
                     self._book.add(grant, self._me.clock.now_ms())
-        # A concurrent query, such as one that the sender has retried, can add grants during a write.
+        # `RuleGrants`, or a query that the sender has retried, can add grants during a write.
         recorded: set[Grant] = set()
         while pending := [grant for grant in self._book.grants_of(sender.tag) if grant not in recorded]:
             for grant in pending:
