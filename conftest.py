@@ -28,8 +28,23 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+_COLLECTED_TESTS = pytest.StashKey[set[str]]()
+
+
+def _is_later_variant(item: pytest.Item) -> bool:
+    """Return whether the same test has already been collected with other parameters."""
+    collected = item.config.stash.setdefault(_COLLECTED_TESTS, set())
+    test = item.nodeid.partition("[")[0]
+    is_later = test in collected
+    collected.add(test)
+    return is_later
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Let `-m` select the tests that run in the simulation."""
+    """Add the markers that follow from others, so that `-m` can select them."""
+    is_candidate = item.get_closest_marker("soak_variants") and not item.get_closest_marker("soak")
+    if is_candidate and _is_later_variant(item):
+        item.add_marker("soak")
     if "simulated_mesh" in getattr(item, "fixturenames", ()) or item.get_closest_marker("simulated"):
         item.add_marker("in_simulation")
 

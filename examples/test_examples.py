@@ -42,6 +42,10 @@ SLOW = {
     "failover/work_queue",
     "failover/rolling_mean",
     "mesh/offline_site",
+    "mesh/invite_a_node",
+    "mesh/allow_a_read",
+    "actors/signed_pack",
+    "actors/network_on_two_nodes",
 }
 #: They start web servers with several workers.
 SOAK = {"applications/web_shop"}

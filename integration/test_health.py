@@ -57,6 +57,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Local
         process.wait()
 
 
+@pytest.mark.slow
 def test_a_node_is_ready_while_its_events_can_move(
     hub: tuple[LocalMesh, Any, Path], until: Callable[..., Any]
 ) -> None:

@@ -162,6 +162,7 @@ def test_of_three_members_three_are_voters_and_one_that_leads_may_be_killed(
     assert process.leftovers() == []
 
 
+@pytest.mark.slow
 def test_more_voters_than_members_or_an_even_number_are_refused(up: Callable[..., Any]) -> None:
     for options, said in (
         (["--voters", "3"], "add --nodes 3"),

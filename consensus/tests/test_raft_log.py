@@ -168,6 +168,7 @@ async def test_a_group_elects_a_leader_and_keeps_what_it_is_given(group: Group) 
             break
 
 
+@pytest.mark.slow
 async def test_a_leader_that_is_gone_is_followed_and_nothing_acknowledged_is_lost(group: Group) -> None:
     kept = {}
     for turn in range(3):

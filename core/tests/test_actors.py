@@ -256,6 +256,7 @@ def test_settings_are_checked_when_the_actor_is_added(graph: Graph) -> None:
 # Initial events
 
 
+@pytest.mark.slow
 @pytest.mark.covers("R3")
 def test_initial_events_arrive_in_order_however_many_there_are(graph: Graph) -> None:
     net = Network(graph, "desk")

@@ -316,6 +316,7 @@ def test_setting_the_wall_clock_moves_no_deadline() -> None:
     assert seen[0].time == 10**18 - 3590 * 10**9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clock", [None, SystemClock()])
 @pytest.mark.covers("M32")
 def test_the_systems_clock_wakes_it_without_anybody_polling(clock: SystemClock | None) -> None:

@@ -95,6 +95,7 @@ def test_threads_that_publish_have_their_own_events() -> None:
     assert graph.flow.published(IN) == 15_000
 
 
+@pytest.mark.slow
 def test_calls_leave_no_reference_behind() -> None:
     """Whether a function returns or raises, with one argument and with the two sides of a join."""
     graph = Graph()

@@ -82,6 +82,7 @@ def outcome(encode: Any, value: Any) -> bytes | str:
         return "refused"
 
 
+@pytest.mark.slow
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.sampled_from(sorted(FIELDS)), st.data(), st.sampled_from([Reading, Extended]))
 def test_a_route_encodes_as_its_schema_does(name: str, data: st.DataObject, kind: type[Reading]) -> None:

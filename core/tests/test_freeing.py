@@ -19,6 +19,13 @@ OTHER = route("kiln-7", "thermal", "other", schema=Schema.float())
 WAIT_S = 60
 
 
+@pytest.fixture(autouse=True, scope="module")
+def frozen_heap() -> None:
+    """Keep each collection from scanning the objects of all earlier tests."""
+    gc.collect()
+    gc.freeze()
+
+
 def direct(app: Any) -> None:
     app.graph.observe(READING, app.take)
 

@@ -261,7 +261,9 @@ def seeds(part: int) -> Iterator[int]:
     yield from range(part, CASES, PARTS) if given is None else [int(given)]
 
 
-@pytest.mark.parametrize("part", range(PARTS))
+@pytest.mark.parametrize(
+    "part", [0, *(pytest.param(part, marks=pytest.mark.soak) for part in range(1, PARTS))]
+)
 @pytest.mark.parametrize("case", [windows, sessions, joins, rolling], ids=lambda case: case.__name__)
 @pytest.mark.slow
 def test_results_are_those_of_the_reference(case: Callable[[Random], None], part: int) -> None:

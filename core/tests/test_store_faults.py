@@ -164,6 +164,7 @@ def test_without_inodes_a_log_keeps_what_it_has_and_goes_on_when_there_are_some(
     assert found == [["full", "full"], [1, 3]]
 
 
+@pytest.mark.slow
 @pytest.mark.covers("HF6")
 def test_more_files_than_there_may_be_are_refused_before_any_is_opened(tmp_path: Path) -> None:
     graph = Graph()

@@ -10,6 +10,8 @@ from __future__ import annotations
 import os
 import random
 
+import pytest
+
 from meshfold.security import Capability, covers
 from meshfold_core.model.registry import Action
 from meshfold_security.capability import check_pattern, pattern_covers
@@ -79,6 +81,7 @@ def allows(capability: Capability, action: int, address: tuple[str, ...], rate: 
     return True
 
 
+@pytest.mark.slow
 def test_no_random_chain_widens() -> None:
     seed = random.randrange(2**32)
     rng = random.Random(seed)

@@ -445,6 +445,7 @@ def test_a_new_wrapping_key_is_signed_by_its_node(mesh: Mesh) -> None:
     assert refused_as(lambda: WrapRecord.parse(forged, cluster=CLUSTER, node_pub=keys.node_pub)) == "member"
 
 
+@pytest.mark.slow
 def test_epochs_are_bounded_and_forget_what_no_frame_can_name() -> None:
     epochs = Epochs()
     for number in range(2000):

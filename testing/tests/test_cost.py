@@ -97,6 +97,7 @@ async def plant(mesh: SimulatedMesh) -> Plant:
     return plant
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("plant")
 async def test_an_idle_mesh_sends_little_and_writes_almost_nothing(mesh: SimulatedMesh) -> None:
     gateway = await mesh.start("gateway")
@@ -108,6 +109,7 @@ async def test_an_idle_mesh_sends_little_and_writes_almost_nothing(mesh: Simulat
     assert daily.disk_bytes < 30e6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hertz", "count", "limit"), [(1, 60, Cost(5600, 30_000)), (100, 1000, Cost(1100, 10_000))]
 )

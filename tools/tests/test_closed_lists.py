@@ -65,6 +65,7 @@ def test_each_error_is_raised_and_a_test_expects_it(name: str) -> None:
     assert found(rf"\b{name}\b", tests), f"no test expects {name}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", RESERVED)
 def test_each_reason_is_given_and_a_test_expects_it(kind: str) -> None:
     code, tests = sources()

@@ -182,6 +182,7 @@ def unknown_names(tree: ast.AST) -> Iterator[tuple[int, str]]:
         yield from ((line, name) for name in unknown)
 
 
+@pytest.mark.slow
 def test_every_name_in_a_message_exists() -> None:
     unknown = [
         f"{path}:{line}: {name}" for path, tree in sources().items() for line, name in unknown_names(tree)

@@ -29,6 +29,7 @@ def test_a_row_needs_a_test_that_passed(tmp_path: Path) -> None:
     assert hostile_rows.unproven(rows, passed([results])) == []
 
 
+@pytest.mark.slow
 def test_the_table_has_every_row_once_and_a_test_for_each() -> None:
     names = list(tomllib.loads(hostile_rows.SOURCE.read_text("utf-8"))["rows"])
     counts = (("HW", 40), ("HG", 26), ("HK", 15), ("HS", 10), ("HF", 10))

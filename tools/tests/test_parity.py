@@ -85,5 +85,6 @@ def test_the_table_accounts_for_every_template_of_reflow() -> None:
     assert sum(int(count[1]) for count in counts if count) == 248
 
 
+@pytest.mark.slow
 def test_the_table_is_the_one_of_these_tests() -> None:
     assert parity.main(["--check"]) == 0, "run python -m tools.parity"

@@ -333,6 +333,7 @@ async def test_idle_strangers_displace_neither_a_stream_nor_a_request(api: ApiMe
             writer.close()
 
 
+@pytest.mark.slow
 async def test_tls_pages_origins_and_public_routes(
     api: ApiMesh, certificates: Certificates, tmp_path: Path
 ) -> None:

@@ -76,6 +76,7 @@ async def named(mesh: SimulatedMesh, what: str) -> set[str]:
     return {name for name in ("truck-1", "truck-2") if any(f" {name} " in line for line in lines)}
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("retention", [None, "1d"])
 @pytest.mark.parametrize("schema", [UNCHECKED, OldPosition], ids=["same schema", "converted"])
 async def test_streams_and_history_skip_and_count_invalid_values(
@@ -100,6 +101,7 @@ async def test_streams_and_history_skip_and_count_invalid_values(
         assert [event.value.km for event in history] == [1, 2] and history.gaps
 
 
+@pytest.mark.soak_variants
 @each_of(
     ["handler", "handler+partitions", "sink", "sink+failover", "pipe", "pipe+partitions", "queue"],
     in_ci=["handler", "pipe+partitions", "queue"],
@@ -154,6 +156,7 @@ async def test_invalid_values_beyond_a_producers_share_are_counted_and_the_other
     mesh.kill("tracker")
 
 
+@pytest.mark.slow
 @each_of(
     [f"{clock}+{place}" for clock in ("stuck", "ahead") for place in (*PLACES, "template")],
     in_ci=["stuck+", "ahead+partitions", "ahead+template"],

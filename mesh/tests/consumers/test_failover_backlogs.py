@@ -54,6 +54,7 @@ async def test_partitions_keep_their_leases_while_all_are_slow(plant: Plant) -> 
     assert sorted(plant.results) == list(range(0, 800, 2))
 
 
+@pytest.mark.soak
 async def test_the_outputs_of_a_backlog_take_as_many_commits_as_they_need(plant: Plant) -> None:
     def build(graph: Graph) -> None:
         graph.pipe(NUMBERS).map(lambda number: bytes(30_000 if number > 500 else 1)).into(LABELS)
@@ -86,6 +87,7 @@ async def test_an_event_that_fits_no_state_becomes_a_dead_letter(plant: Plant) -
     assert "above 1048576" in (await plant.dead_letters())[0]["reason"]
 
 
+@pytest.mark.soak
 async def test_an_event_that_ends_its_process_three_times_alone_becomes_a_dead_letter(plant: Plant) -> None:
     mesh = plant.mesh
     crashes = list[int]()
@@ -121,6 +123,7 @@ async def test_cuts_during_a_slow_event_do_not_make_it_a_dead_letter(plant: Plan
     await plant.has([2], within=90)
 
 
+@pytest.mark.soak
 async def test_a_function_that_hangs_is_a_problem(plant: Plant) -> None:
     await plant.store([1, 2])
     await plant.workers(failover_pipeline(doubling(sleeping(lambda number: 50 if number == 2 else 0.2))))
@@ -159,6 +162,8 @@ def totals(graph: Graph) -> None:
     graph.pipe(NUMBERS).window(100, aggregate=sum_()).map(int).into(RESULTS)
 
 
+@pytest.mark.soak_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [0, 2])
 async def test_a_backward_seek_and_a_reset_empty_the_state_and_a_forward_seek_keeps_it(
     plant: Plant, partitions: int
@@ -183,6 +188,7 @@ async def test_a_backward_seek_and_a_reset_empty_the_state_and_a_forward_seek_ke
     await plant.has([1, 3, 1, 3, 13, 1, 3, 13])
 
 
+@pytest.mark.slow
 async def test_the_lag_of_a_partition_has_the_events_of_all_keys_behind_its_offset(plant: Plant) -> None:
     build = doubling(sleeping(lambda number: 0.5))
     await plant.workers(lambda node: node.pipeline("sums", by=int, partitions=2)(build))
@@ -194,6 +200,7 @@ async def test_the_lag_of_a_partition_has_the_events_of_all_keys_behind_its_offs
     plant.mesh.kill("w1")
 
 
+@pytest.mark.slow
 async def test_an_event_that_is_redriven_after_its_window_stays_a_dead_letter(plant: Plant) -> None:
     mesh = plant.mesh
     mesh.allow_failures("ZeroDivisionError")

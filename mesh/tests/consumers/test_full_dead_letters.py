@@ -15,6 +15,7 @@ from meshfold_mesh.consumers import dead_letters
 COUNT = 600
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind",
     [
@@ -67,6 +68,7 @@ async def test_a_full_store_stops_the_consumer_until_its_dead_letters_are_redriv
     mesh.kill("worker")
 
 
+@pytest.mark.slow
 async def test_a_full_store_does_not_block_a_rewind(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

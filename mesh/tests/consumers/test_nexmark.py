@@ -81,6 +81,7 @@ def declare_all(partitions: int, node: Node) -> None:
             node.pipeline(query.name, failover=True)(query.install)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("partitions", "size", "kills", "seed"),
     [

@@ -151,6 +151,7 @@ async def test_an_event_that_is_read_again_is_not_counted_as_recovered(simulated
     assert "shared_dead_letters" not in handlers[-1].counters
 
 
+@pytest.mark.slow
 async def test_a_backward_seek_replaces_the_dead_letters_and_no_redrive_doubles_their_events(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -196,6 +197,7 @@ reader = ["feed"]
 """
 
 
+@pytest.mark.soak
 @pytest.mark.mesh(rules=RULES)
 async def test_a_node_that_may_not_run_a_consumer_cannot_make_it_wait(simulated_mesh: SimulatedMesh) -> None:
     feed = await simulated_mesh.start("feed")
@@ -238,6 +240,7 @@ async def test_latest_values_do_not_pile_up_while_a_pipeline_retries(
     assert seen == [0, 1, 19]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(("kind", "clock"), [("handler", "+2s"), ("pipeline", "+2s"), ("handler", "-2s")])
 async def test_a_skip_leaves_out_exactly_the_own_events_that_were_stored(
     simulated_mesh: SimulatedMesh, kind: str, clock: str
@@ -275,6 +278,7 @@ async def test_a_skip_leaves_out_exactly_the_own_events_that_were_stored(
     assert done == [1, 4, 5]
 
 
+@pytest.mark.slow
 async def test_a_command_for_a_node_that_is_cut_off_is_applied_when_it_returns_unless_it_is_cancelled(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

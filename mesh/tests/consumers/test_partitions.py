@@ -64,6 +64,7 @@ async def dropped(plant: Plant) -> Counter[str]:
     )
 
 
+@pytest.mark.soak
 async def test_events_that_wait_for_a_partition_survive_a_restart_and_the_loss_of_the_store(
     plant: Plant,
 ) -> None:
@@ -81,6 +82,7 @@ async def test_events_that_wait_for_a_partition_survive_a_restart_and_the_loss_o
     assert await total(plant, "missed") == 0
 
 
+@pytest.mark.slow
 async def test_three_nodes_share_the_keys_of_a_handler_in_order_and_a_kill_loses_none(plant: Plant) -> None:
     handled: list[tuple[str, int]] = []
     failing = {7, 100}
@@ -111,6 +113,7 @@ async def test_three_nodes_share_the_keys_of_a_handler_in_order_and_a_kill_loses
     assert len(handled) < 660
 
 
+@pytest.mark.soak
 async def test_a_partition_that_moves_to_a_new_node_finishes_its_call_and_repeats_nothing(
     plant: Plant,
 ) -> None:
@@ -134,6 +137,7 @@ async def test_a_partition_that_moves_to_a_new_node_finishes_its_call_and_repeat
     assert sorted(begun) == list(range(24))
 
 
+@pytest.mark.slow
 @KINDS
 async def test_an_event_without_a_key_is_one_dead_letter_and_is_redriven_to_its_partition(
     plant: Plant, kind: str
@@ -192,6 +196,7 @@ async def test_missed_events_count_once(plant: Plant, kind: str) -> None:
     assert " ".join((await plant.mesh.status()).warnings).count("missed in total") == 1
 
 
+@pytest.mark.slow
 async def test_partitions_share_a_reader_and_a_full_one_neither_holds_up_the_others_nor_fills_the_memory(
     plant: Plant, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -235,6 +240,7 @@ async def test_partitions_share_a_reader_and_a_full_one_neither_holds_up_the_oth
     assert sorted(plant.results) == list(range(740))
 
 
+@pytest.mark.soak
 @KINDS
 async def test_a_partition_without_events_rarely_saves_its_offset_and_has_no_lag(
     plant: Plant, monkeypatch: pytest.MonkeyPatch, kind: str
@@ -271,6 +277,7 @@ async def test_an_offset_without_own_events_stays_within_the_retention(plant: Pl
     assert await total(plant, "missed") == 0
 
 
+@pytest.mark.soak
 @KINDS
 async def test_a_producer_waits_for_all_partitions(plant: Plant, kind: str) -> None:
     broken = {2}
@@ -289,6 +296,7 @@ async def test_a_producer_waits_for_all_partitions(plant: Plant, kind: str) -> N
     await plant.source.share(NUMBERS).reached("processed", timeout=5)
 
 
+@pytest.mark.slow
 @KINDS
 async def test_since_and_commands_apply_to_all_partitions(plant: Plant, kind: str) -> None:
     async def has(*results: int) -> None:
@@ -315,6 +323,7 @@ async def test_since_and_commands_apply_to_all_partitions(plant: Plant, kind: st
     await has(12)
 
 
+@pytest.mark.soak
 async def test_partitions_get_silence_and_all_kinds_of_side_inputs(plant: Plant) -> None:
     rate = route("plant", "shop", "rate", schema=Schema.int(), latest=True)
     fee = route("plant", "shop", "fee", schema=Schema.int())
@@ -340,6 +349,7 @@ async def test_partitions_get_silence_and_all_kinds_of_side_inputs(plant: Plant)
     assert (sorted(plant.results), sorted(silences)) == (list(range(130, 136)), list(range(6)))
 
 
+@pytest.mark.soak
 async def test_a_backlog_is_joined_with_what_a_new_input_had_before_it(plant: Plant) -> None:
     def version(*, with_prices: bool) -> Declare:
         def build(graph: Graph) -> None:
@@ -363,6 +373,8 @@ async def test_a_backlog_is_joined_with_what_a_new_input_had_before_it(plant: Pl
     assert Counter(bills)[8] == 1 and set(bills) == {7, 8}
 
 
+@pytest.mark.soak_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_the_windows_of_a_partition_close_by_the_events_of_another(
     plant: Plant, is_killed: bool
@@ -386,6 +398,7 @@ async def test_the_windows_of_a_partition_close_by_the_events_of_another(
     assert sorted(plant.results) == list(range(1, 9))
 
 
+@pytest.mark.slow
 async def test_keys_that_differ_between_nodes_are_a_problem(plant: Plant) -> None:
     def declare(node: mf.Node) -> object:
         return consumer("pipeline", by=lambda number: f"{node.name} {number}", partitions=2)(node)

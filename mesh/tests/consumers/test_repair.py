@@ -15,6 +15,8 @@ NUMBERS = mf.route("edge/line/numbers", int, retention="1d")
 COPIES = mf.route("worker/line/copies", int, retention="1d")
 
 
+@pytest.mark.soak_variants
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("record", "prefix", "options", "problem", "command"),
     [

@@ -67,6 +67,7 @@ async def test_earlier_events_only_build_state(
     await plant.has([5, 15, 18, 5, 15])
 
 
+@pytest.mark.slow
 async def test_expired_input_taints_the_results_also_after_a_crash(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     plant = await Plant.start(mesh)

@@ -25,6 +25,7 @@ def temporary_state(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshfold_testing.programs.find_mesh", find_temporary)
 
 
+@pytest.mark.slow
 async def test_a_source_is_refused(simulated_mesh: SimulatedMesh) -> None:
     feed = await simulated_mesh.start("feed")
     with pytest.raises(WiringError, match="source scales .*persistent folder"):

@@ -99,6 +99,7 @@ class Meter:
             writer.close()
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("size", [4 << 20, pytest.param(1 << 30, marks=pytest.mark.slow)])
 async def test_over_two_hops_only_what_is_read_moves(mesh: LocalMesh, file: Path, size: int) -> None:
     """With MESHFOLD_FULL_SIZE=1, the large file is downloaded, too."""

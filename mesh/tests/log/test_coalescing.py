@@ -26,6 +26,7 @@ async def plant(simulated_mesh: SimulatedMesh) -> Plant:
     return plant
 
 
+@pytest.mark.slow
 async def test_a_backlog_of_single_events_needs_few_signatures(
     plant: Plant, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -49,6 +50,7 @@ async def test_a_backlog_of_single_events_needs_few_signatures(
     await plant.is_well()
 
 
+@pytest.mark.slow
 async def test_work_that_is_killed_within_a_run_repeats_and_loses_nothing(plant: Plant) -> None:
     def slow(number: int) -> int:
         time.sleep(0.03)
@@ -63,6 +65,7 @@ async def test_work_that_is_killed_within_a_run_repeats_and_loses_nothing(plant:
     await plant.is_well()
 
 
+@pytest.mark.soak
 async def test_work_repeats_nothing_if_the_beginning_of_its_run_has_expired(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -102,6 +102,7 @@ async def test_a_pipeline_continues_with_the_state_of_its_operators(mesh: LocalM
         assert values(await read_all(mesh, sums)) == [1, 3, 6, 10]
 
 
+@pytest.mark.slow
 async def test_latest_has_the_values_of_all_runs_while_the_owner_is_away(mesh: LocalMesh) -> None:
     async with mesh.node("hub"):
         for run, keys in enumerate(("abc", "bd")):

@@ -78,6 +78,7 @@ async def fill_quota(node: Node, shared: Publisher, size_bytes: int = MIB // 2) 
     return blobs
 
 
+@pytest.mark.slow
 async def test_a_later_share_lengthens_a_retention_and_only_a_command_shortens_it(
     simulated_mesh: SimulatedMesh, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -135,6 +136,7 @@ def test_a_lower_size_limit_removes_nothing_that_is_within_it() -> None:
     assert usage.events == 2
 
 
+@pytest.mark.soak
 async def test_at_its_quota_the_events_of_a_node_wait_and_others_go_on(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     disk = disk_of(mesh)
@@ -166,6 +168,7 @@ async def test_at_its_quota_the_events_of_a_node_wait_and_others_go_on(simulated
     assert not (await mesh.status()).problems
 
 
+@pytest.mark.slow
 async def test_a_node_that_ignores_its_quota_loses_only_what_was_not_confirmed(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -83,6 +83,7 @@ async def test_what_has_expired_is_a_gap(simulated_mesh: SimulatedMesh, tmp_path
     assert "gap: 2 events of truck/log/trips" in result.out
 
 
+@pytest.mark.slow
 @pytest.mark.mesh(rules="")
 async def test_a_history_that_opens_nothing_says_so(simulated_mesh: SimulatedMesh) -> None:
     truck, lab = await simulated_mesh.start("truck", "lab")

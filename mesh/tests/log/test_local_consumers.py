@@ -271,6 +271,7 @@ async def test_the_output_of_a_consumer_is_read_and_sent_after_the_consumer_is_g
     assert [batch.payload for batch in await read(edge, log_reader)] == expected
 
 
+@pytest.mark.slow
 async def test_since_placeholders_and_expired_rows_after_an_offline_restart(
     simulated_mesh: SimulatedMesh,
 ) -> None:

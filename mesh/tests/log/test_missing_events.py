@@ -25,6 +25,7 @@ async def run_producer(mesh: SimulatedMesh, numbers: Iterable[int], retention: s
     return bridge
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("later", [pytest.param(0, marks=pytest.mark.soak), 3])
 async def test_whole_runs_and_their_ends_are_counted_when_they_expire(
     simulated_mesh: SimulatedMesh, later: int
@@ -101,6 +102,7 @@ async def test_a_new_reader_has_missed_nothing_that_expired_before_it(simulated_
     assert handler.counters["dropped"] == {}
 
 
+@pytest.mark.soak
 async def test_a_offset_forgets_earlier_runs_and_still_knows_their_events(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -37,6 +37,7 @@ async def restarted(mesh: SimulatedMesh, *, kill: bool = False) -> mf.Node:
     return await mesh.restart("meter")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kill", [pytest.param(False, marks=pytest.mark.soak), True])
 async def test_events_of_an_outage_count_once_with_placeholders_after_many_offline_restarts(
     simulated_mesh: SimulatedMesh, kill: bool

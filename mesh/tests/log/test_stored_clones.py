@@ -15,6 +15,7 @@ def publish(node: Node, number: int) -> None:
     node.graph.publish(COUNTS, number)
 
 
+@pytest.mark.slow
 async def test_status_names_all_copies_and_one_decision_refuses_the_others_on_stored_routes(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

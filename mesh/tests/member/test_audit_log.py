@@ -66,6 +66,7 @@ async def test_the_log_names_who_was_refused_what_and_why(mesh: LocalMesh) -> No
     assert read_audit(lines, bytes.fromhex(audit_page.node_pub)).broken == ""
 
 
+@pytest.mark.soak
 async def test_the_log_has_no_refusal_of_what_nobody_attempted(mesh: LocalMesh) -> None:
     state = route("panel", "line", "state", schema=Schema.int())
     async with (
@@ -199,6 +200,7 @@ async def test_a_holder_passes_on_less_without_anybodys_help(mesh: LocalMesh) ->
         assert Grant.parse(made.raw).links[1].subject_pub == parent.subject_pub
 
 
+@pytest.mark.slow
 @pytest.mark.covers("HK10")
 async def test_a_copy_of_a_nodes_folder_fences_both_until_an_operator_decides(mesh: LocalMesh) -> None:
     folder = mesh.state_dir / "nodes" / "edge"
@@ -268,6 +270,7 @@ async def test_a_plain_restart_is_never_fenced(mesh: LocalMesh) -> None:
         assert parts_of(hub).sealing.opener.counters().get("incarnation", 0) == 0
 
 
+@pytest.mark.soak
 async def test_where_a_reader_heard_several_lives_each_line_of_the_accounting_says_whose_it_is(
     mesh: LocalMesh,
 ) -> None:

@@ -68,6 +68,7 @@ async def changed(mesh: LocalMesh, operator: Node, hub: Node, edge: Node) -> Non
     await until(lambda: parts_of(edge).trust.policy_epoch == parts_of(hub).trust.policy_epoch)
 
 
+@pytest.mark.slow
 async def test_no_node_waits_for_its_disk_in_the_event_loop(
     mesh: LocalMesh, tmp_path: Path, synced: list[str]
 ) -> None:
@@ -99,6 +100,7 @@ async def test_a_node_that_ended_between_its_new_wrapping_key_and_the_word_of_it
             assert parts_of(edge).me.wrap_record
 
 
+@pytest.mark.soak
 async def test_no_voter_waits_for_its_disk_in_the_event_loop(three: LocalMesh, synced: list[str]) -> None:
     voters = Voters(three)
     for name in NAMES:

@@ -19,6 +19,7 @@ from meshfold_mesh.consumers.registry import ConsumerRegistry
 from meshfold_mesh.log.routes import DurableRoutes
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("path", "kind"),
     [

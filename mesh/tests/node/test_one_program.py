@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
+import pytest
+
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 
@@ -29,6 +31,7 @@ async def shop_app(node: mf.Node, stop: asyncio.Event) -> None:
         return 2 * order.cents
 
 
+@pytest.mark.slow
 async def test_replicas_publish_call_stream_pipe_and_read_history(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     _, van = await mesh.start(shop_app, "van")

@@ -57,6 +57,7 @@ async def test_what_cannot_be_a_consumer_is_refused(simulated_mesh: SimulatedMes
         office.pipe(FEES).map(abs).into(BILLS)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("failover", [False, True])
 async def test_a_consumer_reads_and_publishes_live_and_latest_routes(
     simulated_mesh: SimulatedMesh, failover: bool
@@ -86,6 +87,7 @@ async def test_a_consumer_reads_and_publishes_live_and_latest_routes(
         assert [event.value for event in totals.blocking(0)][-1] == 240
 
 
+@pytest.mark.slow
 async def test_checkpoints_are_rare_while_nobody_waits_for_one(simulated_mesh: SimulatedMesh) -> None:
     async def publish_all_keys() -> None:
         north.graph.publish_many(FEES.of("north"), list(range(1000)))
@@ -104,6 +106,8 @@ async def test_checkpoints_are_rare_while_nobody_waits_for_one(simulated_mesh: S
     await bridge.reached("processed", 3)
 
 
+@pytest.mark.soak_variants
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "outage",
     ["restart", "cut", *(pytest.param(name, marks=pytest.mark.soak) for name in ("cut of all", "takeover"))],

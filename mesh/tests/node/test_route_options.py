@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
+
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 
@@ -68,6 +70,7 @@ def _readers(route: mf.Route[str]) -> dict[str, Callable[[mf.Node], object]]:
     }
 
 
+@pytest.mark.soak
 async def test_live_readers_of_a_durable_route_have_a_problem(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     shop, office, *readers = await mesh.start("shop", "office", *_readers(LIVE))
@@ -83,6 +86,7 @@ async def test_live_readers_of_a_durable_route_have_a_problem(simulated_mesh: Si
     assert len(await problems(mesh)) == len(attached)
 
 
+@pytest.mark.soak
 async def test_durable_readers_of_a_live_route_have_a_problem_until_it_is_stored(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -30,6 +30,7 @@ async def monitor_app(node: mf.Node, stop: asyncio.Event) -> None:
     node.pipe(MEANS).hysteresis(low=880.0, high=900.0).into(ALARMS)
 
 
+@pytest.mark.slow
 @pytest.mark.mesh(rules=RULES)
 async def test_an_alarm_is_explained_while_all_producers_are_offline(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from meshfold.testing import SimulatedMesh
 
 DELAY_S = 0.01
 
 
+@pytest.mark.slow
 async def test_a_voter_starts_whichever_round_trip_is_cut(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     mesh.delay("hub", DELAY_S)

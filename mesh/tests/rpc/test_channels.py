@@ -82,6 +82,7 @@ async def test_a_device_runs_in_the_event_loop_only_while_it_is_quick(
         assert in_loop == [False] * QUICK_MIN + [True, True, False, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("earlier", [0, 1], ids=["box", "channel"])
 async def test_a_broker_cannot_deliver_a_write_request_to_another_route(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, earlier: int

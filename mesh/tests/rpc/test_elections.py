@@ -136,6 +136,7 @@ async def test_a_second_campaign_of_one_object_is_refused(mesh: LocalMesh) -> No
             lease.check()
 
 
+@pytest.mark.slow
 async def test_a_holder_that_is_killed_is_followed_by_a_higher_token_and_fenced(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
@@ -185,6 +186,7 @@ async def stopped_outside(pid: int, fence: Path) -> None:
             await asyncio.sleep(0)
 
 
+@pytest.mark.slow
 async def test_a_holder_that_stood_still_writes_nothing_behind_its_successor(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:

@@ -227,6 +227,7 @@ async def test_news_for_a_node_that_is_fetching_its_keys_makes_it_fetch_them_aga
     await mesh.until(lambda: notified and "gw-1" in asked[notified[0] :], 10)
 
 
+@pytest.mark.slow
 @pytest.mark.mesh(voters=("a", "b", "c"))
 async def test_a_right_that_is_taken_away_ends_with_its_keys_and_the_others_are_not_interrupted(
     simulated_mesh: SimulatedMesh,
@@ -289,6 +290,7 @@ async def test_apply_fails_if_the_mesh_has_changed_since_the_plan(simulated_mesh
     assert "rules.toml" in (await mesh.command(f"grant revoke {grant['id']}", check=False)).err
 
 
+@pytest.mark.soak
 async def test_the_last_revisions_are_kept_also_across_a_restart(
     simulated_mesh: SimulatedMesh, tmp_path: Path
 ) -> None:

@@ -47,6 +47,7 @@ async def row_of(mesh: SimulatedMesh) -> Any:
     return row
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after"),
     [(0, 1), *(pytest.param(*case, marks=pytest.mark.soak) for case in ((2, 1), (2, 0), (0, 0)))],
@@ -110,7 +111,7 @@ async def test_events_that_expire_before_a_new_journal_lists_their_route_are_cou
     assert await verdict_of(mesh) == await verdict_of(centre) == (1, "gaps", 4, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_what_had_expired_before_there_was_a_link_is_no_loss(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     edge = await mesh.start("edge")

@@ -67,6 +67,7 @@ def test_72_hours_of_outages_loss_reordering_and_crashes_deliver_all_once_and_in
             assert totals.sent_bytes - totals.repair_bytes < 1.1 * original
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("seed", SEEDS)
 def test_journals_that_are_lost_or_rolled_back_are_repaired(seed: int) -> None:
     with closing(Simulation(seed, LinkRules())) as sim:
@@ -216,6 +217,7 @@ def test_newest_first_sends_the_backlog_backwards() -> None:
         assert sim.b.stored["x"] == sim.a.published["x"][::-1]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("seed", SEEDS)
 def test_newest_first_on_a_path_that_is_too_slow_delivers_each_once_or_counts_it_as_missed(seed: int) -> None:
     rules = LinkRules(newest_first=(">",), budget=Budget(2500, 1), retention_s=200, retention_bytes=2**20)

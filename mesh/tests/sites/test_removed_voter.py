@@ -101,6 +101,7 @@ async def change_voter(mesh: SimulatedMesh, verb: str, name: str) -> None:
     await mesh.command(f"voter {verb} {name} --key-file {mesh.root_key}")
 
 
+@pytest.mark.slow
 async def test_no_secret_of_a_removed_voter_leads_to_a_later_key_or_token(
     simulated_mesh: SimulatedMesh, tmp_path: Path
 ) -> None:
@@ -136,6 +137,7 @@ def sent_bundles(site: SimulatedMesh, to: str, address: str) -> list[Bundle]:
         return [journal.bundle(channel, number + 1) for number in range(channel.head.bundles)]
 
 
+@pytest.mark.slow
 async def test_the_removal_of_a_voter_reaches_a_linked_site_after_the_events_that_it_vouched_for(
     simulated_mesh: SimulatedMesh, tmp_path: Path
 ) -> None:

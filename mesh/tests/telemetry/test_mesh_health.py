@@ -38,6 +38,7 @@ async def scraped(mesh: SimulatedMesh, metric: str, **labels: str) -> list[float
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "route", [ORDERS, mf.route("shop/sales/{what}", int, retention="7d")], ids=["plain", "placeholder"]
 )
@@ -95,6 +96,7 @@ def test_only_the_operator_and_the_voters_see_the_whole_mesh() -> None:
     simulate(test, rules=RULES)
 
 
+@pytest.mark.slow
 async def test_the_age_of_the_newest_backup_survives_a_restart(simulated_mesh: SimulatedMesh) -> None:
     assert await scraped(simulated_mesh, "backup_age_seconds") == [math.inf]
     await simulated_mesh.advance("330s")

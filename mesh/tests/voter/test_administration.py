@@ -67,6 +67,7 @@ async def issue(mesh: LocalMesh, who: str, pattern: str, action: str) -> str:
     return str(done.document["id"])
 
 
+@pytest.mark.slow
 async def test_a_narrow_grant_to_administrate_reaches_nothing_else(mesh: LocalMesh, tmp_path: Path) -> None:
     async with mesh.node("hub") as hub:
         member = await join_as(mesh, "gate", tmp_path / "gate")
@@ -103,6 +104,7 @@ async def test_a_narrow_grant_to_administrate_reaches_nothing_else(mesh: LocalMe
             assert bytes.fromhex(others) not in parts_of(hub).trust.book.policy.revoked
 
 
+@pytest.mark.slow
 async def test_nobody_learns_by_guessing_which_grants_there_are(mesh: LocalMesh, tmp_path: Path) -> None:
     async with mesh.node("hub"):
         member = await join_as(mesh, "gate", tmp_path / "gate")
@@ -223,6 +225,7 @@ async def test_a_command_that_is_none_leaves_a_short_trace(mesh: LocalMesh, tmp_
         assert any('"ask ?"' in line for line in lines) and max(map(len, lines)) < 2000
 
 
+@pytest.mark.slow
 async def test_a_grant_reaches_no_further_back_by_other_questions(mesh: LocalMesh, tmp_path: Path) -> None:
     async with mesh.node("hub") as hub:
         await hub.share(SECRET).ready(WAIT_S)
@@ -274,6 +277,7 @@ async def test_watches_take_no_thread_of_the_node_that_answers(mesh: LocalMesh) 
         assert all(isinstance(row := page.rows[0], EventRow) and row.event["value"] == 7 for page in answers)
 
 
+@pytest.mark.slow
 async def test_revoking_a_grant_takes_what_renewed_it_too(mesh: LocalMesh, tmp_path: Path) -> None:
     assert mesh.context is not None and mesh.context.authority_dir is not None
     issuer = AuthorityFolder.open(mesh.context.authority_dir).issuer

@@ -40,6 +40,7 @@ async def add_voters(mesh: SimulatedMesh, *names: str) -> None:
         await mesh.command(f"voter add {name} --key-file {mesh.root_key}")
 
 
+@pytest.mark.slow
 async def test_a_removed_voter_loses_the_nats_server_and_no_member_does(
     simulated_mesh: SimulatedMesh, tmp_path: Path
 ) -> None:

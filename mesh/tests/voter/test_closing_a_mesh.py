@@ -17,6 +17,7 @@ STROKES = mf.route("press/ram/strokes", int)
 RULES = '[roles.panel]\nreads = ["press/>"]\n[nodes]\npanel = ["panel"]'
 
 
+@pytest.mark.slow
 async def test_closing_a_mesh_leaves_each_node_only_its_own_routes_and_its_roles(
     simulated_mesh: SimulatedMesh, tmp_path: Path
 ) -> None:

@@ -355,6 +355,7 @@ async def readers_at(voter: Node) -> set[bytes]:
     return {stream.reader_of(name) for name in await stream.consumers(await stream.find())}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["expires", "is revoked", "expires without a voter"])
 async def test_consumers_end_with_their_grant_and_those_of_others_stay(
     mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: str

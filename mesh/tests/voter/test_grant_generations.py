@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from meshfold.testing import SimulatedMesh, simulate
 
 
@@ -22,6 +24,7 @@ async def pass_days(mesh: SimulatedMesh, days: int, *nodes: str) -> None:
     await mesh.advance(20)
 
 
+@pytest.mark.soak
 def test_a_renewal_replaces_the_grant_at_the_node_and_later_in_the_log() -> None:
     async def scenario(mesh: SimulatedMesh) -> None:
         await mesh.start("edge", "away")
@@ -47,6 +50,7 @@ def test_a_renewal_replaces_the_grant_at_the_node_and_later_in_the_log() -> None
     simulate(scenario, grace="7d")
 
 
+@pytest.mark.slow
 def test_a_temporary_grant_outlasts_the_first_term_of_its_issuer_and_ends_at_its_time() -> None:
     async def may_write(mesh: SimulatedMesh) -> bool:
         question = "grant explain panel kiln/zone/setpoint --action WRITE_REQUEST"

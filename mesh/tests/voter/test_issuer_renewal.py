@@ -125,6 +125,7 @@ def test_the_issuer_of_a_removed_voter_ends_also_where_no_revocation_arrives() -
     assert not papers.accepts("c")
 
 
+@pytest.mark.slow
 @pytest.mark.mesh(voters=VOTERS)
 async def test_two_voters_of_three_renew_issuers_that_have_ended_and_members_come_back(
     simulated_mesh: SimulatedMesh,
@@ -142,6 +143,7 @@ async def test_two_voters_of_three_renew_issuers_that_have_ended_and_members_com
     assert (await mesh.status()).problems == []
 
 
+@pytest.mark.slow
 async def test_a_member_comes_back_to_voters_that_it_never_knew_and_refuses_the_former_one(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -150,6 +150,7 @@ def again(mesh: LocalMesh, folder: MemberFolder) -> Grant:
     )
 
 
+@pytest.mark.slow
 async def test_who_has_grants_left_goes_on_under_a_login_of_what_is_left(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:

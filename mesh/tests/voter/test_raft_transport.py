@@ -130,6 +130,7 @@ async def test_a_repeated_frame_is_refused(attack: Attack) -> None:
     await until(lambda: attack.rejected["replay"] >= before + 3)
 
 
+@pytest.mark.slow
 @pytest.mark.simulated
 async def test_what_the_voters_say_is_sealed(attack: Attack) -> None:
     heard: list[bytes] = []

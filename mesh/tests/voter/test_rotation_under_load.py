@@ -83,6 +83,7 @@ def vector(frame: bytes) -> bytes:
     return frame[80:94]
 
 
+@pytest.mark.slow
 @pytest.mark.simulated
 async def test_a_rotation_under_load_loses_nothing(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
@@ -123,6 +124,7 @@ async def test_a_route_continues_when_its_keys_arrive_after_the_policy(
         )
 
 
+@pytest.mark.slow
 @pytest.mark.simulated
 async def test_a_revoked_reader_cannot_open_the_next_epoch_and_others_see_no_gap(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:

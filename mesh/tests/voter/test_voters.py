@@ -157,6 +157,7 @@ async def test_one_of_three_may_be_away_and_two_may_not(
         )
 
 
+@pytest.mark.slow
 async def test_a_voter_that_was_away_has_every_key_before_it_decides(voters: Voters) -> None:
     async with voters.mesh.node("operator") as operator:
         ask = parts_of(operator).voter_client.ask

@@ -41,6 +41,7 @@ def test_a_graph_finds_its_retained_events() -> None:
                 graph.find_lineage(**wrong)
 
 
+@pytest.mark.slow
 @pytest.mark.mesh(rules=RULES)
 async def test_a_search_crosses_nodes_and_keeps_to_the_grants(simulated_mesh: SimulatedMesh) -> None:
     shop, office, post, clerk = await simulated_mesh.start("shop", "office", "post", "clerk")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from mesh.tests.support.failover import worker
 from mesh.tests.support.lying import command
 from mesh.tests.support.waiting import WAIT_S
@@ -11,6 +13,7 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 ALARM = route("line", "press", "alarm", schema=Schema.int())
 
 
+@pytest.mark.soak
 async def test_all_owners_are_named_and_the_newest_event_is_the_latest(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), worker(mesh, "a") as a, worker(mesh, "b") as b:
         for node in (a, b):
@@ -24,6 +27,7 @@ async def test_all_owners_are_named_and_the_newest_event_is_the_latest(mesh: Loc
         assert (await command(mesh, "route", "latest", ALARM.text, "--json")).document["value"] == 3
 
 
+@pytest.mark.slow
 async def test_a_route_that_is_not_shared_is_listed_with_all_its_nodes(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), worker(mesh, "a") as a, worker(mesh, "b") as b:
         for node in (a, b):

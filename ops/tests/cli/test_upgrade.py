@@ -43,6 +43,7 @@ async def status_of(mesh: SimulatedMesh) -> tuple[Any, ...]:
     return result.json["level"], *(row["name"] for row in result.json["behind"])
 
 
+@pytest.mark.slow
 async def test_the_level_rises_only_when_all_members_and_sites_can_read_it(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -77,6 +77,7 @@ def test_a_duration_is_read_in_seconds(text: str, seconds: float) -> None:
     assert parse_duration(text, "--for") == seconds
 
 
+@pytest.mark.slow
 async def test_a_node_that_is_not_ready_is_called_slow_or_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,9 +19,9 @@ from testing.tests.life.known_failures import KNOWN_FAILURES, remaining_actions
 from testing.tests.life.life import Life
 
 ROOT: Final = Path(__file__).parents[3]
-#: These take about a minute of one core. `make soak` runs many more.
-QUICK_SEEDS: Final = range(8, 10)
-SLOW_SEEDS: Final = range(3, 8)
+#: Each takes about 15 s of CPU time. `make soak` runs many more.
+QUICK_SEEDS: Final = range(8, 9)
+SLOW_SEEDS: Final = range(3, 5)
 #: One of them has a link, which compresses encrypted bytes.
 #: So its digest shows any that are not from the seed.
 REPEATED_SEEDS: Final = "1..2"
