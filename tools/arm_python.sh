@@ -15,11 +15,13 @@ if ! hash aarch64-linux-gnu-gcc qemu-aarch64-static 2>/dev/null; then
         gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user-static
 fi
 create() { micromamba create --quiet --yes --channel conda-forge --prefix "$@"; }
-[[ -x $cache/rust/bin/cargo ]] || create "$cache/rust" rust "rust-std-$target"
+# The oldest supported Rust. The standard library must have exactly the compiler's version.
+rust=$(sed -n 's/^rust-version = "\(.*\)"/\1.0/p' Cargo.toml)
+[[ -x $cache/rust-$rust/bin/cargo ]] || create "$cache/rust-$rust" "rust=$rust" "rust-std-$target=$rust"
 [[ -x $cache/python/bin/python3.11 ]] || create "$cache/python" --platform linux-aarch64 python=3.11 libstdcxx
 
 "$uv" build --wheel --clear --out-dir "$cache/dist"
-PATH=$cache/rust/bin:$PATH CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
+PATH=$cache/rust-$rust/bin:$PATH CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
     "$uv" tool run 'maturin<2' build --release --manifest-path native/Cargo.toml --compatibility linux \
     --target "$target" --target-dir "$cache/target" --out "$cache/dist"
 "$uv" pip install --reinstall --no-sources --compile-bytecode --python-version 3.11 --python-platform aarch64-manylinux_2_36 \
