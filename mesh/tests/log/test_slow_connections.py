@@ -240,8 +240,10 @@ async def test_a_reader_with_a_backlog_uses_most_of_a_slow_connection(
     office: Office, record_property: Record, reader: Reader, bytes_per_s: int, entry_bytes: int
 ) -> None:
     has_commits = reader in (failover_pipeline, partitions)
-    # Such a consumer loses its first lease, and begins with small steps.
-    seconds = {KBIT_256: 90 if has_commits else 30, MBIT_2: 16, MBIT_16: 8}[bytes_per_s]
+    # Such a consumer needs seconds to start. It may lose its first lease, and then begins with small steps.
+    seconds = {KBIT_256: 90 if has_commits else 30, MBIT_2: 32 if has_commits else 16, MBIT_16: 8}[
+        bytes_per_s
+    ]
     await office.store(seconds * bytes_per_s, entry_bytes, BLOBS if reader is four_handlers else BLOBS[:1])
     with office.connection(bytes_per_s):
         office.read(reader)
