@@ -71,7 +71,14 @@ groups:
           summary: "events of {{ $labels.route }} are lost at {{ $labels.node }} ({{ $labels.reason }})"
           description: "`meshfold audit flow` shows where."
       - alert: MeshfoldConsumerMissesEvents
-        expr: increase(meshfold_consumer_events_total{type="missed"}[10m]) > 0
+        # A consumer misses events while it is down, so its series can begin with the new count.
+        expr: >-
+          increase(meshfold_consumer_events_total{type="missed"}[10m]) > 0
+          or (
+            meshfold_consumer_events_total{type="missed"} > 0
+            unless meshfold_consumer_events_total{type="missed"} == ignoring (instance, pod) group_left ()
+              max without (instance, pod) (last_over_time(meshfold_consumer_events_total{type="missed"}[7d] offset 10m))
+          )
         labels: {severity: warning}
         annotations:
           summary: "the {{ $labels.kind }} {{ $labels.consumer }} at {{ $labels.node }} has missed events"

@@ -122,6 +122,7 @@ FIRES = [
     # The first loss happens before the first scrape.
     ("LosesEvents", "meshfold_route_dropped_total", "_x15 1225x9"),
     ("ConsumerMissesEvents", 'meshfold_consumer_events_total{type="missed"}', "0x15 3x9"),
+    ("ConsumerMissesEvents", 'meshfold_consumer_events_total{type="missed"}', "0x2 stale _x12 3x9"),
     ("SlowReader", "meshfold_queue_depth", "5x9 2000x15"),
     ("RejectsFrames", "meshfold_rejected_total", "0x15 3x9"),
     ("RejectsFrames", "meshfold_rejected_total", "_x15 3x9"),
@@ -175,6 +176,20 @@ def test_every_kind_of_problem_reaches_one_alert(tmp_path: Path, severity: Sever
         "exp_samples": [{"labels": f'{{kind="{kind}"}}', "value": 1} for kind in ProblemKind],
     }
     run_promtool(tmp_path, {"interval": "1m", "input_series": series, "promql_expr_test": [firing]})
+
+
+@pytest.mark.slow
+def test_an_old_count_of_missed_events_raises_no_alert_in_a_new_pod(tmp_path: Path) -> None:
+    series = [
+        {"series": f'meshfold_consumer_events_total{{type="missed",pod="{pod}"}}', "values": values}
+        for pod, values in (("a", "3x15 stale"), ("b", "_x18 3x9"))
+    ]
+    quiet: dict[str, object] = {
+        "eval_time": "20m",
+        "alertname": "MeshfoldConsumerMissesEvents",
+        "exp_alerts": [],
+    }
+    run_promtool(tmp_path, {"interval": "1m", "input_series": series, "alert_rule_test": [quiet]})
 
 
 def run_promtool(tmp_path: Path, case: Mapping[str, object]) -> None:
