@@ -100,6 +100,24 @@ async def test_a_voter_keeps_the_backups_of_a_week_and_reports_a_failure(
     assert "it contains the voter hub" in restored.out
 
 
+@pytest.mark.slow
+async def test_a_restart_hides_no_failure_and_a_truncated_backup_is_replaced(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    in_the_way = mesh.folder("hub") / "backups"
+    in_the_way.touch()
+    await mesh.restart("hub")
+    await mesh.advance("20s")
+    assert any("hub: cannot write a backup" in problem for problem in (await mesh.status()).problems)
+    in_the_way.unlink()
+    await mesh.advance(RETRIES.max_s + 1)
+    (first,) = backups_of(mesh)
+    first.write_bytes(first.read_bytes()[:-1])
+    await mesh.skip(2 * BACKUP_CHECK_S)
+    assert backups_of(mesh)[-1] != first
+
+
 async def test_a_retirement_is_saved_soon_and_a_shredded_key_leaves_the_backups(
     simulated_mesh: SimulatedMesh,
 ) -> None:

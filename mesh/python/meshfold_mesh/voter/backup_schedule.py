@@ -4,7 +4,7 @@ The file names are the schedule's only state, so a restart changes nothing. A na
 time, and a digest of the state that every backup must include: the revocations, the voters and the key
 epochs. A second digest covers the shredded epochs.
 
-- A backup is due when the newest one is a day old, or when either digest has changed.
+- A backup is due when the newest one is a day old or truncated, or when either digest has changed.
 - The newest backup of each of the last `DAYS_KEPT` days is retained, as is the second newest overall.
 - A backup that contains a key that has since been shredded is deleted.
 - Nothing is deleted before the new backup is on disk.
@@ -24,15 +24,17 @@ from typing import Final, NamedTuple
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import Backoff, uninterrupted
 from meshfold_mesh.base.files import write_private
-from meshfold_mesh.member.enrolment.backup_file import create_backup
+from meshfold_mesh.member.enrolment.backup_file import create_backup, is_complete
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 
 __all__ = ("BACKUP_CHECK_S", "BackupSchedule")
 
 FOLDER: Final = "backups"
-#: Seconds between two checks, and so the shortest time between two backups.
+#: Seconds between two checks, and before the first check of a new voter.
 BACKUP_CHECK_S: Final = 300.0
+#: Seconds before the first check after a restart, which must not hide a failure for long.
+RESTART_CHECK_S: Final = 10.0
 RETRIES: Final = Backoff(1.0, 15.0)
 DAY_MS: Final = 86_400_000
 DAYS_KEPT: Final = 7
@@ -64,7 +66,12 @@ class BackupSchedule:
         async def check() -> None:
             await scope.retrying("backup", self._write_if_due, RETRIES, problem="cannot write a backup")
 
-        scope.every("backups", BACKUP_CHECK_S, check, at_once=False)
+        async def begin() -> None:
+            await asyncio.sleep(RESTART_CHECK_S if has_folder else BACKUP_CHECK_S)
+            scope.every("backups", BACKUP_CHECK_S, check)
+
+        has_folder = self._folder.exists()
+        scope.spawn("first backup", begin())
 
     def newest_ms(self) -> int | None:
         """Return the Unix time of the newest backup in the folder, ignoring those dated in the future."""
@@ -131,7 +138,8 @@ class BackupSchedule:
 
 def _is_current(newest: _Saved, wanted: _Saved) -> bool:
     is_young = 0 <= wanted.created_ms - newest.created_ms < DAY_MS
-    return is_young and (newest.policy, newest.shredded) == (wanted.policy, wanted.shredded)
+    is_same = (newest.policy, newest.shredded) == (wanted.policy, wanted.shredded)
+    return is_young and is_same and is_complete(newest.path.read_bytes())
 
 
 def _digest(parts: Iterable[bytes]) -> str:

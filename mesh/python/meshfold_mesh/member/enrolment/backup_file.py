@@ -21,7 +21,7 @@ from meshfold_security import Authority, unseal_secret
 from meshfold_security.backup import SealedBackup
 from meshfold_security.issuer import IssuerCertificate
 
-__all__ = ("BACKUP_BYTES_MAX", "Backup", "create_backup", "open_backup")
+__all__ = ("BACKUP_BYTES_MAX", "Backup", "create_backup", "is_complete", "open_backup")
 
 _FIRST_LINE: Final = re.compile(rb"meshfold-backup/([0-9]{1,9})\n")
 BACKUP_BYTES_MAX: Final = 1 << 30
@@ -98,6 +98,15 @@ def _inodes(folder: Path) -> dict[str, int]:
             f"{folder} is too large for a backup", fix="move other files out of it", item="--dir"
         )
     return {str(path.relative_to(folder)): path.stat().st_ino for path in paths}
+
+
+def is_complete(raw: bytes) -> bool:
+    """Return whether a backup can be parsed. Only `open_backup` verifies its content."""
+    try:
+        SealedBackup.decode(raw.partition(b"\n")[2])
+    except FrameRejected:
+        return False
+    return True
 
 
 def open_backup(raw: bytes, lock: RootLock, source: str) -> Backup:
