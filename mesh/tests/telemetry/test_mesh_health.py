@@ -80,6 +80,30 @@ def test_lag_and_problems_of_a_slow_and_then_stopped_consumer(route: mf.Route[in
     simulate(test, rules=RULES)
 
 
+@pytest.mark.slow
+async def test_events_that_expire_while_a_consumer_is_stopped_are_reported(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    orders = ORDERS.with_options(retention="15s")
+    billed: list[int] = []
+
+    async def worker_app(node: mf.Node, stop: asyncio.Event) -> None:
+        @node.on(orders)
+        async def bill(order: int) -> None:
+            billed.append(order)
+
+    shop, _ = await mesh.start("shop", worker_app)
+    await shop.publish(orders, 0)
+    await mesh.until(lambda: billed)
+    await mesh.stop("worker")
+    for order in range(9):
+        await shop.publish(orders, order)
+        await mesh.advance("10s")
+    assert await scraped(mesh, "consumer_lag_seconds") == [pytest.approx(90, abs=5)]
+    assert await scraped(mesh, "problems", node="worker", kind="consumers") == [1]
+
+
 def test_only_the_operator_and_the_voters_see_the_whole_mesh() -> None:
     async def test(mesh: SimulatedMesh) -> None:
         shop, other = await mesh.start("shop", "other")

@@ -16,10 +16,16 @@ OVERDUE_MS: Final = 60_000
 NAMED_MAX: Final = 5
 
 
-def consumer_findings(running: Sequence[ListedTask], now_ms: int) -> list[Problem]:
-    """Return warnings about overdue commands of running tasks, and about results that are computed twice."""
+def consumer_findings(
+    running: Sequence[ListedTask], stopped: Sequence[ListedTask], now_ms: int
+) -> list[Problem]:
+    """Return warnings about overdue commands, results that are computed twice, and input that expires unread.
+
+    A running task reports the events that it has missed itself.
+    """
     overdue = (task for task in running if task.command and now_ms - task.command.at_ms > OVERDUE_MS)
     warnings = [*map(_overdue, overdue), *map(_doubled, _with_same_results(running))]
+    warnings += [_expired(task) for task in stopped if any(map(task.expired_unread, task.progress.inputs))]
     return list(dict.fromkeys(warnings))[:LISTED_MAX]
 
 
@@ -50,6 +56,18 @@ def _overdue(task: ListedTask) -> Problem:
             f"it can take effect at any time; to cancel it, run `meshfold consumer cancel {task.name}"
             f" --node {task.node}`"
         ),
+        "warning",
+    )
+
+
+def _expired(task: ListedTask) -> Problem:
+    return Problem(
+        ProblemKind.CONSUMERS,
+        task.node,
+        f"expired input of {task.name}",
+        f"{task.node}: the consumer {task.name} is offline,"
+        " and events after its last reported offset have expired",
+        f"start it, or run `meshfold consumer unregister {task.name}` if it is no longer needed",
         "warning",
     )
 

@@ -246,6 +246,13 @@ class ListedTask(Record, frozen=True):
             lag += max(0, (total.events or 0) - passed.events)
         return lag
 
+    def expired_unread(self, passed: InputCount) -> int:
+        """Return the number of events after the offset of an input that are no longer retained."""
+        for total in self.stored:
+            if total.route == passed.route and passed.generation in ("", total.generation):
+                return 0 if passed.events is None else max(0, total.expired - passed.events)
+        return 0
+
 
 class TaskPage(Record, frozen=True):
     """One page of tasks. `after` is empty on the last page."""

@@ -88,7 +88,10 @@ class MeshMonitor:
         reports, silent = await self._reports()
         rows = _rows_of(tasks, reports)
         problems = findings(reports, silent, [voter.name for voter in self._trust.voters])
-        problems += consumer_findings([task for task, row in rows if row], self._me.clock.now_ms())
+        running = [task for task, row in rows if row]
+        problems += consumer_findings(
+            running, [task for task, row in rows if not row], self._me.clock.now_ms()
+        )
         lags = [await self._lag(store, task, row) for task, row in rows]
         store.backlog_times.end_round()
         self._result = MeshHealth(problems, lags)

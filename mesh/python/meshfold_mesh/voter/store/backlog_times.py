@@ -42,15 +42,17 @@ class BacklogTimes:
         # Events that were read and are not finished, such as jobs, are at least as old as the offset.
         times = [count.time_ns for count in progress.inputs if progress.queued]
         times += [
-            await self._next_ns(count)
+            await self._next_ns(count, has_expired=task.expired_unread(count) > 0)
             for count in progress.inputs
             if stored.get(count.route, 0) > (count.events or 0)
         ]
         return min(filter(None, times), default=None)
 
-    async def _next_ns(self, offset: InputCount) -> int:
+    async def _next_ns(self, offset: InputCount, *, has_expired: bool) -> int:
         """Return the time of the next entry. If that cannot be read, the offset's own time is a bound."""
-        time_ns = self._times.get(offset) or self._previous.get(offset) or await self._look_up(offset)
+        time_ns = self._times.get(offset) or self._previous.get(offset) or 0
+        if not time_ns and not (has_expired and offset.time_ns):
+            time_ns = await self._look_up(offset)
         self._times[offset] = time_ns
         return max(time_ns, offset.time_ns)
 
