@@ -27,6 +27,8 @@ PATH=$cache/rust-$rust/bin:$PATH CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=a
 "$uv" pip install --reinstall --no-sources --compile-bytecode --python-version 3.11 --python-platform aarch64-manylinux_2_36 \
     --target "$cache/python/lib/python3.11/site-packages" "$cache"/dist/*.whl 'meshfold[arrow,modbus]'
 
-printf '#!/bin/bash\nexec qemu-aarch64-static -L /usr/aarch64-linux-gnu %q "$@"\n' "$cache/python/bin/python3.11" >"$cache/emulated-python"
+# This Python needs its own libstdc++, but pyarrow would load Debian's older one first.
+printf '#!/bin/bash\nexec qemu-aarch64-static -L /usr/aarch64-linux-gnu -E LD_LIBRARY_PATH=%q %q "$@"\n' \
+    "$cache/python/lib" "$cache/python/bin/python3.11" >"$cache/emulated-python"
 chmod +x "$cache/emulated-python"
 printf '%s\n' "$cache/emulated-python" >&3
