@@ -51,7 +51,9 @@ def test_the_program_of_the_readme(arm: str, machine: Machine) -> None:
 
 def test_the_gateway_of_the_readme(arm: str, machine: Machine, unused_tcp_port: int) -> None:
     port = str(unused_tcp_port)
-    (machine.folder / "gateway.toml").write_text(first_block_of_readme("toml").replace("5020", port))
+    gateway = first_block_of_readme("toml").replace("5020", port)
+    # By default, the first file takes five minutes.
+    (machine.folder / "gateway.toml").write_text(gateway.replace('"parquet",', '"parquet", linger = "1s",'))
     machine.start(machine.python, "-m", "meshfold.ops.demo.modbus_press", port)
     (command,) = re.findall(r"\$ (meshfold network run .*)", (CHECKOUT / "README.md").read_text())
     machine.start(arm, "-m", *command.replace("5020", port).split())

@@ -27,8 +27,9 @@ PATH=$cache/rust-$rust/bin:$PATH CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=a
 "$uv" pip install --reinstall --no-sources --compile-bytecode --python-version 3.11 --python-platform aarch64-manylinux_2_36 \
     --target "$cache/python/lib/python3.11/site-packages" "$cache"/dist/*.whl 'meshfold[arrow,modbus]'
 
-# This Python needs its own libstdc++, but pyarrow would load Debian's older one first.
-printf '#!/bin/bash\nexec qemu-aarch64-static -L /usr/aarch64-linux-gnu -E LD_LIBRARY_PATH=%q %q "$@"\n' \
-    "$cache/python/lib" "$cache/python/bin/python3.11" >"$cache/emulated-python"
+# Call the dynamic linker, because qemu's option -L also redirects "/". Python's libstdc++ must precede Debian's older one.
+libraries=/usr/aarch64-linux-gnu/lib
+printf '#!/bin/bash\nexec qemu-aarch64-static %q --library-path %q %q "$@"\n' "$libraries/ld-linux-aarch64.so.1" \
+    "$cache/python/lib:$libraries" "$cache/python/bin/python3.11" >"$cache/emulated-python"
 chmod +x "$cache/emulated-python"
 printf '%s\n' "$cache/emulated-python" >&3
