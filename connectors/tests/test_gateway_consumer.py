@@ -25,6 +25,8 @@ from meshfold_connectors.gateway.runner import Gateway
 from meshfold_mesh.log.disk.local_store import LocalStore
 from meshfold_mesh.log.disk.write_ahead_log import Row
 
+pytestmark = pytest.mark.slow
+
 HEAD = """format = "meshfold-network/1"
 name = "line"
 connections = [{ source = "raw", sink = "step.in" }, { source = "step.out", sink = "results" }]

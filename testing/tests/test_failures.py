@@ -16,6 +16,8 @@ from meshfold.core.errors import WiringError
 from meshfold.testing import MeshFailed, SimulatedMesh, simulate
 from meshfold_mesh.protocol.route_rows import FlowRow
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = ("pytester",)
 
 COUNTS = mf.route("sensor", "line", "count", schema=mf.Schema.int(), retention="7d")

@@ -14,6 +14,8 @@ import meshfold as mf
 from meshfold.core.errors import ConfigError, GrantDenied, WiringError
 from meshfold.testing import CommandFailed, SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 COUNTS = mf.route("sensor", "line", "count", schema=mf.Schema.int(), retention="forever")
 DAY_S = 86_400
 

@@ -21,6 +21,8 @@ from meshfold.core import Graph
 from meshfold_ops.cli.app import command_tree
 from tools import api_pages
 
+pytestmark = pytest.mark.slow
+
 #: Stands for an interpolated value of an f-string.
 VALUE = "§"
 #: A command in backticks, or after a colon or a verb. It ends at punctuation.
@@ -182,7 +184,6 @@ def unknown_names(tree: ast.AST) -> Iterator[tuple[int, str]]:
         yield from ((line, name) for name in unknown)
 
 
-@pytest.mark.slow
 def test_every_name_in_a_message_exists() -> None:
     unknown = [
         f"{path}:{line}: {name}" for path, tree in sources().items() for line, name in unknown_names(tree)

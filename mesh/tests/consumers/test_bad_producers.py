@@ -23,6 +23,8 @@ from meshfold_mesh.log.offset import SOURCES_MAX, ReaderOffset
 from meshfold_mesh.protocol.limits import INVALID_VALUES
 from meshfold_mesh.protocol.store import Retention
 
+pytestmark = pytest.mark.slow
+
 RULES = """
 [roles.tracker]
 reads = ["*/gps/*"]
@@ -156,7 +158,6 @@ async def test_invalid_values_beyond_a_producers_share_are_counted_and_the_other
     mesh.kill("tracker")
 
 
-@pytest.mark.slow
 @each_of(
     [f"{clock}+{place}" for clock in ("stuck", "ahead") for place in (*PLACES, "template")],
     in_ci=["stuck+", "ahead+partitions", "ahead+template"],

@@ -23,6 +23,8 @@ from meshfold_mesh.protocol.consumers import (
     SubmitCommand,
 )
 
+pytestmark = pytest.mark.slow
+
 PIPELINES = ("map", "map+failover")
 KINDS = (*EFFECTS, *PIPELINES, "handler+partitions", "map+partitions", "queue+failover")
 
@@ -52,7 +54,6 @@ async def test_retries_are_counted_and_a_redrive_survives_a_kill(
     assert await job.listed() == IDLE
 
 
-@pytest.mark.slow
 @each_of(KINDS, in_ci=("handler", "queue+failover"))
 async def test_a_stopped_consumer_is_listed_with_its_lag_and_skips_at_its_next_start(
     simulated_mesh: SimulatedMesh, kind: str

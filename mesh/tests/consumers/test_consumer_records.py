@@ -14,6 +14,8 @@ from meshfold_mesh.protocol import limits
 from meshfold_mesh.protocol.consumers import CONSUMER_TASKS, CONSUMER_UNREGISTER, ConsumerName, SetTasks
 from meshfold_mesh.voter.store import record_quotas
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("node", ["", "w1"], ids=["failover", "disk"])
 async def test_a_refusal_does_not_reveal_that_a_consumer_exists(

@@ -17,6 +17,8 @@ from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.log.disk.local_store import LocalStore
 from meshfold_mesh.log.disk.write_ahead_log import Row
 
+pytestmark = pytest.mark.slow
+
 NUMBERS = mf.route("feed/line/numbers", int, retention="1d")
 SUMS = mf.route("worker/line/sums", int, retention="1d")
 WORDS = mf.route("feed/line/words", str, retention="1d")

@@ -43,6 +43,8 @@ from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.telemetry import TelemetrySettings
 from meshfold_ops.cli.why import cause_lines
 
+pytestmark = pytest.mark.slow
+
 NUMBERS = route("hub", "in", "numbers", schema=Schema.int(), retention="7d")
 TOTALS = route("line", "out", "totals", schema=Schema.int(), retention="7d")
 ORDERS = route("hub", "in", "orders", schema=Schema.of(dict[str, int], name="row"), retention="7d")
@@ -139,7 +141,6 @@ async def test_work_needs_its_grant_and_its_earlier_shape(mesh: LocalMesh) -> No
             await a.pipeline("totals", partitions=2)(add_up).ready(WAIT_S)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mirrored", [False, True])
 async def test_a_join_spreads_over_nodes_and_measures_its_skew(mesh: LocalMesh, mirrored: bool) -> None:
     left = JoinInput(ORDERS, key=field("article"))
@@ -180,7 +181,6 @@ async def test_a_backlog_larger_than_the_queue_of_a_partition_loses_nothing(mesh
         assert [one.value for one in sizes] == list(range(10_000, 12_000))
 
 
-@pytest.mark.slow
 async def test_the_state_survives_a_wiped_broker_in_the_memory_of_its_node(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
         hub.share(NUMBERS)
@@ -203,7 +203,6 @@ async def test_the_state_survives_a_wiped_broker_in_the_memory_of_its_node(mesh:
         assert [one.value for one in totals] == [1, 3, 6]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("returns", ["newest", "outdated"])
 async def test_a_broker_that_is_wiped_while_all_nodes_are_down_loses_no_state_silently(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, returns: str
@@ -237,7 +236,6 @@ def is_trimmed(consumer: Consumer) -> bool:
     return bool(consumer.running and vars(vars(checkpoints_of(consumer))["_trimmer"])["_marked"])
 
 
-@pytest.mark.slow
 @pytest.mark.simulated
 async def test_a_node_that_starts_after_a_key_rotation_takes_over(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, mesh.node("operator") as operator:
@@ -288,7 +286,6 @@ async def test_a_trace_continues_through_a_pipeline(
         assert cause.time <= made.start <= time.time_ns()
 
 
-@pytest.mark.slow
 @pytest.mark.simulated
 async def test_a_state_that_nobody_has_any_more_is_counted(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
@@ -311,7 +308,6 @@ async def test_a_state_that_nobody_has_any_more_is_counted(
         assert [one.value for one in totals] == [1, 1, 3]
 
 
-@pytest.mark.slow
 @pytest.mark.simulated
 async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh: LocalMesh) -> None:
     def grow(graph: Graph) -> None:
@@ -379,7 +375,6 @@ async def test_one_node_cannot_take_all_places_in_the_roster(
         await report(a, "four")
 
 
-@pytest.mark.slow
 async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("operator") as operator, worker(mesh, "b") as b:
         hub.share(NUMBERS)
@@ -408,7 +403,6 @@ async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes
         assert values(await consume_all(mesh, TOTALS, name="early")) == [10]
 
 
-@pytest.mark.slow
 @pytest.mark.simulated
 async def test_a_silent_producer_shows_in_the_accounting_of_a_task_and_its_causes_are_stored(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
@@ -509,7 +503,6 @@ async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -
             assert outbox.route == r.text and 0 < outbox.outbox_bytes < outbox.outbox_limit_bytes
 
 
-@pytest.mark.slow
 async def test_work_continues_with_a_full_disk_and_moves_when_its_grant_is_revoked(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

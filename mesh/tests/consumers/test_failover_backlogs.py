@@ -13,6 +13,8 @@ from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, doub
 from meshfold.core import Graph, Schema, field, route, sum_
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 LABELS = route("plant", "line", "labels", schema=Schema.bytes(), retention="7d")
 
 
@@ -163,7 +165,6 @@ def totals(graph: Graph) -> None:
 
 
 @pytest.mark.soak_variants
-@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [0, 2])
 async def test_a_backward_seek_and_a_reset_empty_the_state_and_a_forward_seek_keeps_it(
     plant: Plant, partitions: int
@@ -188,7 +189,6 @@ async def test_a_backward_seek_and_a_reset_empty_the_state_and_a_forward_seek_ke
     await plant.has([1, 3, 1, 3, 13, 1, 3, 13])
 
 
-@pytest.mark.slow
 async def test_the_lag_of_a_partition_has_the_events_of_all_keys_behind_its_offset(plant: Plant) -> None:
     build = doubling(sleeping(lambda number: 0.5))
     await plant.workers(lambda node: node.pipeline("sums", by=int, partitions=2)(build))
@@ -200,7 +200,6 @@ async def test_the_lag_of_a_partition_has_the_events_of_all_keys_behind_its_offs
     plant.mesh.kill("w1")
 
 
-@pytest.mark.slow
 async def test_an_event_that_is_redriven_after_its_window_stays_a_dead_letter(plant: Plant) -> None:
     mesh = plant.mesh
     mesh.allow_failures("ZeroDivisionError")

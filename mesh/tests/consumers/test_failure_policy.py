@@ -26,6 +26,8 @@ from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
 from meshfold_mesh.consumers.task_consumer import TaskConsumer
 
+pytestmark = pytest.mark.slow
+
 NUMBERS = mf.route("feed/line/numbers", int, retention="1d")
 RESULTS = mf.route("worker/line/results", int, retention="1d")
 COUNTS = mf.route("worker/line/counts", int, retention="1d")
@@ -254,7 +256,6 @@ async def test_a_result_that_the_clock_causes_follows_the_policy(job: Job) -> No
 # Actors
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -442,7 +443,6 @@ async def test_a_byte_stream_passes_between_actors_also_if_its_step_is_repeated(
     await job.has(3_000_000, 100_000)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "flow",
     [

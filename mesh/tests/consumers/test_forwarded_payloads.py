@@ -11,6 +11,8 @@ from mesh.tests.support.simulated_consumers import Plant
 from meshfold.core import LazyPayloadSource
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("options", [{}, {"retention": "1d"}], ids=["live", "consumer"])
 async def test_a_payload_passes_a_pipeline(simulated_mesh: SimulatedMesh, options: dict[str, Any]) -> None:

@@ -9,6 +9,8 @@ from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers import recent_losses
 
+pytestmark = pytest.mark.slow
+
 KEPT, LATE = (mf.route(f"plant/line/{name}", int, retention="7d") for name in ("kept", "late"))
 
 

@@ -21,6 +21,8 @@ from meshfold_mesh.protocol.consumers import (
     TaskProgress,
 )
 
+pytestmark = pytest.mark.slow
+
 NUMBERS = mf.route("feed/line/numbers", int, retention="1d")
 OWN = mf.route("worker/line/numbers", int, retention="1d")
 SUMS = mf.route("worker/line/sums", int, retention="1d")
@@ -151,7 +153,6 @@ async def test_an_event_that_is_read_again_is_not_counted_as_recovered(simulated
     assert "shared_dead_letters" not in handlers[-1].counters
 
 
-@pytest.mark.slow
 async def test_a_backward_seek_replaces_the_dead_letters_and_no_redrive_doubles_their_events(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -278,7 +279,6 @@ async def test_a_skip_leaves_out_exactly_the_own_events_that_were_stored(
     assert done == [1, 4, 5]
 
 
-@pytest.mark.slow
 async def test_a_command_for_a_node_that_is_cut_off_is_applied_when_it_returns_unless_it_is_cancelled(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,6 +12,8 @@ import meshfold as mf
 from meshfold.connectors import Setup
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 NUMBERS = mf.route("feed/line/numbers", int, retention="1d")
 COPIES = mf.route("worker/line/copies", int, retention="1d")
 SLOW = mf.route("worker/line/slow", int, retention="1d", linger="60s")

@@ -18,6 +18,8 @@ from meshfold.testing import SimulatedMesh
 from meshfold_core.flow.mailbox import MailboxConfig
 from meshfold_mesh.consumers.queues.settings import QueueSettings
 
+pytestmark = pytest.mark.slow
+
 JOBS = route("shop", "mail", "jobs", schema=Schema.int(), retention="7d")
 SENT = route("shop", "mail", "sent", schema=Schema.int(), retention="7d")
 ONCE: dict[str, Any] = {"job_lease": 1.0, "retry": Retry(0)}
@@ -72,7 +74,6 @@ async def test_prefetched_jobs_use_no_attempt_when_a_worker_closes(simulated_mes
     assert (snapshot.depth, snapshot.dead) == (7, 3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("works_s", "crashes"), [(0.0, 3), pytest.param(2.0, 2, marks=pytest.mark.soak)])
 async def test_a_job_that_kills_its_worker_takes_no_other_job_with_it(
     simulated_mesh: SimulatedMesh, works_s: float, crashes: int
@@ -140,7 +141,6 @@ async def test_a_dropped_job_and_one_that_runs_too_long_are_failed_attempts(
 
 
 @pytest.mark.soak_variants
-@pytest.mark.slow
 @pytest.mark.parametrize("ordering", ["fifo", "priority_stable", "keyed_fifo", "round_robin_by_producer"])
 async def test_a_backoff_holds_up_only_its_own_key(simulated_mesh: SimulatedMesh, ordering: Any) -> None:
     (node,) = await start(simulated_mesh, "a")
@@ -189,7 +189,6 @@ async def test_delayed_jobs_wait_and_hold_up_nothing_even_over_a_restart(
         job.postpone(float("nan"))
 
 
-@pytest.mark.slow
 async def test_a_job_is_cancelled_wherever_it_is(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     (node,) = await start(mesh, "a")
@@ -208,7 +207,6 @@ async def test_a_job_is_cancelled_wherever_it_is(simulated_mesh: SimulatedMesh) 
     assert (snapshot.dead, snapshot.counters["cancelled"]) == (0, 6)
 
 
-@pytest.mark.slow
 async def test_dead_letters_are_a_problem_and_a_purge_reaches_the_route(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -263,7 +261,6 @@ OLD_PAID, NEW_PAID = (
 )
 
 
-@pytest.mark.slow
 async def test_saved_jobs_and_dead_letters_are_converted_or_refused(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     shop, old, new = await start(mesh, "shop", "old", "new")
@@ -288,7 +285,6 @@ async def test_saved_jobs_and_dead_letters_are_converted_or_refused(simulated_me
     assert await drain(consumer) == [Refund(1)]
 
 
-@pytest.mark.slow
 async def test_old_and_new_workers_run_side_by_side(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     shop, old, new = await start(mesh, "shop", "old", "new")

@@ -13,6 +13,8 @@ from meshfold.core import Schema, route
 from meshfold.core.ports import Message
 from meshfold_mesh.node.local_mesh import LocalMesh
 
+pytestmark = pytest.mark.slow
+
 IMAGE = route("edge", "camera", "image", schema=Schema.bytes("image"))
 
 

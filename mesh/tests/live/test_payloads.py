@@ -39,6 +39,8 @@ from meshfold_mesh.protocol.live import PAYLOAD, ChunkPart, ChunkQuery
 from meshfold_mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, PurgeRequest, chunk_id
 from meshfold_security import Identity
 
+pytestmark = pytest.mark.slow
+
 SCANS = route("edge", "lidar", "scans", schema=Schema.bytes())
 STORED_SCANS = SCANS.with_options(retention="7d")
 RELAYED = route("hub", "lidar", "scans", schema=Schema.bytes())
@@ -100,7 +102,7 @@ class Meter:
 
 
 @pytest.mark.soak_variants
-@pytest.mark.parametrize("size", [4 << 20, pytest.param(1 << 30, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("size", [4 << 20, 1 << 30])
 async def test_over_two_hops_only_what_is_read_moves(mesh: LocalMesh, file: Path, size: int) -> None:
     """With MESHFOLD_FULL_SIZE=1, the large file is downloaded, too."""
     os.truncate(file, size)
@@ -205,7 +207,6 @@ async def test_the_owner_checks_the_grant(
             await outsider.admin.query(PAYLOAD, query, node="edge", timeout=WAIT_S)
 
 
-@pytest.mark.slow
 async def test_a_rate_limit_below_the_size_of_a_chunk_only_slows_a_reader(mesh: LocalMesh) -> None:
     slowly = (Caveat(CaveatKind.BYTES_PER_S, (1000,)),)
     mesh.grant("outsider", Capability(Action.META_READ | Action.PAYLOAD_OPEN, SCANS.address, slowly))
@@ -272,7 +273,6 @@ async def test_a_stored_payload_opens_by_range_while_its_owner_is_offline(
             await until(lambda: not meter.open)
 
 
-@pytest.mark.slow
 async def test_a_payload_that_the_broker_lost_comes_from_its_owner_or_is_an_error(
     mesh: LocalMesh, file: Path
 ) -> None:
@@ -297,7 +297,6 @@ async def test_a_payload_that_the_broker_lost_comes_from_its_owner_or_is_an_erro
             await hub.graph.payloads.aopen(first)
 
 
-@pytest.mark.slow
 async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
     mesh: LocalMesh, file: Path
 ) -> None:

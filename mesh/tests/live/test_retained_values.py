@@ -23,6 +23,8 @@ from meshfold_mesh.protocol.flow_totals import refetched_text, totals_of
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold_mesh.protocol.live import RETAINED, LiveStart, RetainedQuery, RetainedResponse
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 20.0
 STATE = route("edge", "machine", "state", schema=Schema.int())
 PICTURE = route("edge", "camera", "picture", schema=Schema.bytes())

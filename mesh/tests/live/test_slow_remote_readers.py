@@ -24,6 +24,8 @@ from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.records import Credit
 from meshfold_mesh.protocol.route_rows import ROWS, FlowRow, RowsQuery
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 30.0
 NUMBERS = route("edge", "pump", "count", schema=Schema.int())
 FRAMES = route("edge", "camera", "frame", schema=Schema.bytes())

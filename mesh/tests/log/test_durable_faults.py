@@ -63,6 +63,8 @@ from meshfold_mesh.transport.broker import server as embedded
 from meshfold_mesh.voter.store import scrubber, stream_monitor
 from meshfold_ops.cli.store_check import assess_store, inspect_store
 
+pytestmark = pytest.mark.slow
+
 SUMS = route("adder", "line", "sums", schema=Schema.int(), retention="7d")
 ADDER = """
 import sys
@@ -86,7 +88,6 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("loss", ["wiped", "rolled back"])
-@pytest.mark.slow
 async def test_a_broker_that_lost_data_is_refilled(mesh: LocalMesh, tmp_path: Path, loss: str) -> None:
     def lose(folder: Path) -> None:
         shutil.rmtree(folder)
@@ -110,7 +111,6 @@ async def test_a_broker_that_lost_data_is_refilled(mesh: LocalMesh, tmp_path: Pa
         assert shared.counters["refilled"] == (20 if loss == "wiped" else 10)
 
 
-@pytest.mark.slow
 @pytest.mark.simulated
 async def test_an_entry_lost_in_the_middle_is_a_gap_until_its_producer_returns(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
@@ -133,7 +133,6 @@ async def test_an_entry_lost_in_the_middle_is_a_gap_until_its_producer_returns(m
         assert values(seen) == [0, 2, 1] and "ORDER_POSSIBLY_OUT_OF_ORDER" in seen[2].taints
 
 
-@pytest.mark.slow
 @pytest.mark.simulated
 async def test_deliveries_and_acknowledgements_that_get_lost_are_repeated(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
@@ -248,7 +247,6 @@ async def test_a_sender_does_not_wait_for_the_voters_long_after_a_reconnect(
         await store(hub, shared, [1])
 
 
-@pytest.mark.slow
 @pytest.mark.simulated
 async def test_a_revocation_that_ends_before_the_producer_notices_keeps_the_order(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
@@ -287,7 +285,6 @@ async def test_events_that_waited_for_a_full_disk_are_stored_when_it_has_room(
         await eventually(lambda: not shared.counters["pending"])
 
 
-@pytest.mark.slow
 @pytest.mark.simulated
 async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
@@ -331,7 +328,6 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
             assert values(seen) == [1, 2]
 
 
-@pytest.mark.slow
 async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
     r = route("edge", "line", "personal", schema=Schema.int(), shreddable=True, retention="7d")
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
@@ -349,7 +345,6 @@ async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
             assert (values(seen), bridge.counters["dropped"]) == ([2], {"epoch_unknown": 1})
 
 
-@pytest.mark.slow
 async def test_a_member_can_neither_command_the_store_nor_change_another_route(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("liar") as liar:
         shared = edge.share(COUNTS)
@@ -404,7 +399,6 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
 
 
 @pytest.mark.soak_variants
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "limit", [{"retention_bytes": MIB}, {"retention_events": 8}, {"retention": "4s"}], ids=str
 )
@@ -435,7 +429,6 @@ async def test_a_route_is_purged_to_its_limit_and_others_keep_their_events(
         assert (await hub.admin.query(DURABLE_STORE, NOTHING, node="hub")).losses == 0
 
 
-@pytest.mark.slow
 async def test_a_full_store_refuses_events_and_loses_none(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -482,7 +475,6 @@ async def test_snapshots_keep_latest_small_and_readable_after_a_rotation_and_a_w
         assert {one.key: one.value for one in events} == dict.fromkeys(keys, 19) | {"old": -1, keys[0]: 99}
 
 
-@pytest.mark.slow
 @pytest.mark.simulated
 async def test_any_voter_keeps_the_store_and_one_alone_serves_readers(three: LocalMesh) -> None:
     voters = Voters(three)
@@ -528,7 +520,6 @@ async def test_other_servers_work_or_say_what_is_missing(
         server.stop()
 
 
-@pytest.mark.slow
 async def test_a_cluster_loses_no_event_with_the_leader_of_the_stream(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
@@ -591,7 +582,6 @@ async def test_commands_show_check_and_purge_the_store(mesh: LocalMesh) -> None:
         assert (await api(hub, "INFO"))["state"]["messages"] == 0
 
 
-@pytest.mark.slow
 async def test_an_owner_cannot_hide_the_size_of_its_entries(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         parts = parts_of(edge)
@@ -683,7 +673,6 @@ async def test_a_reader_whose_queue_overflows_loses_nothing(
             assert [(await log_reader.next()).first_seq for _ in range(6)] == [1, 2, 3, 4, 5, 6]
 
 
-@pytest.mark.slow
 async def test_a_killed_server_loses_nothing_and_ends_the_requests_under_way(mesh: LocalMesh) -> None:
     assert mesh.server is not None
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
@@ -725,7 +714,6 @@ async def test_an_entry_that_a_busy_server_refuses_is_sent_again(
         assert not refusals and values(await read_all(mesh)) == [1]
 
 
-@pytest.mark.slow
 async def test_doctor_finds_a_server_that_is_not_strict(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -752,7 +740,6 @@ async def test_a_producer_that_crashed_leaves_an_unknown_tail(mesh: LocalMesh) -
             assert bool(row.unknown_tail) != clean
 
 
-@pytest.mark.slow
 async def test_a_stored_payload_whose_index_has_several_parts_opens(
     mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

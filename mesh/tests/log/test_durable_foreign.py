@@ -38,6 +38,8 @@ from meshfold_mesh.voter.store.foreign_messages import BURST_MIN, patterns_of
 from meshfold_mesh.voter.store.store_times import StoreTimes
 from meshfold_mesh.voter.store.stream import StoreStream
 
+pytestmark = pytest.mark.slow
+
 LONG = "x" * 30_000
 #: More bytes of such subjects than a server buffers for one client.
 LONG_BURST = 3000
@@ -115,7 +117,6 @@ async def test_long_subjects_cost_neither_the_voter_nor_a_reader_its_connection(
     assert "Slow Consumer" not in (mesh.state_dir / "server" / "log").read_text()
 
 
-@pytest.mark.slow
 async def test_a_burst_that_filled_the_store_is_removed_without_reading_all_of_it(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(COUNTS).ready(WAIT_S)
@@ -131,7 +132,6 @@ async def test_a_burst_that_filled_the_store_is_removed_without_reading_all_of_i
             await confirmed(shared)
 
 
-@pytest.mark.slow
 async def test_a_running_voter_removes_a_burst_with_wildcards_and_keeps_the_entries(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = edge.share(COUNTS)
@@ -240,7 +240,6 @@ async def test_an_expired_owner_keeps_what_it_stored_while_no_voter_ran_and_eras
         assert await losses(hub) == 0
 
 
-@pytest.mark.slow
 @pytest.mark.simulated
 async def test_a_revoked_owner_keeps_what_no_voter_had_counted_and_erases_nothing_after_a_change_of_leader(
     three: LocalMesh, monkeypatch: pytest.MonkeyPatch

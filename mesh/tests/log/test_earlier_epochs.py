@@ -18,6 +18,8 @@ from meshfold.testing import SimulatedMesh
 from meshfold_mesh.protocol.keys import EARLIER_KEY, FetchEarlierKey
 from meshfold_security.epochs import ZERO
 
+pytestmark = pytest.mark.slow
+
 SETPOINT = route("edge", "line", "setpoint", schema=Schema.int(), latest=True)
 READER = """
 [roles.office]
@@ -33,7 +35,6 @@ async def rotate(mesh: SimulatedMesh, pattern: str = ">") -> None:
     await mesh.advance(1)
 
 
-@pytest.mark.slow
 @pytest.mark.mesh(rules=READER.format(more=""))
 async def test_a_reader_that_was_off_for_longer_than_its_grants_last_reads_across_rotations(
     simulated_mesh: SimulatedMesh,
@@ -60,7 +61,6 @@ async def test_a_reader_that_was_off_for_longer_than_its_grants_last_reads_acros
     assert values(counts) == [0, 1, 2, 3]
 
 
-@pytest.mark.slow
 @pytest.mark.mesh(rules=READER.format(more=""))
 async def test_a_new_reader_begins_behind_what_was_stored_before_its_right(
     simulated_mesh: SimulatedMesh,

@@ -39,6 +39,8 @@ from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_testing.broker import BrokerStore
 from meshfold_testing.programs import BrokerProgram
 
+pytestmark = pytest.mark.slow
+
 T = TypeVar("T")
 
 OFFICE = route("office", "line", "blobs", schema=Schema.bytes(), retention="7d")
@@ -78,7 +80,6 @@ async def fill_quota(node: Node, shared: Publisher, size_bytes: int = MIB // 2) 
     return blobs
 
 
-@pytest.mark.slow
 async def test_a_later_share_lengthens_a_retention_and_only_a_command_shortens_it(
     simulated_mesh: SimulatedMesh, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -168,7 +169,6 @@ async def test_at_its_quota_the_events_of_a_node_wait_and_others_go_on(simulated
     assert not (await mesh.status()).problems
 
 
-@pytest.mark.slow
 async def test_a_node_that_ignores_its_quota_loses_only_what_was_not_confirmed(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -17,6 +17,8 @@ import meshfold as mf
 from meshfold.core.errors import GrantDenied, SchemaMismatch, TooLarge, WiringError
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Trip:
@@ -83,7 +85,6 @@ async def test_what_has_expired_is_a_gap(simulated_mesh: SimulatedMesh, tmp_path
     assert "gap: 2 events of truck/log/trips" in result.out
 
 
-@pytest.mark.slow
 @pytest.mark.mesh(rules="")
 async def test_a_history_that_opens_nothing_says_so(simulated_mesh: SimulatedMesh) -> None:
     truck, lab = await simulated_mesh.start("truck", "lab")

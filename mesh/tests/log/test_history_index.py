@@ -36,7 +36,7 @@ reads = ["*/machines/notes"]
 writer = ["plant", "standby"]
 lab = ["lab"]
 """
-pytestmark = pytest.mark.mesh(rules=RULES)
+pytestmark = [pytest.mark.slow, pytest.mark.mesh(rules=RULES)]
 
 
 @pytest.fixture
@@ -191,7 +191,6 @@ class RandomPlant:
         assert (await lab.latest(FLEET))["plant"].value == max(everything.values)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30))])
 async def test_indexed_queries_equal_a_full_scan(simulated_mesh: SimulatedMesh, seed: int) -> None:

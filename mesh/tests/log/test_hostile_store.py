@@ -28,6 +28,8 @@ from meshfold_mesh.node import Node
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 30.0
 VARIANTS = 100
 SECRET = route("edge", "vault", "secret", schema=Schema.str())

@@ -20,6 +20,8 @@ from meshfold_security.frame import HEADER_BYTES, SIGNATURE_BYTES
 from meshfold_security.seal import SIG_DOMAIN, signed_bytes
 from meshfold_security.stored import stored_address
 
+pytestmark = pytest.mark.slow
+
 #: Where a header has the epoch of the root key.
 EPOCH = slice(80, 82)
 

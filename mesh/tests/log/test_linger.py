@@ -15,6 +15,8 @@ from meshfold.core import route
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 LEVEL = route("tank/water/level", int, retention="1d")
 LINGERING = route("tank/water/flow", int, retention="1d", linger="10s")
 

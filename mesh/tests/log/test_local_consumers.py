@@ -22,6 +22,8 @@ from meshfold_mesh.log import LogReader, Origin, ReaderOffset, Sections
 from meshfold_mesh.log.entry import EntryHeader
 from meshfold_mesh.log.options import ShareOptions
 
+pytestmark = pytest.mark.slow
+
 T = TypeVar("T")
 
 READINGS = route("edge/line/readings", int, retention="1d")
@@ -271,7 +273,6 @@ async def test_the_output_of_a_consumer_is_read_and_sent_after_the_consumer_is_g
     assert [batch.payload for batch in await read(edge, log_reader)] == expected
 
 
-@pytest.mark.slow
 async def test_since_placeholders_and_expired_rows_after_an_offline_restart(
     simulated_mesh: SimulatedMesh,
 ) -> None:

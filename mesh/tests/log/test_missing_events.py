@@ -16,6 +16,8 @@ from meshfold.mesh import Publisher
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.log.offset import RUNS_MAX
 
+pytestmark = pytest.mark.slow
+
 
 async def run_producer(mesh: SimulatedMesh, numbers: Iterable[int], retention: str = "7d") -> Publisher:
     edge = await mesh.restart("edge")
@@ -25,7 +27,6 @@ async def run_producer(mesh: SimulatedMesh, numbers: Iterable[int], retention: s
     return bridge
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("later", [pytest.param(0, marks=pytest.mark.soak), 3])
 async def test_whole_runs_and_their_ends_are_counted_when_they_expire(
     simulated_mesh: SimulatedMesh, later: int

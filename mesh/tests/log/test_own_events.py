@@ -9,6 +9,8 @@ import pytest
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 READINGS = mf.route("meter/line/readings", int, retention="1d")
 ALL_READINGS = mf.route("{node}/line/readings", int, retention="1d")
 TOTALS = mf.route("meter/line/totals", int, retention="1d")
@@ -37,7 +39,6 @@ async def restarted(mesh: SimulatedMesh, *, kill: bool = False) -> mf.Node:
     return await mesh.restart("meter")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kill", [pytest.param(False, marks=pytest.mark.soak), True])
 async def test_events_of_an_outage_count_once_with_placeholders_after_many_offline_restarts(
     simulated_mesh: SimulatedMesh, kill: bool

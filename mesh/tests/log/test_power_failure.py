@@ -10,6 +10,8 @@ import meshfold as mf
 from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 READINGS = mf.route("meter/line/readings", int, retention="1d")
 HOST = ("broker", "hub", "meter")
 
@@ -101,7 +103,6 @@ async def test_a_restart_stores_nothing_twice(simulated_mesh: SimulatedMesh) -> 
 
 
 @pytest.mark.soak_variants
-@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [0, 2])
 @pytest.mark.parametrize("count", [25, 36])
 async def test_work_on_another_host_stores_its_state_and_results_again(

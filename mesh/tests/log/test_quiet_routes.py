@@ -11,6 +11,8 @@ from mesh.tests.support.node_parts import parts_of
 from meshfold.testing import SimulatedMesh
 from meshfold_core.errors import TransportTimeout
 
+pytestmark = pytest.mark.slow
+
 COUNTS = mf.route("sensor/line/count", int, retention="7d")
 
 

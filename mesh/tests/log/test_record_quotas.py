@@ -35,7 +35,7 @@ office = ["office"]
 """
 QUOTA_BYTES = 64 * 1024
 
-pytestmark = pytest.mark.mesh(rules=RULES)
+pytestmark = [pytest.mark.slow, pytest.mark.mesh(rules=RULES)]
 
 
 @pytest.fixture
@@ -81,7 +81,6 @@ async def replicas_of_guest(mesh: SimulatedMesh) -> tuple[mf.Node, mf.Node]:
     return first, second
 
 
-@pytest.mark.slow
 async def test_a_member_at_its_quota_is_refused_alone_and_keeps_what_it_has(
     mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,6 +21,8 @@ from meshfold_mesh.log.offset import RUNS_MAX
 from meshfold_security import Header
 from meshfold_security.epochs import unpack_vector
 
+pytestmark = pytest.mark.slow
+
 LIVE = route("edge", "line", "live", schema=Schema.int())
 ORDERS = route("office", "line", "orders", schema=Schema.int())
 MARKER = b"a secret of the line"

@@ -25,6 +25,8 @@ from meshfold_core.concurrency.tasks import first_of
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.store import DURABLE_PULL, DURABLE_STORE, PullEntries
 
+pytestmark = pytest.mark.slow
+
 KIB = 1024
 EVENT_BYTES = 4 * KIB
 #: Bytes per second.
@@ -227,7 +229,6 @@ def matrix(readers: Sequence[Reader], *cheap: tuple[Reader, int, int]) -> list[A
 
 
 @pytest.mark.soak_variants
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reader", "bytes_per_s", "entry_bytes"),
     matrix(
@@ -257,7 +258,6 @@ async def test_a_reader_with_a_backlog_uses_most_of_a_slow_connection(
     assert not losses(office.mesh)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("reader", "bytes_per_s", "entry_bytes"), matrix((queue,)))
 async def test_a_queue_that_stores_its_inputs_again_gets_through_a_backlog(
     office: Office, record_property: Record, reader: Reader, bytes_per_s: int, entry_bytes: int
@@ -305,7 +305,6 @@ async def small_events(office: Office, events: int, kind: str) -> set[int]:
 
 
 @pytest.mark.soak_variants
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["failover", "partitions", "queue"])
 @pytest.mark.parametrize(
     ("bytes_per_s", "events"),
@@ -326,7 +325,6 @@ async def test_work_keeps_its_lease_while_it_catches_up_with_small_events(
     assert not losses(office.mesh)
 
 
-@pytest.mark.slow
 async def test_work_that_has_lost_its_lease_does_not_commit_events_singly(office: Office) -> None:
     got = await small_events(office, 1000, "failover")
     with office.connection(KBIT_256):
@@ -374,7 +372,6 @@ async def test_a_failover_pipeline_restores_its_state_over_a_slow_connection(
     assert not losses(office.mesh)
 
 
-@pytest.mark.slow
 async def test_a_link_exports_a_backlog_over_a_slow_connection_to_its_broker(
     office: Office, record_property: Record
 ) -> None:

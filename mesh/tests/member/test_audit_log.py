@@ -30,6 +30,8 @@ from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_ops.cli import app as cli
 from meshfold_security import StartRecord, read_audit
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 30.0
 FLOW = route("edge", "line", "flow", schema=Schema.int())
 
@@ -200,7 +202,6 @@ async def test_a_holder_passes_on_less_without_anybodys_help(mesh: LocalMesh) ->
         assert Grant.parse(made.raw).links[1].subject_pub == parent.subject_pub
 
 
-@pytest.mark.slow
 @pytest.mark.covers("HK10")
 async def test_a_copy_of_a_nodes_folder_fences_both_until_an_operator_decides(mesh: LocalMesh) -> None:
     folder = mesh.state_dir / "nodes" / "edge"

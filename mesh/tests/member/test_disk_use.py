@@ -29,6 +29,8 @@ from meshfold_mesh.protocol.keys import KEY_ROTATE, KEY_SHRED, RotateKey, ShredK
 from meshfold_mesh.protocol.members import MEMBER_RETIRE, MemberSelector
 from meshfold_security import NodeKeys
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def synced(monkeypatch: pytest.MonkeyPatch) -> list[str]:
@@ -68,7 +70,6 @@ async def changed(mesh: LocalMesh, operator: Node, hub: Node, edge: Node) -> Non
     await until(lambda: parts_of(edge).trust.policy_epoch == parts_of(hub).trust.policy_epoch)
 
 
-@pytest.mark.slow
 async def test_no_node_waits_for_its_disk_in_the_event_loop(
     mesh: LocalMesh, tmp_path: Path, synced: list[str]
 ) -> None:

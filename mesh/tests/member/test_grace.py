@@ -22,6 +22,8 @@ from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.protocol.voters import VOTER_GRACE, SetGrace
 from meshfold_mesh.transport.login import jwt_expiry_s
 
+pytestmark = pytest.mark.slow
+
 COUNT = route("edge", "line", "count", schema=Schema.int())
 SECRET = route("edge", "line", "secret", schema=Schema.int())
 
@@ -114,7 +116,6 @@ async def test_login_and_grant_outlast_the_longest_period(tmp_path: Path) -> Non
         assert max(grant.not_after_ms for grant in edge.me.grants.values()) > end_s * 1000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["edge", "panel"])
 @pytest.mark.simulated
 async def test_a_node_that_alone_lost_the_voters_gets_new_keys_but_no_more_time_from_a_contact(
@@ -148,7 +149,6 @@ async def test_a_node_that_alone_lost_the_voters_gets_new_keys_but_no_more_time_
             await parts_of(hub).responder.answer_self(KEYS_OF, KeysOf(parts.me.identity.raw, wrap=b""))
 
 
-@pytest.mark.slow
 async def test_credentials_that_met_a_full_disk_are_saved_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

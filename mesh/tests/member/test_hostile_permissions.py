@@ -27,6 +27,8 @@ from meshfold_mesh.transport import Login, NatsTransport
 from meshfold_mesh.transport.broker import Permissions
 from meshfold_mesh.transport.broker.jwt import mint_user
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 30.0
 SECRET = route("edge", "vault", "secret", schema=Schema.str())
 

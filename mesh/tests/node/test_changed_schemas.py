@@ -12,6 +12,8 @@ from meshfold.core import Graph, Route, Schema, SchemaMismatch, WriteBinding, ro
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 Order: Any = make_dataclass("Order", [("amount", int)])
 Purchase: Any = make_dataclass("Purchase", [("amount", int)], namespace={"__doc__": "What was bought."})
 Noted: Any = make_dataclass("Order", [("amount", int), ("note", str, field(default="none"))])
@@ -161,7 +163,6 @@ async def test_an_old_live_reader_counts_and_reports_a_new_version(simulated_mes
     assert not await problems(simulated_mesh)
 
 
-@pytest.mark.slow
 async def test_a_live_reader_that_is_too_new_waits_for_its_producer(simulated_mesh: SimulatedMesh) -> None:
     shop, billing = await simulated_mesh.start("shop", "billing")
     await shop.share(live_orders(CENTS)).ready(30)
@@ -213,7 +214,6 @@ async def test_events_of_a_schema_that_the_voters_never_saw_are_converted(
     assert got == [Order(1), Order(2), Order(3)]
 
 
-@pytest.mark.slow
 async def test_the_latest_values_keep_their_schema_in_a_snapshot(simulated_mesh: SimulatedMesh) -> None:
     shop, billing = await simulated_mesh.start("shop", "billing")
     old = orders(Schema.of(Noted))

@@ -16,6 +16,8 @@ from meshfold.core import Schema, route
 from meshfold.mesh import Node
 from meshfold_mesh.node.local_mesh import LocalMesh
 
+pytestmark = pytest.mark.slow
+
 
 async def heard(hub: Node, node: Node) -> None:
     """Wait until the hub has a heartbeat of this run of the node."""

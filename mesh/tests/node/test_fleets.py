@@ -24,7 +24,7 @@ store = "2GB"
 tracker = ["tracker*"]
 """
 
-pytestmark = pytest.mark.mesh(rules=RULES)
+pytestmark = [pytest.mark.slow, pytest.mark.mesh(rules=RULES)]
 both = pytest.mark.parametrize("route", [LIVE, STORED], ids=["live", "durable"])
 
 Seen = list[tuple[str | None, int]]
@@ -55,7 +55,6 @@ def add_up(graph: mf.Graph) -> None:
     graph.pipe(STORED).scan(mf.sum_()).into(TOTALS)
 
 
-@pytest.mark.slow
 @both
 async def test_a_vehicle_that_comes_later_loses_no_event(
     simulated_mesh: SimulatedMesh, route: mf.Route[int]
@@ -136,7 +135,6 @@ async def test_a_handler_resumes_and_redrives_over_all_vehicles(simulated_mesh: 
     await simulated_mesh.until(lambda: ("truck", -1) in again)
 
 
-@pytest.mark.slow
 async def test_a_pipeline_keeps_the_state_of_each_vehicle_over_a_crash(simulated_mesh: SimulatedMesh) -> None:
     tracker, truck, van = await simulated_mesh.start("tracker", "truck", "van")
     tracker.pipe(STORED).scan(mf.sum_()).into(TOTALS)
@@ -151,7 +149,6 @@ async def test_a_pipeline_keeps_the_state_of_each_vehicle_over_a_crash(simulated
     assert pairs(await tracker.history(TOTALS)) == [("truck", 1), ("truck", 3), ("truck", 7), ("van", 10)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [None, pytest.param(2, marks=pytest.mark.soak)])
 async def test_work_that_fails_over_reads_a_fleet(
     simulated_mesh: SimulatedMesh, partitions: int | None

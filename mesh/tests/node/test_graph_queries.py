@@ -20,6 +20,8 @@ from meshfold_mesh.protocol.node_queries import GRAPH, GraphQueryRequest
 from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
 from meshfold_security import Identity
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 20.0
 TEMPERATURE = route("edge", "thermal", "temperature", schema=Schema.float("Celsius"))
 DOUBLED = route("edge", "thermal", "doubled", schema=Schema.float("Celsius"))

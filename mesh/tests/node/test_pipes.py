@@ -11,6 +11,8 @@ import meshfold as mf
 from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 FEES = mf.route("{lot}/gate/fees", int, retention="7d")
 BILLS = mf.route("office/out/bills", int, retention="7d")
 ASKS = mf.route("north/gate/asks", int)
@@ -87,7 +89,6 @@ async def test_a_consumer_reads_and_publishes_live_and_latest_routes(
         assert [event.value for event in totals.blocking(0)][-1] == 240
 
 
-@pytest.mark.slow
 async def test_checkpoints_are_rare_while_nobody_waits_for_one(simulated_mesh: SimulatedMesh) -> None:
     async def publish_all_keys() -> None:
         north.graph.publish_many(FEES.of("north"), list(range(1000)))
@@ -107,7 +108,6 @@ async def test_checkpoints_are_rare_while_nobody_waits_for_one(simulated_mesh: S
 
 
 @pytest.mark.soak_variants
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "outage",
     ["restart", "cut", *(pytest.param(name, marks=pytest.mark.soak) for name in ("cut of all", "takeover"))],

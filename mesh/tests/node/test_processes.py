@@ -32,6 +32,8 @@ from meshfold_mesh.protocol.credentials import KEYS, FetchKeys
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_security import Identity
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 30.0
 NUMBER = route("worker", "test", "n", schema=Schema.int())
 

@@ -29,7 +29,7 @@ shop = ["shop"]
 office = ["office"]
 """
 
-pytestmark = pytest.mark.mesh(rules=RULES)
+pytestmark = [pytest.mark.slow, pytest.mark.mesh(rules=RULES)]
 
 
 @pytest.fixture
@@ -46,7 +46,6 @@ def may_read(node: mf.Node, route: mf.Route[int]) -> bool:
     return parts_of(node).trust.allows(mf.Action.PAYLOAD_OPEN, route)
 
 
-@pytest.mark.slow
 async def test_one_replica_handles_each_event_and_the_outbox_of_a_killed_one_is_sent(
     mesh: SimulatedMesh,
 ) -> None:
@@ -105,7 +104,6 @@ async def test_with_failover_the_offset_waits_until_the_broker_has_what_a_replic
         await office.publish(PRICES, 2, until="processed", timeout=3)
 
 
-@pytest.mark.slow
 async def test_one_replica_runs_a_pipeline_and_the_next_continues_with_its_state(mesh: SimulatedMesh) -> None:
     async def shop_app(node: mf.Node, stop: asyncio.Event) -> None:
         node.pipe(PRICES).scan(mf.sum_()).map(lambda total: note(node, total)).into(ORDERS)
@@ -156,7 +154,6 @@ async def test_replicas_move_the_checkpoint_of_their_member_when_failover_is_add
     assert totals == [1, 3]
 
 
-@pytest.mark.slow
 async def test_replicas_gain_and_lose_permissions_with_their_member_and_are_retired_with_it(
     mesh: SimulatedMesh,
 ) -> None:

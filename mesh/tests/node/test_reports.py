@@ -14,6 +14,8 @@ from meshfold_mesh.protocol.problem import ProblemKind
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.protocol.route_rows import ROWS, SECTIONS, RowsQuery
 
+pytestmark = pytest.mark.slow
+
 ROUTES = [route("hub", "plant", f"tag-{number:03}", schema=Schema.int()) for number in range(300)]
 FRAMES = route("hub", "door", "frames", schema=Schema.bytes())
 

@@ -9,6 +9,8 @@ import pytest
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 LIVE = mf.route("shop/sales/orders", str)
 STORED = LIVE.with_options(retention="7d")
 COPIES = mf.route("shared/sales/copies", str, retention="7d", compress=True)

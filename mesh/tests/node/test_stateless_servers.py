@@ -34,7 +34,7 @@ reads = ["bank/>"]
 [nodes]
 server = ["a", "b", "c"]
 """
-pytestmark = pytest.mark.mesh(rules=RULES)
+pytestmark = [pytest.mark.slow, pytest.mark.mesh(rules=RULES)]
 ORDERS = mf.route("shop/sales/orders", int, retention="1d")
 
 
@@ -117,7 +117,6 @@ async def test_a_producer_follows_its_route_while_it_is_offline(simulated_mesh: 
     assert (values, (await read(b, cursor))[0]) == ([1, 2], [3])
 
 
-@pytest.mark.slow
 async def test_fetched_jobs_outlive_their_node_and_expire(simulated_mesh: SimulatedMesh) -> None:
     a, b = await simulated_mesh.start("a", "b")
     await append(b, 1, 2, 3)
@@ -143,7 +142,6 @@ async def test_fetched_jobs_outlive_their_node_and_expire(simulated_mesh: Simula
     )
 
 
-@pytest.mark.slow
 async def test_a_token_follows_its_role_and_works_offline(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     a, stranger = await mesh.start("a", "stranger")

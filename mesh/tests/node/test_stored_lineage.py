@@ -10,6 +10,8 @@ import pytest
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 CELSIUS = mf.route("kiln/thermal/celsius", float, retention="1h")
 MEANS = mf.route("monitor/thermal/mean", float, retention="7d")
 LIVE = mf.route("monitor/thermal/live", float)
@@ -30,7 +32,6 @@ async def monitor_app(node: mf.Node, stop: asyncio.Event) -> None:
     node.pipe(MEANS).hysteresis(low=880.0, high=900.0).into(ALARMS)
 
 
-@pytest.mark.slow
 @pytest.mark.mesh(rules=RULES)
 async def test_an_alarm_is_explained_while_all_producers_are_offline(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh

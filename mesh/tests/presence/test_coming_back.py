@@ -17,6 +17,8 @@ from meshfold_mesh.member.enrolment import MemberFolder
 from meshfold_mesh.protocol.members import MEMBER_APPROVE, MemberSelector
 from meshfold_testing.broker.accounts import Account
 
+pytestmark = pytest.mark.slow
+
 SECRET = route("edge", "vault", "secret", schema=Schema.str(), shreddable=True)
 
 
@@ -96,7 +98,6 @@ async def test_a_name_stays_with_its_member_when_its_identity_has_ended(
         control_of(hub).members.check_free("edge", bytes(32))
 
 
-@pytest.mark.slow
 async def test_a_restored_image_is_accepted_and_shown_until_the_newer_life_speaks_again(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -168,7 +169,6 @@ async def test_an_image_from_before_a_new_wrapping_key_comes_back(simulated_mesh
     assert (await mesh.status()).problems == []
 
 
-@pytest.mark.slow
 @pytest.mark.mesh(
     rules='[roles.all]\nreads = ["edge/>"]\nadmin = true\ndormant_after = "2d"\n[nodes]\nall = ["*"]\n'
 )

@@ -19,6 +19,8 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence.contacts import RECIPIENTS_MAX
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
 
+pytestmark = pytest.mark.slow
+
 PRESSURE = route("edge", "line", "pressure", schema=Schema.int())
 LEVEL = route("edge", "line", "level", schema=Schema.int())
 

@@ -32,6 +32,8 @@ from meshfold_mesh.voter.state.credential_renewal import RenewalResult
 from meshfold_mesh.voter.state.renewal_policy import FOR_EVER
 from meshfold_security import AT_ONCE, Identity
 
+pytestmark = pytest.mark.slow
+
 HOUR_MS = 3_600_000
 
 

@@ -28,6 +28,8 @@ from meshfold_mesh.voter.policy.policy_rules import ENDED_MS
 from meshfold_ops.cli.mesh_checks import clock_check
 from meshfold_security import CLOCK_MS_MAX
 
+pytestmark = pytest.mark.slow
+
 
 def test_stamps_rise_follow_others_a_little_and_go_back_with_the_clock() -> None:
     clock = ManualClock(10**18)
@@ -186,7 +188,6 @@ async def test_a_node_whose_clock_is_off_is_told_so_with_the_offset_and_that_it_
     assert caplog.text.count(told) == 1
 
 
-@pytest.mark.slow
 async def test_a_node_that_is_not_heard_for_its_clock_is_not_called_silent(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

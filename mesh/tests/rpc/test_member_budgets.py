@@ -49,7 +49,7 @@ calls = ["pricing/sales/quote"]
 shop = ["shop-*"]
 """
 
-pytestmark = pytest.mark.mesh(rules=RULES.format(""))
+pytestmark = [pytest.mark.slow, pytest.mark.mesh(rules=RULES.format(""))]
 
 
 @pytest.fixture

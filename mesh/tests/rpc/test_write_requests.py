@@ -42,6 +42,8 @@ from meshfold_mesh.rpc.write_server import WriteServer
 from meshfold_ops.cli import app as cli
 from meshfold_security import Identity
 
+pytestmark = pytest.mark.slow
+
 OPEN = route("edge", "valve", "open", schema=Schema.bool(), plane="write", variant="request")
 
 

@@ -51,7 +51,7 @@ panel = ["panel"]
 WITHOUT_READING = RULES.replace('reads = ["*/kiln/reading"]', "")
 ALARMS = route("line-7", "alarms", "hot", schema=Schema.int(), retention="7d")
 
-pytestmark = pytest.mark.mesh(rules=RULES)
+pytestmark = [pytest.mark.slow, pytest.mark.mesh(rules=RULES)]
 
 
 def reading(gateway: str, retention: str | None = "7d") -> Route[int]:
@@ -227,7 +227,6 @@ async def test_news_for_a_node_that_is_fetching_its_keys_makes_it_fetch_them_aga
     await mesh.until(lambda: notified and "gw-1" in asked[notified[0] :], 10)
 
 
-@pytest.mark.slow
 @pytest.mark.mesh(voters=("a", "b", "c"))
 async def test_a_right_that_is_taken_away_ends_with_its_keys_and_the_others_are_not_interrupted(
     simulated_mesh: SimulatedMesh,

@@ -24,6 +24,8 @@ from meshfold_mesh.sites.mirror import wrap
 from meshfold_ops.lookup.traces import find_spans
 from meshfold_security.revocations import FormerProducer, Revocations
 
+pytestmark = pytest.mark.slow
+
 STOP = mf.call("press/control/stop", int, str)
 RESET = mf.call("press/private/reset", int, str)
 SPEED = WriteBinding.logical("press", "control", "speed", schema=mf.Schema.int())
@@ -63,7 +65,6 @@ async def test_a_call_crosses_with_its_answer_or_its_error_if_the_rules_serve_it
 
 
 @pytest.mark.soak_variants
-@pytest.mark.slow
 @pytest.mark.parametrize("clock", ["-2h", "+2h"])
 async def test_a_call_or_a_setpoint_that_the_relay_holds_never_runs_after_its_deadline(
     simulated_mesh: SimulatedMesh, clock: str
@@ -103,7 +104,6 @@ async def test_a_call_or_a_setpoint_that_the_relay_holds_never_runs_after_its_de
     assert sorted(ran) == [10, 11, 30, 31]
 
 
-@pytest.mark.slow
 async def test_a_lazy_payload_crosses_only_when_it_is_opened_and_the_rules_allow_it(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -130,7 +130,6 @@ async def test_a_lazy_payload_crosses_only_when_it_is_opened_and_the_rules_allow
     assert (await office.graph.payloads.aopen(events[0])).value == picture
 
 
-@pytest.mark.slow
 async def test_after_a_revocation_has_crossed_no_end_can_add_events_of_that_producer(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -191,7 +190,6 @@ async def test_the_revocations_of_a_site_hide_nothing_that_the_link_does(
     assert any('"thief"' in line for line in parts_of(voter).diagnostics.audit.tail(1000)[0])
 
 
-@pytest.mark.slow
 async def test_the_spans_of_a_site_that_was_offline_arrive_later_with_their_own_times(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -20,6 +20,8 @@ from meshfold_mesh.sites.relay_connection import caller, subject_prefix
 from meshfold_mesh.voter.links.link_handlers import LinkHandlers
 from meshfold_security.tunnel import KNOCK, LinkKey, Tunnel, write_application
 
+pytestmark = pytest.mark.slow
+
 FUEL = mf.route("engine/fuel/used", int, retention="7d")
 BERTH = mf.call("office/port/berth", int, int)
 
@@ -35,7 +37,6 @@ async def warnings_of(mesh: SimulatedMesh) -> str:
     return "\n".join((await mesh.status()).warnings)
 
 
-@pytest.mark.slow
 async def test_replays_and_knocks_stop_neither_a_metered_link_nor_its_next_handshake(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -59,7 +60,6 @@ async def test_replays_and_knocks_stop_neither_a_metered_link_nor_its_next_hands
         assert "replays @ship-1" in await warnings_of(harbour)
 
 
-@pytest.mark.slow
 async def test_a_removed_site_costs_the_voters_little_and_keeps_no_site_from_joining(
     monkeypatch: pytest.MonkeyPatch, simulated_mesh: SimulatedMesh
 ) -> None:
@@ -104,7 +104,6 @@ async def test_a_removed_site_costs_the_voters_little_and_keeps_no_site_from_joi
         assert "@ship-1" in await warnings_of(harbour)
 
 
-@pytest.mark.slow
 async def test_the_calls_of_one_site_do_not_crowd_out_those_of_another(simulated_mesh: SimulatedMesh) -> None:
     harbour = simulated_mesh
     ships = [await harbour.add_site(name) for name in ("ship-1", "ship-2")]

@@ -18,6 +18,8 @@ from meshfold_mesh.member.enrolment.join_client import join
 from meshfold_mesh.transport.broker import EmbeddedServer
 from meshfold_mesh.voter.grants.broker_key_rotation import HANDOVER_S
 
+pytestmark = pytest.mark.slow
+
 URL = "nats://broker:4222"
 ALL = {"account", "system"}
 
@@ -40,7 +42,6 @@ async def add_voters(mesh: SimulatedMesh, *names: str) -> None:
         await mesh.command(f"voter add {name} --key-file {mesh.root_key}")
 
 
-@pytest.mark.slow
 async def test_a_removed_voter_loses_the_nats_server_and_no_member_does(
     simulated_mesh: SimulatedMesh, tmp_path: Path
 ) -> None:
@@ -72,7 +73,6 @@ async def test_a_removed_voter_loses_the_nats_server_and_no_member_does(
         assert not await accepted_keys(stolen, URL)
 
 
-@pytest.mark.slow
 async def test_the_old_keys_stay_valid_until_every_voter_has_the_new_ones(
     simulated_mesh: SimulatedMesh, tmp_path: Path
 ) -> None:
@@ -106,7 +106,6 @@ async def test_a_voter_from_an_old_backup_regains_a_server_that_has_newer_keys(
         await mesh.stop("hub")
 
 
-@pytest.mark.slow
 async def test_a_real_server_rejects_the_keys_of_the_removed_founder_also_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

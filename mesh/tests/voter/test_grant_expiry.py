@@ -39,6 +39,8 @@ from meshfold_mesh.voter.grants.grant_expiry import ENDED
 from meshfold_mesh.voter.policy.policy_rules import loses_permissions, lost_paths
 from meshfold_security import Authority, Issuer
 
+pytestmark = pytest.mark.slow
+
 #: The grants of these tests last so long, and have expired at the second time. In seconds.
 VALID_S = 600
 LATER_S = 660
@@ -355,7 +357,6 @@ async def readers_at(voter: Node) -> set[bytes]:
     return {stream.reader_of(name) for name in await stream.consumers(await stream.find())}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("end", ["expires", "is revoked", "expires without a voter"])
 async def test_consumers_end_with_their_grant_and_those_of_others_stay(
     mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: str

@@ -24,6 +24,8 @@ from meshfold_mesh.voter.state.credential_renewal import logged_grants, renew_gr
 from meshfold_mesh.voter.state.renewal_policy import FOR_EVER
 from meshfold_security.grant_store import GRANTS_EACH_MAX
 
+pytestmark = pytest.mark.slow
+
 DAY_MS = DAY_S * 1000
 
 

@@ -40,6 +40,8 @@ from meshfold_mesh.transport.connection import NatsConnection
 from meshfold_mesh.transport.login import check_login, login_faults
 from meshfold_ops.cli.mesh_checks import MeshState, login_check
 
+pytestmark = pytest.mark.slow
+
 OPEN = Permissions(pub=(">",), sub=(">",), allow_responses=True)
 
 
@@ -150,7 +152,6 @@ def again(mesh: LocalMesh, folder: MemberFolder) -> Grant:
     )
 
 
-@pytest.mark.slow
 async def test_who_has_grants_left_goes_on_under_a_login_of_what_is_left(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:

@@ -23,6 +23,8 @@ from meshfold_mesh.transport import NatsTransport
 from meshfold_mesh.voter.raft.transport import RaftTransport, raft_id
 from meshfold_security.channel import REQUEST
 
+pytestmark = pytest.mark.slow
+
 
 class Attack:
     """A voter that is attacked, one that is copied, a member that is not a voter,
@@ -130,7 +132,6 @@ async def test_a_repeated_frame_is_refused(attack: Attack) -> None:
     await until(lambda: attack.rejected["replay"] >= before + 3)
 
 
-@pytest.mark.slow
 @pytest.mark.simulated
 async def test_what_the_voters_say_is_sealed(attack: Attack) -> None:
     heard: list[bytes] = []

@@ -44,6 +44,8 @@ from meshfold_security import Keyring
 from meshfold_security.policy_record import GRACE_MS
 from meshfold_security.wrap_record import WrapRecord
 
+pytestmark = pytest.mark.slow
+
 #: Events a second of the load, and how long it lasts around the change.
 RATE_HZ = 5_000
 TICK_S = 0.005
@@ -83,7 +85,6 @@ def vector(frame: bytes) -> bytes:
     return frame[80:94]
 
 
-@pytest.mark.slow
 @pytest.mark.simulated
 async def test_a_rotation_under_load_loses_nothing(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
@@ -124,7 +125,6 @@ async def test_a_route_continues_when_its_keys_arrive_after_the_policy(
         )
 
 
-@pytest.mark.slow
 @pytest.mark.simulated
 async def test_a_revoked_reader_cannot_open_the_next_epoch_and_others_see_no_gap(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:

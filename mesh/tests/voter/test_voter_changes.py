@@ -31,6 +31,8 @@ from meshfold_mesh.voter.rebuild import rebuild
 from meshfold_security import AT_ONCE, Authority
 from meshfold_security.voter_list import VoterList
 
+pytestmark = pytest.mark.slow
+
 COUNT = route("edge", "line", "count", schema=Schema.int())
 
 
@@ -124,7 +126,6 @@ async def test_a_voter_list_needs_the_root_key_and_a_majority_and_never_goes_bac
 
 
 @pytest.mark.soak_variants
-@pytest.mark.slow
 @pytest.mark.parametrize("writes", [1, 2, 3])
 async def test_a_decided_change_is_finished_after_every_voter_stopped_in_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, writes: int
@@ -154,7 +155,6 @@ async def test_a_decided_change_is_finished_after_every_voter_stopped_in_it(
         await until(lambda: "voters/next" not in machines.control("hub").log.state.values)
 
 
-@pytest.mark.slow
 async def test_the_time_of_a_removed_voters_issuer_does_not_begin_anew_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -177,7 +177,6 @@ async def test_the_time_of_a_removed_voters_issuer_does_not_begin_anew_after_a_r
         await until(lambda: bytes.fromhex(issuer) in machines.control("hub").policy_store.record.revoked)
 
 
-@pytest.mark.slow
 async def test_a_removed_voters_issuer_is_revoked_and_the_nodes_that_it_admitted_stay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -225,7 +224,6 @@ async def test_a_removed_voters_issuer_is_revoked_and_the_nodes_that_it_admitted
         await until(lambda: not may_debug(given.tag))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("voters", [NAMES, NAMES[:1]])
 async def test_a_rebuild_from_an_old_copy_is_followed_by_nodes_that_saw_more(
     tmp_path: Path, voters: tuple[str, ...]
@@ -262,7 +260,6 @@ async def test_a_rebuild_from_an_old_copy_is_followed_by_nodes_that_saw_more(
         assert not parts_of(edge).sealing.opener.starts.fenced
 
 
-@pytest.mark.slow
 async def test_voters_that_crashed_while_they_stored_new_keys_lead_again(tmp_path: Path) -> None:
     async with founded(tmp_path, *NAMES) as machines:
         for name in NAMES:
@@ -276,7 +273,6 @@ async def test_voters_that_crashed_while_they_stored_new_keys_lead_again(tmp_pat
         await machines.leader()
 
 
-@pytest.mark.slow
 async def test_a_node_of_a_local_mesh_takes_over_and_the_lease_of_the_removed_voter_ends(
     mesh: LocalMesh,
 ) -> None:
@@ -295,7 +291,6 @@ async def test_a_node_of_a_local_mesh_takes_over_and_the_lease_of_the_removed_vo
         assert not parts_of(panel).trust.known_voters.former_issuers()
 
 
-@pytest.mark.slow
 async def test_nodes_follow_a_second_rebuild_from_the_same_copy_and_it_keeps_their_revocations(
     tmp_path: Path,
 ) -> None:

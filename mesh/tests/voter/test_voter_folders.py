@@ -23,6 +23,8 @@ from meshfold_mesh.node.startup import ALONE_S
 from meshfold_mesh.protocol.members import INVITE_PUT, MEMBER_RETIRE, MemberSelector, PutInvite
 from meshfold_mesh.transport.broker import EmbeddedServer
 
+pytestmark = pytest.mark.slow
+
 
 async def test_members_have_their_papers_renewed_whoever_leads(tmp_path: Path) -> None:
     async with founded(tmp_path, *NAMES) as machines:
@@ -36,7 +38,6 @@ async def test_members_have_their_papers_renewed_whoever_leads(tmp_path: Path) -
             assert (await parts_of(machines.nodes["guest"]).presence.credentials._ask_keys(WAIT_S)).login
 
 
-@pytest.mark.slow
 async def test_a_token_outlives_the_voter_that_made_it_and_is_used_once_over_all_voters(
     tmp_path: Path,
 ) -> None:
@@ -62,7 +63,6 @@ async def test_a_token_outlives_the_voter_that_made_it_and_is_used_once_over_all
         )
 
 
-@pytest.mark.slow
 async def test_revoked_logins_reach_a_restarted_server_from_another_voter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,7 +25,7 @@ reader = ["billing", "panel"]
 ORDERS = mf.route("shop/sales/orders", str, retention="1d")
 CLICKS = mf.route("shop/web/clicks", int)
 
-pytestmark = pytest.mark.mesh(rules=RULES)
+pytestmark = [pytest.mark.slow, pytest.mark.mesh(rules=RULES)]
 
 
 class Till:

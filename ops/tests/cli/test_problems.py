@@ -24,6 +24,8 @@ from meshfold_mesh.protocol.members import MEMBER_RETIRE, MemberSelector
 from meshfold_mesh.protocol.problem import LISTED_MAX, ProblemKind
 from meshfold_ops.cli.node_run import _with_traceback
 
+pytestmark = pytest.mark.slow
+
 
 async def test_a_disk_that_was_full_is_no_problem_once_there_is_room(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
@@ -138,7 +140,6 @@ async def test_problems_are_bounded(mesh: LocalMesh) -> None:
         assert told[-1].startswith("hub: 5 reports of problems of the kind `node` were dropped")
 
 
-@pytest.mark.slow
 async def test_a_member_that_does_not_return_after_a_restart_of_all_voters_is_silent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

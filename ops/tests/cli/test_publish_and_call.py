@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
+
+pytestmark = pytest.mark.slow
 
 
 async def test_a_command_stores_valid_values_and_keeps_the_retention(simulated_mesh: SimulatedMesh) -> None:

@@ -14,6 +14,8 @@ from meshfold.consensus import RaftLog
 from meshfold.core.errors import StoreDamaged
 from meshfold_consensus.disk import OsDisk
 
+pytestmark = pytest.mark.slow
+
 
 def meshfold(*words: str) -> subprocess.CompletedProcess[str]:
     """Run a command."""

@@ -16,6 +16,8 @@ from meshfold_mesh.protocol.elections import ELECTION_CAMPAIGN, ELECTION_RESIGN,
 from meshfold_mesh.protocol.leaders import GroupState
 from meshfold_ops.cli.status import Status, screen_of, status_of
 
+pytestmark = pytest.mark.slow
+
 
 async def test_status_names_the_candidates_and_a_timeout_names_the_node(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch

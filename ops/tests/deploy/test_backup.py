@@ -18,6 +18,8 @@ from meshfold_ops.deploy.backup import restore_backup
 from meshfold_security.backup import DOMAIN, SealedBackup
 from meshfold_security.key_tree import wrap
 
+pytestmark = pytest.mark.slow
+
 
 async def test_a_wrong_key_a_damaged_file_and_a_folder_in_use_are_refused(tmp_path: Path) -> None:
     target = tmp_path / "new" / "hub"
@@ -100,7 +102,6 @@ async def test_a_voter_keeps_the_backups_of_a_week_and_reports_a_failure(
     assert "it contains the voter hub" in restored.out
 
 
-@pytest.mark.slow
 async def test_a_restart_hides_no_failure_and_a_truncated_backup_is_replaced(
     simulated_mesh: SimulatedMesh,
 ) -> None:
