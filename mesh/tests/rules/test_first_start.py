@@ -12,6 +12,8 @@ from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.voter.state.held_permissions import HeldPermissions
 from meshfold_security import Grant
 
+#: The latency of a slow disk, in simulated time.
+WRITE_S = 0.05
 RULES = """
 closed = true
 [roles.till]
@@ -32,7 +34,7 @@ async def test_the_first_keys_come_with_a_grant_that_is_issued_concurrently(
         """Finish writing the default grant while the grant of the role is being written."""
         if any(".shop." in capability.pattern for capability in grant.capabilities):
             is_writing_role.set()
-            await asyncio.sleep(0.5)
+            await asyncio.sleep(WRITE_S)
         await is_writing_role.wait()
         await record(permissions, grant)
 
