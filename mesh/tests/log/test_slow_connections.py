@@ -242,7 +242,7 @@ async def test_a_reader_with_a_backlog_uses_most_of_a_slow_connection(
 ) -> None:
     has_commits = reader in (failover_pipeline, partitions)
     # Such a consumer needs seconds to start. It may lose its first lease, and then begins with small steps.
-    seconds = {KBIT_256: 90 if has_commits else 30, MBIT_2: 32 if has_commits else 16, MBIT_16: 8}[
+    seconds = {KBIT_256: 90 if has_commits else 30, MBIT_2: 16, MBIT_16: 16 if has_commits else 8}[
         bytes_per_s
     ]
     await office.store(seconds * bytes_per_s, entry_bytes, BLOBS if reader is four_handlers else BLOBS[:1])
