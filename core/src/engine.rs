@@ -31,6 +31,7 @@ use held::Held;
 use history::History;
 use newest::Newest;
 use path::Reach;
+use recomputed::RecomputedFilter;
 use turn::{Arrival, Work};
 use vectorized::Execution;
 use waiting::Waiting;
@@ -53,6 +54,7 @@ mod newest;
 mod path;
 mod placeholders;
 mod rank;
+mod recomputed;
 mod remote;
 mod run;
 mod savepoint;
@@ -178,6 +180,7 @@ pub struct Edge {
     largest: usize,
     /// For a connection to a route with placeholders: the key that its events get.
     key: Option<Arc<str>>,
+    recomputed: RecomputedFilter,
     ledger: Ledger,
 }
 

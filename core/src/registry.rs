@@ -176,10 +176,12 @@ pub enum DropReason {
     DeadLetter = 12,
     /// `schema`
     Schema = 13,
+    /// `recomputed`
+    Recomputed = 14,
 }
 
 /// Names of all drop reasons; a reason's number is its position here.
-pub const DROP_REASONS: [&str; 14] = [
+pub const DROP_REASONS: [&str; 15] = [
     "overflow_oldest",
     "overflow_newest",
     "coalesced",
@@ -194,6 +196,7 @@ pub const DROP_REASONS: [&str; 14] = [
     "ahead",
     "dead_letter",
     "schema",
+    "recomputed",
 ];
 
 /// What a full queue does with one more event.

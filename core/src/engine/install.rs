@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::recomputed::RecomputedFilter;
 use super::turn::Arriving;
 use super::{Edge, Engine, Kind, Spent};
 use crate::counters::Ledger;
@@ -71,6 +72,7 @@ impl Engine {
             window,
             largest: 0,
             key: None,
+            recomputed: RecomputedFilter::default(),
             ledger,
         };
         self.gates += usize::from(edge.is_gate());
@@ -109,6 +111,9 @@ impl Engine {
             let kind = Kind::Port(id, input.stage, input.port, place);
             let edge =
                 self.attach_edge(routes[input.route], name, node.label.clone(), kind, window);
+            if let Some(edge) = self.edges.get_mut(&edge) {
+                edge.recomputed = RecomputedFilter::new(input.recomputed);
+            }
             node.inputs.push((edge, input.stage, input.port));
             node.rank = node.rank.max(self.routes[routes[input.route]].rank + 1);
         }

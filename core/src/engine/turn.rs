@@ -336,6 +336,11 @@ impl Engine {
                     // The event may come from an earlier run whose clock was ahead.
                     item.ingest = item.ingest.min(self.clock);
                 }
+                if edge.recomputed.applies(item.taints)
+                    && !self.filter_recomputed(id, by, &mut item)
+                {
+                    return;
+                }
                 self.stack.push(Work {
                     node: id,
                     stage,

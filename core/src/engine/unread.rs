@@ -104,7 +104,10 @@ impl Engine {
         } else {
             Value::Event(brief.event(), codec, edge.route as u32)
         };
-        let item = brief.item(value, id);
+        let mut item = brief.item(value, id);
+        if edge.recomputed.applies(item.taints) && !self.filter_recomputed(node, id, &mut item) {
+            return None;
+        }
         self.stack.push(Work {
             node,
             stage,

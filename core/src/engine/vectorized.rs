@@ -315,6 +315,7 @@ impl Engine {
                     }
                 };
                 let mut batches = arrival.loads.into_iter().map(enter).collect();
+                self.filter_recomputed_run(node, arrival.edge, &mut batches);
                 if (stage, port) == (0, 0)
                     && let Some(lookout) =
                         self.nodes.get_mut(&node).and_then(|at| at.lookout.as_mut())

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 from msgspec.structs import asdict
 
 from meshfold_core.errors import MeshfoldError, SchemaMismatch, WiringError
@@ -288,7 +289,8 @@ class Plan:
             else:
                 spec.stages.append({"kind": stage.kind, "with": stage.config})
         spec.inputs = [
-            asdict(source) | {"route": spec.place(self._route(source.route))} for source in entry.inputs
+            msgspec.to_builtins(source) | {"route": spec.place(self._route(source.route))}
+            for source in entry.inputs
         ]
         spec.sides = [asdict(side) | {"route": spec.place(self._route(side.route))} for side in entry.sides]
         sink = None if entry.sink is None else self._route(entry.sink)

@@ -167,6 +167,7 @@ DROP_REASONS: Final = (
     "ahead",
     "dead_letter",
     "schema",
+    "recomputed",
 )
 REJECT_REASONS: Final = (
     "short",

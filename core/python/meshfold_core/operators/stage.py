@@ -18,7 +18,18 @@ from meshfold_core.operators.layers import as_layer, layers_in
 if TYPE_CHECKING:
     from meshfold_core.model.route import Route
 
-__all__ = ("PASSING", "EachKey", "End", "Fold", "Port", "Scan", "Stage", "Stateful", "working_copy")
+__all__ = (
+    "PASSING",
+    "STATELESS",
+    "EachKey",
+    "End",
+    "Fold",
+    "Port",
+    "Scan",
+    "Stage",
+    "Stateful",
+    "working_copy",
+)
 
 #: What the end of a pipeline returns: an `Operator` in a graph, and a `Consumer` on a node.
 End = typing_extensions.TypeVar("End", default=Any)
@@ -47,6 +58,8 @@ PASSING: Final = frozenset(
         "throttle",
     ]
 )
+#: Stages without a state. A function with a state always follows a stage that is not listed here.
+STATELESS: Final = frozenset(["connection", "filter", "foreign", "key", "map", "mark", "partition", "repair"])
 _ABSENT: Final = object()
 _IMMUTABLE: Final = frozenset((type(None), bool, int, float, str, bytes))
 

@@ -8,15 +8,12 @@ from typing import Any, Final
 from meshfold_core.graph import Graph
 from meshfold_core.model.route import Route
 from meshfold_core.operators.graph_state import named_operators
+from meshfold_core.operators.stage import STATELESS
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_native import StageInfo
 
 __all__ = ("is_stateful", "lookbacks")
 
-#: Stages without a state. A function with a state always follows a stage that is not listed here.
-_STATELESS: Final = frozenset(
-    ["connection", "filter", "foreign", "key", "map", "mark", "partition", "repair"]
-)
 #: Stages whose state only serves a wall-clock timer.
 _TIMERS: Final = frozenset(["coalesce", "debounce", "sample", "throttle"])
 #: Upper bounds of the length of calendar windows, allowing for daylight saving time.
@@ -28,12 +25,12 @@ def _of_stage(stage: StageInfo) -> int:
     if stage.kind == "window_time":
         config = stage.config
         return int(config.get("width") or _CALENDAR_HOURS.get(config["every"], _YEAR_HOURS) * 3600 * 10**9)
-    return 0 if stage.kind in _STATELESS | _TIMERS else END_OF_TIME_NS
+    return 0 if stage.kind in STATELESS | _TIMERS else END_OF_TIME_NS
 
 
 def is_stateful(graph: Graph) -> bool:
     """Return whether an event can affect what the operators of a graph do with other events."""
-    return any(stage.kind not in _STATELESS for info in graph.operators() for stage in info.stages)
+    return any(stage.kind not in STATELESS for info in graph.operators() for stage in info.stages)
 
 
 def lookbacks(
