@@ -30,6 +30,10 @@ async def stored(node: mf.Node, route: mf.Route[Any]) -> list[Any]:
     return list(history.values)
 
 
+def test_the_files_of_this_version_are_recorded() -> None:
+    assert HERE / mf.__version__ in RELEASES, "run `python -m integration.compatibility.write`"
+
+
 @each_release
 def test_the_plant_continues_where_it_has_crashed(release: Path) -> None:
     async def test(mesh: SavedMesh) -> None:
