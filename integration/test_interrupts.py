@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import pty
@@ -149,18 +150,19 @@ def test_on_a_terminal_the_view_is_drawn_and_ctrl_c_ends_it(machine: Machine) ->
         screen.extend(os.read(terminal, 65_536))
         text = screen.decode(errors="replace")
         return all(
-            word in text for word in ("edge/host/cpu", "p99 ms", "leader", "term 2", "refused", "latest")
+            word in text for word in ("edge/host/cpu", "p99 ms", "leader", "term 2", "denied", "latest")
         )
 
-    wait_for(drawn, lambda: screen.decode(errors="replace")[-2000:])
-    os.write(terminal, b"\x03")
     try:
-        while chunk := os.read(terminal, 65_536):
-            screen.extend(chunk)
-    except OSError:
+        wait_for(drawn, lambda: screen.decode(errors="replace")[-2000:])
+    finally:
+        os.write(terminal, b"\x03")
         # The terminal closes when its last process ends.
-        pass
-    _, status = os.waitpid(pid, 0)
+        with contextlib.suppress(OSError):
+            while chunk := os.read(terminal, 65_536):
+                screen.extend(chunk)
+        os.close(terminal)
+        _, status = os.waitpid(pid, 0)
     assert os.waitstatus_to_exitcode(status) == 0, screen.decode(errors="replace")[-2000:]
     text = re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", screen.decode(errors="replace"))
     assert "0 unexplained" in text
