@@ -168,6 +168,8 @@ STAGES: dict[str, dict[str, Any]] = {
     "workerDefaults.autoscaling.targetCPUUtilizationPercentage": {
         "workerDefaults": {"autoscaling": {"enabled": True}}
     },
+    "workerDefaults.autoscaling.metrics": {"workerDefaults": {"autoscaling": {"enabled": True}}},
+    "workerDefaults.api.insecure": {"workerDefaults": {"app": "api", "api": {"tlsSecret": "certificate"}}},
     "workerDefaults.gateway.allow": GATEWAY,
     "networkPolicy.egressTo": {"networkPolicy": {"restrictEgress": True}},
     "voters.persistence.enabled": DEV,
@@ -192,6 +194,7 @@ OTHERS: dict[str, Any] = {
     "nats.service.type": "NodePort",
     "workers": [],
     "rules": {"nodes": {}},
+    "workerDefaults.autoscaling.metrics": [{"type": "External"}],
     "workerDefaults.gateway.files": {"gateway.toml": ""},
     "workerDefaults.gateway.allow": {"connect": ["mqtt:1883"]},
     "workerDefaults.persistence.size": "9Gi",
