@@ -25,7 +25,7 @@ jobs:
         with:
           python-version: "3.11"
       # Root installs the programs of the slow tests, and creates their network namespaces.
-      - run: sudo env "PATH=$PATH" "HOME=$HOME" .ci/run
+      - run: sudo env "PATH=$PATH" "HOME=$HOME" UV_PYTHON=python .ci/run
 
   newest:
     name: make test, on the newest Python
