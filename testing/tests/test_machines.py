@@ -20,7 +20,7 @@ from typing import TypeVar
 import pytest
 
 import meshfold as mf
-from meshfold_testing.machine.scheduler import Process
+from meshfold_testing.machine.scheduler import BUSY_TURN_NS, Process
 from meshfold_testing.machine.threads import start_program
 from meshfold_testing.simulation import Simulation
 
@@ -62,6 +62,24 @@ def test_all_clocks_show_the_simulated_time() -> None:
         threading.Thread.start,
         queue.SimpleQueue,
     )
+
+
+def test_busy_machines_do_not_share_one_cpu() -> None:
+    async def spin() -> None:
+        for _ in range(1000):
+            await asyncio.sleep(0)
+        finished_s.append(monotonic())
+
+    async def work(simulation: Simulation) -> float:
+        begun_s = monotonic()
+        for number in range(30):
+            start(simulation, f"machine-{number}", lambda: asyncio.run(spin()))
+        await asyncio.sleep(10)
+        assert len(finished_s) == 30
+        return max(finished_s) - begun_s
+
+    finished_s = list[float]()
+    assert run(work) == pytest.approx(1000 * BUSY_TURN_NS / 1e9, rel=0.5)
 
 
 def test_a_thread_outside_the_simulation_keeps_the_real_time() -> None:

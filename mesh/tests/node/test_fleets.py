@@ -203,11 +203,11 @@ async def test_the_keys_of_many_new_routes_come_together(simulated_mesh: Simulat
 async def test_a_thousand_vehicles(simulated_mesh: SimulatedMesh) -> None:
     tracker = await simulated_mesh.start("tracker")
     stored = handle(tracker, STORED)
-    live = tracker.stream(LIVE)
+    live = handle(tracker, LIVE)
     names = [f"truck-{number}" for number in range(1000)]
     for start in range(0, len(names), 50):
         trucks = await simulated_mesh.start(*names[start : start + 50])
         await asyncio.gather(*(send(truck, route, 1) for truck in trucks for route in (STORED, LIVE)))
-    await simulated_mesh.until(lambda: len(stored) == len(names))
+    await simulated_mesh.until(lambda: len(stored) == len(live) == len(names))
     await simulated_mesh.advance(2)
-    assert sorted(stored) == pairs(live.blocking(0)) == sorted((name, 1) for name in names)
+    assert sorted(stored) == sorted(live) == sorted((name, 1) for name in names)

@@ -52,7 +52,7 @@ __all__ = (
 
 TURN_NS: Final = 1_000
 #: After this many turns without an idle moment, each takes about as long as a real one.
-#: So a loop that spins also gets to its end.
+#: So a loop that spins also gets to its end. The ready runners share that time, as if they ran in parallel.
 BUSY_TURNS: Final = 2_000
 BUSY_TURN_NS: Final = 50_000
 #: The monotonic clock at the start. No real one is 0.
@@ -281,7 +281,7 @@ class Scheduler:
         """Move the time, call the timers that are due, and choose who runs."""
         ready = self._ready
         self._busy_turns = self._busy_turns + 1 if ready else 0
-        self.now_ns += TURN_NS if self._busy_turns < BUSY_TURNS else BUSY_TURN_NS
+        self.now_ns += TURN_NS if self._busy_turns < BUSY_TURNS else max(TURN_NS, BUSY_TURN_NS // len(ready))
         self.turns += 1
         if self.turns % COLLECT_TURNS == 0:
             gc.collect(1)
