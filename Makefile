@@ -22,7 +22,7 @@ help:
 	echo 'make test             run the Rust and Python tests'
 	echo 'make test-slow        run the slower tests of CI: faults, commands, a NATS cluster, a container, a browser'
 	echo 'make coverage         run the Python tests of "make test" and the slow simulated ones, and list what they do not cover'
-	echo 'make soak             run chaos, kills, the life test and fuzzing, and the longest tests'
+	echo 'make soak             run chaos, kills, the life test and fuzzing, and the longest tests (takes hours)'
 	echo 'make rehearse         rehearse a release; PARTS selects from upgrade, hosts, power, restore, kubernetes and platforms'
 	echo 'make test-deploy      test the handbook for three hosts, the image, containers, Kubernetes and Jaeger'
 	echo 'make test-connectors  test every connector against its real server, and a gateway through 50 kills'
