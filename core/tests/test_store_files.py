@@ -125,11 +125,13 @@ def test_a_keyspace_whose_file_is_broken_is_refused_with_its_path(tmp_path: Path
 
 
 ANOTHER = textwrap.dedent("""
-    import os, sys
+    import os, pathlib, sys
     from meshfold.core import Schema, route
     from meshfold.core.errors import StoreUnavailable
     from meshfold.core.stores import EventLog, Keyspace
     os.chdir(sys.argv[1])
+    # Python 3.15 imports glob lazily, and the other user may have no access to the standard library.
+    list(pathlib.Path().glob("*.log"))
     if os.geteuid() == 0:
         # Permissions do not bind root.
         os.setgroups([])

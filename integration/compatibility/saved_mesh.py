@@ -51,7 +51,9 @@ def archive_of(*meshes: SimulatedMesh) -> bytes:
     """
 
     def anonymous(entry: tarfile.TarInfo) -> tarfile.TarInfo:
-        return entry.replace(uid=0, gid=0, uname="", gname="", mtime=0, deep=False)
+        entry.uid = entry.gid = entry.mtime = 0
+        entry.uname = entry.gname = ""
+        return entry
 
     data = io.BytesIO()
     with tarfile.open(fileobj=data, mode="w:xz") as archive:
@@ -114,7 +116,9 @@ def reopen(release: Path, test: Callable[[SavedMesh], Awaitable[T]], *, seed: in
     """
     with _SavedRun(seed) as run:
         with tarfile.open(release / ARCHIVE) as archive:
-            archive.extractall(run.simulation.folder, filter="tar")
+            # Debian 12's Python has no extraction filters.
+            archive.extraction_filter = getattr(tarfile, "tar_filter", None)
+            archive.extractall(run.simulation.folder)
         mesh = run.mesh
         assert isinstance(mesh, SavedMesh)
 
