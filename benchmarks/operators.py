@@ -68,12 +68,12 @@ def _starts(rounds: int) -> range:
     return range(0, rounds * 100 * SLICE, 100 * SLICE)
 
 
-def batched(plan: Plan) -> Callable[[int], float]:
+def batched(plan: Plan, *, latest: bool = False) -> Callable[[int], float]:
     """Publish a buffer of doubles, in slices, through a plan, and read the results as columns."""
 
     def run(items: int) -> float:
         graph = Graph()
-        source = _route("source")
+        source = route("bench/operators/latest", float, latest=True) if latest else _route("source")
         sink = _route("sink")
         plan(graph, source).into(sink)
         values = array("d", (float(i) for i in range(SLICE)))
@@ -139,4 +139,5 @@ OPERATOR_CASES = (
     Case("capacitor", "events/s", 100_000, capacitor),
     Case("capacitor, demand for each tenth", "events/s", 100_000, capacitor_demand),
     *(Case(f"{name}, batched", "events/s", 400_000, batched(plan)) for name, plan in _PLANS),
+    Case("mean of a latest route, batched", "events/s", 400_000, batched(_rolling, latest=True)),
 )

@@ -7,6 +7,7 @@ import operator
 import pytest
 
 import meshfold as mf
+from meshfold.core.actors import template
 from meshfold_core.model.registry import Taint
 
 NUMBERS, REPEATED, RESULTS = (
@@ -54,3 +55,27 @@ def test_a_latest_value_is_used_only_if_the_original_was_not_received() -> None:
             graph.publish(NUMBERS, 0)
     assert [event.value for event in results] == [5, 7, 7]
     assert not any(Taint.STATE_RECOMPUTED in event.taints for event in results)
+
+
+def test_a_batch_of_latest_values_counts_as_the_original_of_each_key() -> None:
+    prices = mf.route("plant/line/prices", int, latest=True)
+    totals: list[int] = []
+    with mf.Graph() as graph:
+        graph.pipe(prices).scan(operator.add, 0).observe(totals.append)
+        graph.publish_many(prices, [0] * 100, keys=["bolt", "nut"] * 50)
+        for price, key in enumerate(("bolt", "nut", "washer"), 1):
+            graph.publish(prices, price, key=key, taints=RECOMPUTED)
+    assert totals[100:] == [3]
+
+
+def test_an_operator_template_skips_them() -> None:
+    results: list[mf.Event[bool]] = []
+    with mf.Graph() as graph:
+        network = mf.Network(graph, "line")
+        network.add("alarm", template("hysteresis", low=80, high=90))
+        network.start()
+        graph.observe(network.route("alarm.out"), results.append)
+        for number, taints in ((95, []), (10, RECOMPUTED), (95, [])):
+            graph.publish(network.route("alarm.in"), number, taints=taints)
+        network.close()
+    assert [event.value for event in results] == [True]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::Engine;
 use crate::node::Recomputed;
-use crate::operator::{Batch, Fate, Item, Move};
+use crate::operator::{Batch, Chunk, Fate, Item, Move};
 use crate::registry::{DropReason, STATE_RECOMPUTED};
 
 /// Maximum number of keys that a filter remembers. Further keys stay unknown.
@@ -39,14 +39,34 @@ impl RecomputedFilter {
         }
     }
 
+    fn remember(&mut self, key: Option<Arc<str>>) {
+        if self.known_keys.len() < KEYS_MAX {
+            self.known_keys.insert(key);
+        }
+    }
+
+    /// Whether all rows pass unchanged, so that they can stay in columns.
+    fn accepts_all(&mut self, chunk: &Chunk) -> bool {
+        let taints = chunk.common.taints;
+        if !self.applies(taints) {
+            return true;
+        }
+        if taints & STATE_RECOMPUTED != 0 {
+            return false;
+        }
+        match &chunk.keys {
+            Some(keys) => keys.iter().for_each(|key| self.remember(Some(key.clone()))),
+            None => self.remember(None),
+        }
+        true
+    }
+
     fn accepts(&mut self, item: &mut Item) -> bool {
         if !self.applies(item.taints) {
             return true;
         }
         if item.taints & STATE_RECOMPUTED == 0 {
-            if self.known_keys.len() < KEYS_MAX {
-                self.known_keys.insert(item.key.clone());
-            }
+            self.remember(item.key.clone());
             return true;
         }
         item.taints &= !STATE_RECOMPUTED;
@@ -73,9 +93,12 @@ impl Engine {
     /// Like `filter_recomputed`, for the batches of a run.
     pub(super) fn filter_recomputed_run(&mut self, node: u32, edge: u32, batches: &mut Vec<Batch>) {
         batches.retain_mut(|batch| {
-            let filter = &self.edges[&edge].recomputed;
+            let Some(input) = self.edges.get_mut(&edge) else {
+                return true;
+            };
+            let filter = &mut input.recomputed;
             let mut items = match batch {
-                Batch::Chunk(chunk) if filter.applies(chunk.common.taints) => chunk.items(),
+                Batch::Chunk(chunk) if !filter.accepts_all(chunk) => chunk.items(),
                 Batch::Items(items)
                     if items.iter().any(|(_, item)| filter.applies(item.taints)) =>
                 {
