@@ -1,7 +1,7 @@
 # Shortcuts for uv, pytest and Cargo. Every target works in a new clone, and installs uv into target/uv if you have none.
 .DEFAULT_GOAL := help
 .PHONY: help uv bootstrap up test test-slow coverage soak rehearse test-deploy test-connectors test-clients test-library test-wheels lint check imports clippy mypy pyright \
-	test-rust collect fix hooks docs lock wheels ci
+	build-rust-tests test-rust collect fix hooks docs lock wheels ci
 
 # Do not print the commands: `make up ARGS="--for 15s --json"` must print only a JSON document.
 .SILENT:
@@ -50,6 +50,10 @@ bootstrap: $(UV)
 up: $(UV)
 	$(UV) sync --inexact --no-dev --group image --extra server
 	exec $(BIN)/meshfold up $(ARGS)
+
+# At the lowest priority, it uses only the cores that other targets leave idle.
+build-rust-tests:
+	nice -n 19 cargo test --locked --workspace --no-run
 
 test-rust:
 	cargo test --locked --workspace -- --quiet
@@ -124,8 +128,9 @@ imports: bootstrap
 	$(BIN)/python -m tools.chart_values --check
 	$(BIN)/python -m mypy.stubtest meshfold_native --concise --ignore-disjoint-bases --allowlist tools/stubtest-allow.txt --ignore-unused-allowlist
 
+CLIPPY_PROFILE ?= dev
 clippy:
-	cargo clippy --locked --workspace --all-targets -- -D warnings
+	cargo clippy --profile $(CLIPPY_PROFILE) --locked --workspace --all-targets -- -D warnings
 
 mypy: bootstrap
 	$(BIN)/mypy

@@ -207,7 +207,9 @@ def words(root: Path, paths: list[Path]) -> Iterator[str]:
     """Check for marks of unfinished work, paths of single machines, and hosts of package indexes."""
     for path in paths:
         content = None if is_generated(path) else text(path, root)
-        for number, line in enumerate((content or "").splitlines(), 1):
+        if content is None or not any(word in content for word in (*MARKERS, *PLACES, *HOSTS)):
+            continue
+        for number, line in enumerate(content.splitlines(), 1):
             banned = BANNED.search(line)
             if banned:
                 yield f"{path}:{number}: remove {banned.group()!r}"
