@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 from msgspec import structs
@@ -163,6 +164,25 @@ def test_the_same_seed_gives_the_same_run() -> None:
         return events, dict(bridge.counters), mesh.timeline.lines(), mesh.timeline.digest()
 
     assert simulate(test, seed=1) == simulate(test, seed=1) != simulate(test, seed=2)
+
+
+def test_the_same_seed_wakes_the_consumers_of_a_node_in_the_same_order() -> None:
+    async def test(mesh: SimulatedMesh) -> list[str]:
+        sensor = await mesh.start("sensor")
+        calls = list[str]()
+
+        async def handle(name: str, _: int) -> None:
+            calls.append(name)
+
+        for name in "abcdefgh":
+            sensor.on(COUNTS, name=name)(partial(handle, name))
+        for count in range(2):
+            await sensor.publish(COUNTS, count)
+            await mesh.advance(2)
+        assert len(calls) == 16
+        return calls
+
+    assert simulate(test, seed=1) == simulate(test, seed=1)
 
 
 def test_a_mesh_cannot_be_used_outside_its_simulation() -> None:

@@ -239,9 +239,9 @@ class Backlog:
         """Register a callback for when an input may have capacity. A store polls instead."""
         with self._lock:
             slots = (
-                self._waiting.keys() - self._watched
+                [slot for slot in self._waiting if slot not in self._watched]
                 if self._open and self._host.changed is None
-                else set[Slot]()
+                else []
             )
             full = [
                 (slot, self.inputs[slot][1], len(self._waiting[slot][0][1]))

@@ -78,7 +78,7 @@ class StreamPorts:
         heard = {reader for readers in self._readers.values() for reader in readers}
         for port in self._listening.keys() - heard:
             self._listening.pop(port).close()
-        for port in heard - self._listening.keys():
+        for port in sorted(heard - self._listening.keys()):
             self._listening[port] = self._graph.observe(
                 self.left(port), partial(self._hear, port), replay_latest=False
             )

@@ -88,7 +88,7 @@ class PayloadClient:
         self._store = store
         self._loop_thread = threading.get_ident()
         self._lock = threading.Lock()
-        self._running: set[concurrent.futures.Future[bytes]] = set()
+        self._running: dict[concurrent.futures.Future[bytes], None] = {}
         self._closed = False
         graph.payloads.use_remote(self)
 
@@ -114,7 +114,7 @@ class PayloadClient:
             if self._closed:
                 raise closed
             work = asyncio.run_coroutine_threadsafe(self._fetch(event, places, number, timeout_s), self._loop)
-            self._running.add(work)
+            self._running[work] = None
         try:
             return work.result()
         except concurrent.futures.CancelledError:
@@ -122,7 +122,7 @@ class PayloadClient:
         finally:
             work.cancel()
             with self._lock:
-                self._running.discard(work)
+                self._running.pop(work, None)
 
     async def _fetch(
         self, event: Event[Any], places: list[ChunkFetcher], number: int, timeout_s: float

@@ -84,7 +84,7 @@ class LocalRows:
         self.confirmed = 0
         #: how long the broker keeps the route; None is indefinitely
         self.age_s: float | None = None
-        self.listeners: set[RowListener] = set()
+        self.listeners: dict[RowListener, None] = {}
         self._metadata = _RowsMetadata()
         #: the key epochs and the schema id of the last row
         self._in_use = (b"", b"")
@@ -245,7 +245,7 @@ class LocalOutboxes:
         #: whether outboxes of earlier runs may still be missing there
         self.is_loading = False
         #: Callbacks that run when either of those two attributes changes.
-        self.watchers: set[Callable[[], None]] = set()
+        self.watchers: dict[Callable[[], None], None] = {}
 
     def get(self, store: LocalStore, name: str, address: Address) -> LocalRows:
         """Return the outbox with a name. Thread-safe."""

@@ -88,7 +88,7 @@ class LocalBatches:
         self._runs = FrameCoalescer(opener, self)
         #: the reader of the last row
         self._last: RowReader | None = None
-        outboxes.watchers.add(woken.set)
+        outboxes.watchers[woken.set] = None
 
     def _on_written(self, reader: RowReader) -> None:
         self._active[reader] = None
@@ -321,7 +321,7 @@ class LocalBatches:
 
     def close(self) -> None:
         """Stop listening. Idempotent."""
-        self._outboxes.watchers.discard(self._woken.set)
+        self._outboxes.watchers.pop(self._woken.set, None)
         for reader in self._readers:
             reader.close()
 

@@ -69,7 +69,7 @@ class RowReader:
         self._awaits_beginning = False
         #: until when it waits for the acknowledgements of those rows; None if it has all
         self._unsent_until: float | None = None
-        rows.listeners.add(self)
+        rows.listeners[self] = None
 
     def added(self, row: Row) -> None:
         """See `RowListener`."""
@@ -236,4 +236,4 @@ class RowReader:
 
     def close(self) -> None:
         """Stop listening. Idempotent."""
-        self.rows.listeners.discard(self)
+        self.rows.listeners.pop(self, None)

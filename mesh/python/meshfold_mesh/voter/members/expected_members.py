@@ -69,7 +69,7 @@ class ExpectedMembers:
 
     def _members(self, tags: set[bytes]) -> Iterator[Identity]:
         """Yield the identities of those that are still members."""
-        for tag in tags:
+        for tag in sorted(tags):
             saved = self._control.log.state.values.get(MEMBERS + tag.hex())
             if saved is not None and not self._trust.is_retired(identity := Identity.parse(saved.value)):
                 yield identity

@@ -103,7 +103,7 @@ class RouteUsages:
         """Remove what is beyond the retention of these routes at a time."""
         sent_patterns = cache(self._catalog.sent_patterns)
         run_ends: dict[str, tuple[int, bytes]] = {}
-        for address in addresses:
+        for address in sorted(addresses):
             usage = self.of(address)
             expired = usage.expired_events
             extents = usage.extents
