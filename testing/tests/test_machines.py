@@ -119,6 +119,19 @@ def test_the_seed_decides_random_values_and_the_order_of_threads() -> None:
     assert all(left != right for left, right in zip(first, second, strict=True))  # type: ignore[call-overload]
 
 
+def test_the_seed_decides_how_long_a_thread_pool_takes_to_shut_down() -> None:
+    async def work(simulation: Simulation) -> list[int]:
+        turns = list[int]()
+        for _ in range(10):
+            with ThreadPoolExecutor(8) as pool:
+                for seconds in range(8):
+                    pool.submit(time.sleep, seconds)
+            turns.append(simulation.scheduler.turns)
+        return turns
+
+    assert run(work, seed=1) == run(work, seed=1)
+
+
 def test_locks_events_and_queues_let_the_others_run() -> None:
     async def work(simulation: Simulation) -> None:
         lock = threading.RLock()

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from threading import get_ident
 from typing import Any
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.model.route import Route
+from meshfold_mesh.base.reply import is_running_loop
 from meshfold_mesh.live.activity import RouteActivity
 from meshfold_mesh.live.audience import Announcer, Audience
 from meshfold_mesh.live.base import Publisher
@@ -94,7 +94,6 @@ class OutgoingBridge(Publisher):
             activity.live.add(route.address)
         self._sends_retained = True
         self._write_server = write_server
-        self._loop_thread = 0
         self._retry: asyncio.Handle | None = None
         #: Whether events are held back until the readers have reconnected after an outage.
         self._held = False
@@ -135,7 +134,7 @@ class OutgoingBridge(Publisher):
 
     def _on_ready(self) -> None:
         """Called in the publisher's thread when the queue is no longer empty."""
-        if get_ident() != self._loop_thread or self._state != "ready":
+        if self._state != "ready" or not is_running_loop(self._scope.loop):
             self._scope.call_soon_threadsafe(self._pump)
         elif self._on_demand:
             # No reader is waiting for these events, so writing them to the store has priority.
@@ -150,7 +149,6 @@ class OutgoingBridge(Publisher):
         The broker must allow publishing, the readers must know the owner, and a shreddable route must have
         its own keys.
         """
-        self._loop_thread = get_ident()
         if not self._rule.policy_sync.is_online:
             # Let the program continue. Its events wait in the queue, as in any outage.
             self._stop_waiting()

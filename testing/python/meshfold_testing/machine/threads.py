@@ -208,6 +208,13 @@ def join_thread(thread: threading.Thread, timeout: float | None = None) -> None:
         outside(lambda: _REAL["join"](thread))
 
 
+class _OrderedThreads(list[threading.Thread]):
+    """Replaces the set of a pool's threads, so that it joins them in a reproducible order."""
+
+    def add(self, thread: threading.Thread) -> None:
+        self.append(thread)
+
+
 def submit_to_pool(pool: Any, work: Callable[..., T], /, *arguments: Any, **options: Any) -> Future[T]:
     """`ThreadPoolExecutor.submit`.
 
@@ -218,6 +225,8 @@ def submit_to_pool(pool: Any, work: Callable[..., T], /, *arguments: Any, **opti
         if pool not in process.thread_pools:
             process.thread_pools[pool] = _copy_of(pool)
         pool = process.thread_pools[pool]
+    if process is not None and not pool._threads:
+        pool._threads = _OrderedThreads()
     future: Future[T] = _REAL["submit"](pool, work, *arguments, **options)
     return future
 

@@ -24,6 +24,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Action
 from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX, INDEX_BYTES_MAX, Fetch
 from meshfold_core.payloads.reference import Reference
+from meshfold_mesh.base.reply import is_running_loop
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.consumers import CONSUMER_PRODUCER, FindProducer
 from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX
@@ -86,7 +87,6 @@ class PayloadClient:
         self._members = members
         self._voters = voters
         self._store = store
-        self._loop_thread = threading.get_ident()
         self._lock = threading.Lock()
         self._running: dict[concurrent.futures.Future[bytes], None] = {}
         self._closed = False
@@ -97,7 +97,7 @@ class PayloadClient:
 
         :raises WiringError: in the node's event loop
         """
-        if threading.get_ident() == self._loop_thread:
+        if is_running_loop(self._loop):
             raise WiringError(
                 "reading the payload of another node would block this node's event loop",
                 fix="use `await graph.payloads.aopen(event)`, or read in another thread",

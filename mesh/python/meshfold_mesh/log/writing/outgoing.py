@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-import threading
 from collections.abc import AsyncGenerator
 from functools import partial
 from typing import Any, Final
@@ -96,7 +95,7 @@ class DurablePublisher(Publisher):
         self._holding = asyncio.Lock()
         self._held: list[Row] = []
         self._envelope = EntryHeader(options.token.number if options.token else 0)
-        self._loop_thread: int | None = None
+        self._has_begun = False
         #: the last events that readers have acknowledged
         self._acknowledged = Acknowledgements()
         self._snapshots: SnapshotWriter | None = None
@@ -126,7 +125,7 @@ class DurablePublisher(Publisher):
 
     def _on_ready(self) -> None:
         # Called in the publisher's thread.
-        if threading.get_ident() != self._loop_thread:
+        if not self._has_begun or not is_running_loop(self._scope.loop):
             self._scope.call_soon_threadsafe(self._linger.arrived)
         elif not self._holding.locked():
             self._linger.arrived()
@@ -136,7 +135,7 @@ class DurablePublisher(Publisher):
         await self.outbox.open()
 
     async def _begin(self, earlier: OutboxRecovery, keyring: Keyring, refusals: Refusals) -> None:
-        self._loop_thread = threading.get_ident()
+        self._has_begun = True
         problem = f"outbox of {self.route.text}"
         while error := await self._storing.attempt("outbox", partial(self._open, earlier), problem=problem):
             self._fail(error)
