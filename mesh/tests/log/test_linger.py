@@ -85,7 +85,7 @@ async def test_a_late_notice_of_an_earlier_event_does_not_make_a_waiter_sit_out_
     async def tank(node: Node, stop: asyncio.Event) -> None:
         shared = await node.share(LINGERING).ready(WAIT_S)
         # As if another thread published: the event loop learns of each event in its next step.
-        monkeypatch.setattr(shared, "_loop_thread", None)
+        monkeypatch.setattr("meshfold_mesh.log.writing.outgoing.is_running_loop", lambda _: False)
         node.graph.publish(LINGERING, 0)
         first = shared.reached("broker", 1)
         node.graph.publish(LINGERING, 1)
