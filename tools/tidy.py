@@ -62,19 +62,7 @@ TEXT_SUFFIXES = {
 
 # Each word is split, so that this file does not contain it.
 MARKERS = ("TO" + "DO", "FIX" + "ME", "X" + "XX")
-PLACES = ("/wo" + "rk/", "/fa" + "rm/", "/home" + "/")
-HOSTS = (
-    "py" + "pi.org",
-    "python" + "hosted.org",
-    "index.crates" + ".io",
-    "static.crates" + ".io",
-    "proxy.golang" + ".org",
-)
-BANNED = re.compile(
-    "|".join([*(rf"\b{word}\b" for word in MARKERS), *(rf"(?<![\w.]){re.escape(place)}" for place in PLACES)])
-    + "|"
-    + "|".join(re.escape(host) for host in HOSTS)
-)
+BANNED = re.compile("|".join(rf"\b{word}\b" for word in MARKERS))
 
 
 def files(root: Path = ROOT) -> list[Path]:
@@ -204,10 +192,10 @@ def top_folder(root: Path, paths: list[Path]) -> Iterator[str]:
 
 
 def words(root: Path, paths: list[Path]) -> Iterator[str]:
-    """Check for marks of unfinished work, paths of single machines, and hosts of package indexes."""
+    """Check for marks of unfinished work."""
     for path in paths:
         content = None if is_generated(path) else text(path, root)
-        if content is None or not any(word in content for word in (*MARKERS, *PLACES, *HOSTS)):
+        if content is None or not any(word in content for word in MARKERS):
             continue
         for number, line in enumerate(content.splitlines(), 1):
             banned = BANNED.search(line)

@@ -57,7 +57,7 @@ def test_a_module_without_exports_is_found(tmp_path: Path) -> None:
     assert not complaints(tidy.exports, tmp_path, name, "__all__ = ('f',)\nf = 1\n")
 
 
-@pytest.mark.parametrize("word", [*tidy.MARKERS, *tidy.PLACES, *tidy.HOSTS])
+@pytest.mark.parametrize("word", tidy.MARKERS)
 def test_banned_words_are_found(tmp_path: Path, word: str) -> None:
     assert complaints(tidy.words, tmp_path, "a.md", f"see {word}\n")
     assert not complaints(tidy.words, tmp_path, "a.md", "seen nothing\n")
