@@ -1,6 +1,6 @@
 # Shortcuts for uv, pytest and Cargo. Every target works in a new clone, and installs uv into target/uv if you have none.
 .DEFAULT_GOAL := help
-.PHONY: help uv bootstrap up test test-slow coverage soak rehearse test-deploy test-connectors test-clients test-library test-wheels lint check imports clippy mypy pyright \
+.PHONY: help uv bootstrap up test test-slow coverage soak rehearse test-deploy test-connectors test-clients test-library test-wheels advisories lint check imports clippy mypy pyright \
 	build-rust-tests test-rust collect fix hooks docs lock wheels ci
 
 # Do not print the commands: `make up ARGS="--for 15s --json"` must print only a JSON document.
@@ -22,13 +22,14 @@ help:
 	echo 'make test             run the Rust and Python tests'
 	echo 'make test-slow        run the slower tests of CI: faults, commands, a NATS cluster, a container, a browser'
 	echo 'make coverage         run the Python tests of "make test" and the slow simulated ones, and list what they do not cover'
-	echo 'make soak             run chaos, kills, the life test and fuzzing, and the longest tests (takes hours)'
+	echo 'make soak             run more seeds, larger sizes and long runs: chaos, the life test and fuzzing (takes hours)'
 	echo 'make rehearse         rehearse a release; PARTS selects from upgrade, hosts, power, restore, kubernetes and platforms'
 	echo 'make test-deploy      test the handbook for three hosts, the image, containers, Kubernetes and Jaeger'
 	echo 'make test-connectors  test every connector against its real server, and a gateway through 50 kills'
 	echo 'make test-clients     test the HTTP API with generated clients in TypeScript and Go, and with schemathesis'
 	echo 'make test-library     test all families of the standard library, and its examples on real recordings'
 	echo 'make test-wheels      install both wheels into an empty environment, and use them there'
+	echo 'make advisories       look for published vulnerabilities in the Rust and Python dependencies; needs cargo-deny and the internet'
 	echo 'make lint             check format, lints and generated lists; takes seconds, and builds nothing'
 	echo 'make check            the same, and Clippy, types and layers'
 	echo 'make fix              format the code, apply automatic fixes, and write generated files'
@@ -163,6 +164,14 @@ EXPORT := $(UV) export --quiet --no-header --no-annotate --no-emit-workspace --n
 lock: $(UV)
 	$(EXPORT) --group image --output-file tools/requirements/run.txt
 	$(EXPORT) --only-group build --output-file tools/requirements/build.txt
+
+# The first list has the versions of the image. The second has the libraries of all extras.
+AUDIT := $(UV) tool run pip-audit --disable-pip --require-hashes --strict --requirement
+advisories: $(UV)
+	cargo deny --locked check
+	$(AUDIT) tools/requirements/run.txt
+	$(EXPORT) --all-extras --output-file target/extras.txt
+	$(AUDIT) target/extras.txt
 
 DIST ?= dist
 wheels: $(UV)

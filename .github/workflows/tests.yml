@@ -16,7 +16,7 @@ jobs:
   everything:
     name: all checks, on the oldest Python
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
         with:
