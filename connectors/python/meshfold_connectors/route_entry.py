@@ -67,8 +67,12 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
         if isinstance(self.schema, str) and not self.nullable:
             kind = _type(self.schema, _VALUE_TYPES)
             return schema_of(kind) if self.version == 1 else Schema.of(kind, version=self.version)
-        kind = _declared_type(self.schema, "Record")
-        return Schema.json(kind | None if self.nullable else kind, version=self.version)
+        try:
+            kind = _declared_type(self.schema, "Record")
+            return Schema.json(kind | None if self.nullable else kind, version=self.version)
+        except RecursionError:
+            fix = "use the type `json` for its inner parts"
+            raise WiringError("the schema is nested too deeply", fix=fix, item="schema") from None
 
 
 def _declared_type(declared: object, name: str) -> Any:

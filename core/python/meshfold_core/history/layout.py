@@ -54,7 +54,8 @@ def record_fields(members: Sequence[Shape], root: Shape) -> dict[str, Shape]:
     for member in members:
         for name, field in member["properties"].items():
             known = fields.setdefault(name, [])
-            known += [choice for choice in choices(field, root) if choice not in known]
+            # It only matters whether all types are equal. Comparing each pair would take quadratic time.
+            known += [choice for choice in choices(field, root) if choice not in known[:1]]
     return {name: {"anyOf": known} for name, known in fields.items()}
 
 

@@ -65,21 +65,29 @@ _FORMATS: Final = {
     "decimal": _Column(pa.decimal128(DECIMAL_DIGITS, DECIMAL_PLACES), _decimal),
     "base64": _Column(pa.binary(), base64.b64decode),
 }
+_NESTING: Final = {"properties", "items", "additionalProperties"}
 _ENUM_TYPES: Final[dict[type, str]] = {str: "string", int: "integer", float: "number", bool: "boolean"}
 
 
-def _column(shape: Shape, root: Shape, depth: int) -> _Column:
+def _nested(members: Sequence[Shape]) -> set[int]:
+    return {id(member) for member in members if member.keys() & _NESTING}
+
+
+def _column(shape: Shape, root: Shape, depth: int, outer: tuple[set[int], ...]) -> _Column:
+    """Return the column of a shape. `outer` has the identities of the types at each enclosing level."""
     members = choices(shape, root)
-    if depth >= DEPTH_MAX:
+    nested = _nested(members)
+    if depth >= DEPTH_MAX or any(not nested.isdisjoint(level) for level in outer):
         return _JSON_TEXT
+    outer = (*outer, nested)
     if fields := record_fields(members, root):
-        return _struct({name: _column(field, root, depth + 1) for name, field in fields.items()})
+        return _struct({name: _column(field, root, depth + 1, outer) for name, field in fields.items()})
     match members:
         case [{"type": "array", "items": items}]:
-            item = _column(items, root, depth + 1)
+            item = _column(items, root, depth + 1, outer)
             return _Column(pa.list_(item.type), item.convert and (lambda plain: list(map(item.value, plain))))
         case [{"type": "object", "additionalProperties": values}]:
-            item = _column(values, root, depth + 1)
+            item = _column(values, root, depth + 1, outer)
             return _Column(
                 pa.map_(pa.string(), item.type),
                 lambda plain: [(name, item.value(value)) for name, value in plain.items()],
@@ -132,9 +140,10 @@ def table_of(layout: Layout, events: Sequence[Event[Any]]) -> Any:
 def _plain_fields(layout: Layout, events: Sequence[Event[Any]]) -> dict[str, Any]:
     rows = [layout.rows(event)[0] for event in events]
     arrays: dict[str, Any] = {}
+    record = _nested(choices(layout.root, layout.root))
     for name, shape in layout.fields.items():
         try:
-            column = _column(shape, layout.root, 0)
+            column = _column(shape, layout.root, 0, () if shape is layout.root else (record,))
             arrays[name] = pa.array([column.value(row.get(name)) for row in rows], column.type)
         except CODEC_ERRORS as error:
             raise DecodeError(

@@ -324,7 +324,8 @@ class Schema(Generic[T]):
         JSON values are decoded as dicts, because the Python type is not known. If the library of the schema's
         kind is not installed, the schema has its name and identity but rejects all values.
 
-        :raises SchemaMismatch: if `descriptor` is not a valid descriptor
+        :raises SchemaMismatch: if `descriptor` is not a valid descriptor, or if it is too large once its
+            references are expanded
         """
         from meshfold_core.schema.descriptor import read_descriptor
 

@@ -35,7 +35,7 @@ _FLOATS: Final = {"halffloat": "<f2", "float": "<f4", "double": "<f8"} | {
 
 
 class StepBudget:
-    """Limits the work of one comparison, or of several together.
+    """Limits the work of one comparison, of several together, or of expanding a schema.
 
     Each loop over a part of a descriptor is charged before it runs.
     """

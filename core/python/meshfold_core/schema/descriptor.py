@@ -10,6 +10,7 @@ import msgspec
 
 from meshfold_core.errors import EncodeError, SchemaMismatch
 from meshfold_core.schema.codec import CODEC_ERRORS, SCALARS, Codec, Rows, finite, one_line
+from meshfold_core.schema.expanded_size import check_expanded_size
 from meshfold_native import check_json
 
 __all__ = ("NAME_CHARACTERS_MAX", "parse_description", "read_descriptor")
@@ -44,12 +45,13 @@ def parse_description(description: bytes) -> dict[str, Any]:
 def read_descriptor(descriptor: Any) -> dict[str, Any]:
     """Return the arguments of `Schema` that a descriptor describes.
 
-    :raises SchemaMismatch: if `descriptor` is not valid
+    :raises SchemaMismatch: if `descriptor` is not valid, or its expanded size is too large
     """
     try:
         fields = msgspec.structs.asdict(msgspec.convert(descriptor, _Descriptor))
     except (msgspec.ValidationError, UnicodeError):
         raise _refused(descriptor) from None
+    check_expanded_size(descriptor)
     kind = fields["kind"]
     shape = fields.pop("shape")
     if kind in _FAMILIES:

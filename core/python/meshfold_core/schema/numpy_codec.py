@@ -232,6 +232,8 @@ def from_shape(shape: dict[str, Any]) -> NumpyCodec:
 
     def dtype(node: Any) -> Any:
         if isinstance(node, str):
+            if "," in node:
+                raise ValueError(f"{node:.40} is not a single type")
             return node
         return [(row[0], dtype(row[1]), *(tuple(axes) for axes in row[2:])) for row in node]
 

@@ -23,6 +23,8 @@ __all__ = ("ProtobufCodec", "from_shape")
 
 #: Maximum number of message types in one schema. Typical ones have fewer than a hundred.
 TYPES_MAX: Final = 1024
+#: Maximum number of messages, including the packages and outer messages that their names imply.
+SCOPES_MAX: Final = 4 * TYPES_MAX
 
 
 class ProtobufCodec:
@@ -136,6 +138,8 @@ def _file(shape: dict[str, Any]) -> Any:
 
     def message(full: str) -> Any:
         if full not in made:
+            if len(made) >= SCOPES_MAX:
+                raise ValueError("it has too many messages and packages")
             parent, _, name = full.rpartition(".")
             made[full] = (
                 message(parent).nested_type.add(name=name) if parent else file.message_type.add(name=name)
@@ -154,12 +158,13 @@ def _file(shape: dict[str, Any]) -> Any:
         target = message(full)
         if node.get("map"):
             target.options.map_entry = True
+        oneofs: dict[str, int] = {}
         for row in node["fields"]:
-            _add_field(target, row, file.syntax == "proto3")
+            _add_field(target, row, oneofs, file.syntax == "proto3")
     return file
 
 
-def _add_field(message: Any, row: dict[str, Any], proto3: bool) -> None:
+def _add_field(message: Any, row: dict[str, Any], oneofs: dict[str, int], proto3: bool) -> None:
     label = (
         "LABEL_REPEATED"
         if row.get("repeated")
@@ -173,11 +178,10 @@ def _add_field(message: Any, row: dict[str, Any], proto3: bool) -> None:
     if row.get("repeated"):
         field.options.packed = bool(row.get("packed"))
     if "oneof" in row:
-        names = [oneof.name for oneof in message.oneof_decl]
-        if row["oneof"] not in names:
+        if row["oneof"] not in oneofs:
             message.oneof_decl.add(name=row["oneof"])
-            names.append(row["oneof"])
-        field.oneof_index = names.index(row["oneof"])
+            oneofs[row["oneof"]] = len(oneofs)
+        field.oneof_index = oneofs[row["oneof"]]
         field.proto3_optional = proto3 and row["oneof"] == f"_{row['name']}"
 
 

@@ -7,10 +7,8 @@ Readers check those with their own types.
 
 from __future__ import annotations
 
-import operator
-from functools import reduce
 from types import GenericAlias
-from typing import Annotated, Any, Final, Literal, NotRequired, TypedDict, cast
+from typing import Annotated, Any, Final, Literal, NotRequired, TypedDict, Union, cast
 
 import msgspec
 
@@ -64,7 +62,7 @@ class _Builder:
 
     def _unconstrained(self, shape: Shape) -> Any:
         if "anyOf" in shape:
-            return reduce(operator.or_, map(self.type_of, shape["anyOf"]))
+            return cast("Any", Union)[tuple(map(self.type_of, shape["anyOf"]))]
         if "enum" in shape:
             return cast("Any", Literal)[tuple(shape["enum"])]
         if "prefixItems" in shape:

@@ -12,6 +12,7 @@ from meshfold_connectors.api.values import json_schema, or_none
 from meshfold_connectors.route_entry import RouteEntry
 from meshfold_core.errors import MeshfoldError, TooLarge, WiringError
 from meshfold_core.model.address import Address
+from meshfold_core.schema.expanded_size import check_expanded_size
 from meshfold_mesh.catalog.routes import RouteCatalog, whole_catalog
 from meshfold_mesh.node.tokens.principal import ClientVerb, TokenPrincipal
 
@@ -102,6 +103,7 @@ async def declare_route(context: RequestContext, body: RouteDeclaration) -> Rout
         unit=or_none(body.unit),
     )
     route = entry.route().at(address)
+    check_expanded_size(route.schema.descriptor())
     context.hold(route)
     await context.node.append(route, [])
     context.services.routes.forget(address)

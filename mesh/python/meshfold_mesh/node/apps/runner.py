@@ -11,7 +11,7 @@ from typing import Any, Final
 from meshfold_core.concurrency.tasks import first_of, wait_for_event
 from meshfold_core.errors import ConfigError, MeshfoldError
 from meshfold_core.model.address import Address
-from meshfold_core.model.route import Route
+from meshfold_core.model.route import Route, Secrecy
 from meshfold_core.schema import Schema
 from meshfold_mesh.base.user_modules import import_user_module
 from meshfold_mesh.live import Bridge
@@ -50,9 +50,10 @@ def reader(routes: list[str]) -> App:
         missing = dict(wanted)
         while missing and not stop.is_set():
             with contextlib.suppress(MeshfoldError):
-                for address, r in (await _shared(node, missing)).items():
+                for address, (descriptor, secrecy) in (await _shared(node, missing)).items():
                     # A route that cannot be read must not delay the others.
                     with contextlib.suppress(MeshfoldError):
+                        r = Route(Address.parse(address), Schema.from_descriptor(descriptor), secrecy)
                         node.graph.flow.retain(r, history=HISTORY)
                         await (await _read_new_events(node, r)).ready(READY_S)
                         del missing[address]
@@ -71,14 +72,12 @@ async def _read_new_events(node: Node, r: Route[Any]) -> Bridge:
     return node.read(stored.declare(r), since=None if stored.delivery == "latest" else "last")
 
 
-async def _shared(node: Node, wanted: Collection[str]) -> dict[str, Route[Any]]:
-    """Return those of the wanted routes that their owners share, by address."""
+async def _shared(node: Node, wanted: Collection[str]) -> dict[str, tuple[dict[str, Any], Secrecy]]:
+    """Return the schema and secrecy of the wanted routes that their owners share, by address."""
     only = [Address.parse(address).short for address in wanted] if len(wanted) <= ONLY_MAX else None
     everyone = await node.diagnostics.inspector.rows(RowsQuery(("routes",), only))
     return {
-        row.address: Route(
-            Address.parse(row.address), Schema.from_descriptor(rows.schemas[row.schema_id]), row.secrecy
-        )
+        row.address: (rows.schemas[row.schema_id], row.secrecy)
         for rows in everyone.answers.values()
         for row in rows.routes
         if row.direction == "share" and row.address in wanted

@@ -302,10 +302,11 @@ class StoreHandlers:
         # them.
         earlier = () if known is None or is_mirror(query.route) else known.schemas
         steps = StepBudget()
+        size = StepBudget()
         try:
-            schemas, outline = admit_schema(query, earlier, steps)
+            schemas, outline = admit_schema(query, earlier, steps, size)
         finally:
-            self._request_work.add(sender, steps.spent + sum(map(work_of, earlier)))
+            self._request_work.add(sender, steps.spent + size.spent + sum(map(work_of, earlier)))
         account = account_for(Address.parse(query.route).text, sender.name)
         secret, founder = (os.urandom(32), account) if known is None else (known.secret, known.founder)
         # One writer must not fill the quota of another.

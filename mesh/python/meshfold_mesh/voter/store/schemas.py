@@ -12,6 +12,7 @@ from meshfold_core.schema.changes import StepBudget
 from meshfold_core.schema.codec import canonical, identity_of, one_line
 from meshfold_core.schema.compatibility import check_successor
 from meshfold_core.schema.descriptor import parse_description
+from meshfold_core.schema.expanded_size import check_expanded_size
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX, outline_of
 from meshfold_mesh.protocol.store import DeclareRoute
 
@@ -27,15 +28,18 @@ KIND_CHARACTERS_MAX: Final = 64
 
 
 def admit_schema(
-    query: DeclareRoute, earlier: tuple[bytes, ...], steps: StepBudget
+    query: DeclareRoute, earlier: tuple[bytes, ...], steps: StepBudget, size: StepBudget
 ) -> tuple[tuple[bytes, ...], bytes]:
     """Return `RouteRecord.schemas` and `RouteRecord.outline` with the schema of a producer.
 
-    :raises SchemaMismatch: if it is not a descriptor, or is not compatible with an earlier one of the same
-        version
+    :param steps: is charged for the comparisons
+    :param size: is charged the expanded size of the schema
+    :raises SchemaMismatch: if it is not a descriptor, is too large, or is not compatible with an earlier one
+        of the same version
     """
     description = query.description
     descriptor = _parse(description)
+    check_expanded_size(descriptor, size)
     route = Address.parse(query.route).short
     known = {text: parse_description(text) for text in earlier}
     if query.large_schema_id is not None:
