@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import datetime
 import enum
 import math
+import sys
+import types
 from collections.abc import Callable
 from dataclasses import InitVar, dataclass, field, make_dataclass
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -180,6 +183,117 @@ def test_a_state_that_would_not_come_back_is_refused(state: Any) -> None:
 def test_what_is_no_state_is_refused(data: bytes) -> None:
     with pytest.raises(ValueError, match="."):
         load_state(data, list)
+
+
+#: The paths with which the classes below were constructed.
+OPENED: list[str] = []
+
+
+@dataclass
+class Report:
+    path: str
+    lines: list[str] = field(default_factory=list[str])
+
+    def __post_init__(self) -> None:
+        OPENED.append(self.path)
+
+
+class ReportStruct(msgspec.Struct):
+    path: str
+
+    def __post_init__(self) -> None:
+        OPENED.append(self.path)
+
+
+class ReportModel(pydantic.BaseModel):
+    path: str
+
+    def model_post_init(self, context: Any, /) -> None:
+        OPENED.append(self.path)
+
+
+class _Path(NamedTuple):
+    path: str
+
+
+class ReportTuple(_Path):
+    def __new__(cls, path: str) -> Self:
+        OPENED.append(path)
+        return super().__new__(cls, path)
+
+
+@dataclass
+class Temporary:
+    path: str
+
+    def __del__(self) -> None:
+        OPENED.append(self.path)
+
+
+@dataclass
+class Indexed:
+    path: str
+
+    def __post_init__(self) -> None:
+        self.parts = self.path.split("/")
+
+
+@dataclass
+class Shelf:
+    reports: dict[str, list[Indexed | ReportStruct | ReportModel]]
+
+
+@dataclass
+class Archive:
+    shelf: Shelf | None = None
+
+
+def crafted(name: str) -> bytes:
+    return b"\xc1" + msgspec.msgpack.encode(["record", name, "path", "chosen"])
+
+
+@pytest.mark.parametrize("kind", [Report, ReportStruct, ReportModel, ReportTuple, Temporary])
+def test_a_state_runs_no_code_of_a_class_that_its_type_does_not_refer_to(kind: type) -> None:
+    OPENED.clear()
+    with contextlib.suppress(ValueError):
+        load_state(crafted(f"{__name__}:{kind.__name__}"), Sums)
+    assert OPENED == []
+
+
+def test_a_dataclass_that_the_state_does_not_refer_to_is_restored_from_its_fields() -> None:
+    assert load_state(crafted(f"{__name__}:Report"), list) == Report("chosen")
+
+
+@pytest.mark.parametrize("kind", [Indexed, ReportStruct, ReportModel])
+def test_a_class_that_needs_its_constructor_is_saved_only_if_the_state_refers_to_it(kind: Any) -> None:
+    report = kind(path="a/b")
+    with pytest.raises(TypeError, match="annotate"):
+        save_state([report], list)
+    again = load_state(save_state(Archive(Shelf({"a": [report]})), Archive), Archive).shelf.reports["a"][0]
+    assert again == report
+    assert getattr(again, "parts", None) == getattr(report, "parts", None)
+
+
+class Checked(msgspec.Struct):
+    path: str
+
+    def __post_init__(self) -> None:
+        OPENED.append(self.path)
+
+
+def test_a_state_may_hold_the_values_of_a_schema() -> None:
+    Schema.of(list[Checked])
+    assert load_state(save_state([Checked("a")], list), list) == [Checked("a")]
+
+
+def test_a_state_cannot_make_a_module_import_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    lookups: list[str] = []
+    lazy = types.ModuleType("lazy")
+    vars(lazy)["__getattr__"] = lookups.append
+    monkeypatch.setitem(sys.modules, "lazy", lazy)
+    with pytest.raises(ValueError, match="does not exist"):
+        load_state(crafted("lazy:Node"), list)
+    assert lookups == []
 
 
 def test_functions_go_on_with_states_that_json_does_not_know() -> None:

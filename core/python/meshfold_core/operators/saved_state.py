@@ -11,7 +11,6 @@ import datetime
 import enum
 import functools
 import inspect
-import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Mapping
 from decimal import Decimal
@@ -22,6 +21,14 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
+from meshfold_core.operators.record_classes import (
+    CLASSES_MAX,
+    find_class,
+    has_only_fields,
+    is_declared,
+    is_passive,
+    without_constructor,
+)
 from meshfold_core.record_codec import Codec
 
 __all__ = ("load_state", "save_state")
@@ -32,8 +39,6 @@ _PLAIN: Final = (type(None), bool, float, str, bytes)
 #: Beside the fields of a pydantic model: its private attributes, and the names of the fields that were set.
 _PRIVATE: Final = "__private__"
 _GIVEN: Final = "__given__"
-#: Dataclasses whose constructor is remembered as checked.
-_CLASSES_MAX: Final = 256
 #: The factories of a `defaultdict` that can be restored.
 _FACTORIES: Final[dict[str, Any]] = {kind.__name__: kind for kind in (int, float, str, list, dict, set)}
 _VALUE: Final = Codec("operator.function_state", object)
@@ -101,7 +106,8 @@ def load_state(data: bytes, own: type) -> Any:
     """Return the value that `save_state` saved.
 
     A record may have gained fields with defaults, or lost fields, but not both:
-    that is how a renamed field looks.
+    that is how a renamed field looks. Only the constructors of the classes that `own` or a schema refers to
+    are called. The module of a record is never imported.
 
     :raises ValueError: if the bytes are not a saved state,
         or one of its classes no longer exists or has changed otherwise
@@ -147,14 +153,24 @@ def _parts(value: Any, own: type) -> Any:
         return ["numpy", value.dtype.str, kind.__name__ == "ndarray", list(value.shape), value.tobytes()]
     name = "" if kind is own else f"{kind.__module__}:{kind.__qualname__}"
     fields = _record_fields(value)
-    if _class(name, own) is not kind:
+    if find_class(name, own) is not kind:
         raise TypeError(
             f"{kind.__qualname__} is not defined at the top level of a module, so it cannot be restored"
         )
+    is_complete = not dataclasses.is_dataclass(value) or has_only_fields(value, fields)
+    if not (is_complete and is_passive(kind)) and not is_declared(kind, own):
+        raise TypeError(_undeclared(kind))
     return ["record", name, *(part for field, item in fields.items() for part in (field, _parts(item, own)))]
 
 
-@functools.lru_cache(maxsize=_CLASSES_MAX)
+def _undeclared(kind: type) -> str:
+    return (
+        f"a {kind.__qualname__} cannot be restored without running its code, and neither the initial state"
+        " nor a schema refers to it; annotate a field of the state with it, or use a plain dataclass"
+    )
+
+
+@functools.lru_cache(maxsize=CLASSES_MAX)
 def _check_constructor(kind: Any) -> None:
     """Raise `TypeError` if a dataclass cannot be made from its fields alone, as when it has an `InitVar`."""
     arguments = {field.name: None for field in dataclasses.fields(kind) if field.init}
@@ -181,18 +197,28 @@ def _value(parts: Any, own: type) -> Any:
         return restored if array else restored[()]
     if name != "record":
         return _BY_NAME[name](*(_value(part, own) for part in rest))
-    kind: Any = _class(rest[0], own)
+    kind: Any = find_class(rest[0], own)
     fields = {field: _value(item, own) for field, item in zip(rest[1::2], rest[2::2], strict=True)}
     if kind is None:
         raise ValueError(f"the class {rest[0]} does not exist or its module is not imported")
+    return _record(kind, fields, is_declared(kind, own))
+
+
+def _record(kind: Any, fields: dict[str, Any], may_construct: bool) -> Any:
+    if not (may_construct or is_passive(kind)):
+        raise ValueError(_undeclared(kind))
     if issubclass(kind, enum.Enum):
         return _member(kind, fields[""])
     if hasattr(kind, "model_construct"):
         return _model(kind, fields)
+    if hasattr(kind, "__struct_fields__"):
+        return kind(**_fitted(kind, fields, kind.__struct_fields__))
     if not dataclasses.is_dataclass(kind):
-        names = kind.__struct_fields__ if hasattr(kind, "__struct_fields__") else kind._fields
-        return kind(**_fitted(kind, fields, names))
+        fields = _fitted(kind, fields, kind._fields)
+        return kind(**fields) if may_construct else without_constructor(kind, fields)
     fields = _fitted(kind, fields, [field.name for field in dataclasses.fields(kind)])
+    if not may_construct:
+        return without_constructor(kind, fields)
     make: Any = kind
     made = make(
         **{
@@ -243,21 +269,3 @@ def _model(kind: Any, fields: dict[str, Any]) -> Any:
     if model.__pydantic_private__ is not None:
         model.__pydantic_private__.update(private)
     return model
-
-
-def _class(name: str, own: type) -> type | None:
-    """Return the class of a record: that of the initial state, or one of an imported module.
-
-    Never imports a module.
-    """
-    if not name:
-        return own
-    module, _, path = name.partition(":")
-    target: Any = sys.modules.get(module)
-    for step in path.split("."):
-        target = getattr(target, step, None)
-    records = (enum.Enum, msgspec.Struct, tuple)
-    is_record = isinstance(target, type) and (
-        dataclasses.is_dataclass(target) or issubclass(target, records) or hasattr(target, "model_construct")
-    )
-    return target if is_record else None

@@ -21,6 +21,7 @@ from meshfold_core.schema.codec import CODEC_ERRORS, Codec, Rows, finite, one_li
 from meshfold_core.schema.exact_types import Description, exact_type
 from meshfold_core.schema.json_shape import Shape, alternatives, normal_form
 from meshfold_core.schema.shape_type import type_of_shape
+from meshfold_core.schema.value_classes import add_value_type
 from meshfold_native import RecordCodec, check_json, plain_scalar
 
 __all__ = ("JsonCodec", "json_codec", "untyped_json", "validated_json")
@@ -50,6 +51,7 @@ class JsonCodec:
         self.is_closed = declared is not None and _is_closed(given)
         #: the Python type; None if only the shape is known
         self.declared = declared
+        add_value_type(declared)
         #: the class of all values; None if only the decoder can check them
         self._of = of = _class_of(declared)
         self._write = write

@@ -20,6 +20,7 @@ import msgspec
 from meshfold_core.errors import SchemaMismatch
 from meshfold_core.schema.codec import VALUE_BYTES_MAX, Codec, Rows, finite, missing, one_line
 from meshfold_core.schema.json_shape import normal_form
+from meshfold_core.schema.value_classes import add_value_type
 from meshfold_native import PayloadDraft, PayloadView, plain_scalar
 
 try:
@@ -106,6 +107,7 @@ class TensorCodec:
     def __init__(self, tensors: Mapping[str, Layout], declared: Any = None, fields: Any = None) -> None:
         self.tensors = dict(sorted(tensors.items()))
         self.declared = declared
+        add_value_type(declared)
         self._is_bare = _BARE in tensors
         self._is_typed = isinstance(fields, type)
         self._names: tuple[str, ...] = fields.__struct_fields__ if self._is_typed else ()
