@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 import polars
 import pyarrow as pa
@@ -31,6 +31,7 @@ class Trip:
     driver: str | None = None
 
 
+Note = TypedDict("Note", {"=name": str, "number": float})
 TRIPS = mf.route("truck-1/log/trips", Trip)
 SPEEDS = mf.route("{vehicle}/gps/speed", float)
 FAST = mf.route("hub/gps/fast", float)
@@ -140,6 +141,20 @@ def test_other_formats_have_the_columns(tmp_path: Path) -> None:
     ]
     with pytest.raises(ConfigError, match="parquet"):
         trips().save(tmp_path / "trips.xlsx")
+
+
+def test_no_cell_of_a_csv_file_is_a_formula(tmp_path: Path) -> None:
+    notes = mf.route("shop/desk/notes", Note)
+    formulas = ["=cmd|x", "+A1", "-2+3", "@SUM(A1)", "\t=1", "\r=1", " =1", "\uff1d1", "'=1", "-1\n=1"]
+    plain = ["-9.50", "+1e-3", "-Infinity", "a=b", "'quoted'", ""]
+    values: list[Note] = [{"=name": text, "number": -1.5} for text in formulas + plain]
+    with mf.Graph() as graph:
+        events = [graph.publish(notes, note, key="=k") for note in values]
+    mf.History(notes, events).save(tmp_path / "notes.csv")
+    with (tmp_path / "notes.csv").open(newline="", encoding="utf-8") as file:
+        rows = list(csv.DictReader(file))
+    assert [row["'=name"] for row in rows] == [f"'{text}" for text in formulas] + plain
+    assert {(row["key"], row["number"]) for row in rows} == {("'=k", "-1.5")}
 
 
 def test_a_changed_pipeline_shows_its_differences(tmp_path: Path) -> None:

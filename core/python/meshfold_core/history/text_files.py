@@ -5,8 +5,9 @@ from __future__ import annotations
 import csv
 import io
 import json
+import re
 from collections.abc import Iterator, Sequence
-from typing import IO, Any
+from typing import IO, Any, Final
 
 from meshfold_core.history.gap import Gap, time_text
 from meshfold_core.history.layout import Layout
@@ -14,6 +15,12 @@ from meshfold_core.model.event import Event
 from meshfold_core.schema.codec import finite
 
 __all__ = ("CsvFile", "JsonLinesFile")
+
+#: Text that a spreadsheet would evaluate. It includes such text behind apostrophes, so that a reader can
+#: always undo the prefix. Some spreadsheets treat the full-width signs like the ordinary ones.
+_FORMULA: Final = re.compile(r"'*(?:[\t\r\n]|\s*[-=+@\uff0d\uff1d\uff0b\uff20])")
+#: Decimals and infinities are text in JSON, but numbers in a table.
+_NUMBER: Final = re.compile(r"[-+](?:[0-9]+(?:\.[0-9]*)?(?:[eE][-+]?[0-9]+)?|Infinity)")
 
 
 def _rows(layout: Layout, events: Sequence[Event[Any]]) -> Iterator[dict[str, Any]]:
@@ -39,12 +46,15 @@ class JsonLinesFile:
 
 
 class CsvFile:
-    """A line with the names, and one for each row. Lists and records are JSON text. Implements `RowFile`."""
+    """A line with the names, and one for each row. Lists and records are JSON text. Implements `RowFile`.
+
+    Text that a spreadsheet would evaluate as a formula gets an apostrophe as its prefix.
+    """
 
     def __init__(self, file: IO[bytes], layout: Layout) -> None:
         self._file = file
         self._layout = layout
-        self._put([[layout.time, layout.key, *layout.fields, layout.id]])
+        self._put([[_cell(name) for name in (layout.time, layout.key, *layout.fields, layout.id)]])
 
     def write(self, events: Sequence[Event[Any]]) -> None:
         """Add events."""
@@ -62,4 +72,6 @@ class CsvFile:
 def _cell(value: object) -> str:
     if value is None:
         return ""
-    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+    if not isinstance(value, str):
+        return json.dumps(value, ensure_ascii=False)
+    return f"'{value}" if _FORMULA.match(value) and not _NUMBER.fullmatch(value) else value
