@@ -16,11 +16,14 @@ from meshfold.core.errors import (
     Fenced,
     GrantDenied,
     GrantExpired,
+    NoQuorum,
+    SchemaMismatch,
     TransportTimeout,
     WiringError,
 )
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
+from meshfold_core.schema.json_codec import untyped_json
 from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
 from meshfold_mesh.protocol.tokens import TOKEN_TABLE, TokenTableQuery
 
@@ -176,3 +179,66 @@ async def test_a_token_follows_its_role_and_works_offline(simulated_mesh: Simula
         await a.tokens.authenticate(secret)
     assert "token:till-1" in (await mesh.command("audit log --node a")).out
     assert secret not in (await mesh.command("token ls --json")).out
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_tokens_end_with_the_grace_period_of_a_disconnected_node(
+    simulated_mesh: SimulatedMesh, restarts: bool
+) -> None:
+    mesh = simulated_mesh
+    await mesh.command("voter grace 2m")
+    a = await mesh.start("a")
+    revoked = (await mesh.command("token create till-1 --role till")).out.strip()
+    kept = (await mesh.command("token create till-2 --role till")).out.strip()
+    await a.tokens.authenticate(kept)
+    # The period begins with the outage, although the tokens were last used and changed long before.
+    await mesh.advance("3m")
+    with mesh.disconnect("a"):
+        await mesh.command("token revoke till-1")
+        await mesh.advance("1m")
+        if restarts:
+            mesh.kill("a")
+            a = await mesh.restart("a")
+        await a.tokens.authenticate(revoked)
+        await mesh.advance("1m")
+        for secret in (revoked, kept):
+            with pytest.raises(NoQuorum, match="grace period of 2 ?m"):
+                await a.tokens.authenticate(secret)
+            a = await mesh.restart("a") if restarts else a
+        await a.tokens.authenticate(kept, grace="1h")
+    await mesh.advance("1m")
+    await a.tokens.authenticate(kept)
+    with pytest.raises(GrantDenied, match="revoked"):
+        await a.tokens.authenticate(revoked, grace="1h")
+
+
+@pytest.mark.parametrize("damage", ["missing", "future", "other tokens"])
+async def test_saved_tokens_of_an_unknown_age_are_not_used(
+    simulated_mesh: SimulatedMesh, damage: str
+) -> None:
+    mesh = simulated_mesh
+    a = await mesh.start("a")
+    secret = (await mesh.command("token create till-1 --role till")).out.strip()
+    await a.tokens.authenticate(secret)
+    path = parts_of(a).me.store.restart_state.folder / "tokens-confirmed"
+    with mesh.disconnect("a"):
+        await mesh.stop("a")
+        saved = path.read_bytes()
+        path.unlink()
+        if damage != "missing":
+            path.write_bytes(b"\x7f" + saved[1:] if damage == "future" else saved[:8] + b"other")
+        a = await mesh.restart("a")
+        with pytest.raises(NoQuorum):
+            await a.tokens.authenticate(secret)
+
+
+async def test_the_voters_reject_a_schema_that_expands_too_far(simulated_mesh: SimulatedMesh) -> None:
+    definitions: dict[str, Any] = {"40": {"type": "integer"}}
+    for level in range(40):
+        below = {"$ref": f"#/$defs/{level + 1}"}
+        definitions[str(level)] = {"type": "object", "properties": {"left": below, "right": below}}
+    shape = {"type": "array", "items": {"$ref": "#/$defs/0"}, "$defs": definitions}
+    schema = mf.Schema[Any]("json", name="Tree", codec=untyped_json(shape))
+    a = await simulated_mesh.start("a")
+    with pytest.raises(SchemaMismatch, match="too large"):
+        await a.append(mf.route("shop/sales/trees", schema, retention="1d"), [])

@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 import secrets
 
-from meshfold_core.durations import Duration, positive_ns
+from meshfold_core.durations import Duration, positive_ns, to_seconds
 from meshfold_core.errors import ConfigError
 from meshfold_mesh.base.reply import Reply
+from meshfold_mesh.member.grace import check_grace
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.node.tokens.authenticator import Authenticator, digest_of
 from meshfold_mesh.node.tokens.principal import TokenPrincipal
@@ -62,7 +63,8 @@ class NodeTokens:
     def revoke(self, name: str) -> Reply[TokenInfo]:
         """Delete a token, and return its description.
 
-        Every node that can reach the voters rejects it within five seconds.
+        Every node that can reach the voters rejects it within five seconds. Any other node rejects it when
+        its grace period ends.
 
         :raises ConfigError: if there is no such token
         """
@@ -78,18 +80,24 @@ class NodeTokens:
 
         return self._lifecycle.reply(fetch())
 
-    def authenticate(self, secret: str) -> Reply[TokenPrincipal]:
+    def authenticate(self, secret: str, *, grace: Duration | None = None) -> Reply[TokenPrincipal]:
         """Return the principal of a token. Call it for each request.
 
-        While the voters are unreachable, the node uses the tokens that it last fetched, even after a restart.
+        While the voters are unreachable, the node uses the tokens that it last fetched until the grace period
+        ends, even after a restart.
 
+        :param grace: a grace period from 15 s to 30 days, instead of that of the mesh
+        :raises ConfigError: if `grace` is out of range
+        :raises WiringError: if `grace` is not a duration
+        :raises NoQuorum: if no voter has confirmed the token within the grace period
         :raises GrantDenied: if the token is unknown or revoked
         :raises GrantExpired: if the token or its role has expired
         :raises TransportTimeout: if the token is unknown, and the voters do not respond
         """
+        grace_ms = None if grace is None else check_grace(to_seconds(grace, "grace"))
 
         async def authenticate() -> TokenPrincipal:
-            return await self.authenticator.authenticate(secret)
+            return await self.authenticator.authenticate(secret, grace_ms)
 
         return self._lifecycle.reply(authenticate())
 

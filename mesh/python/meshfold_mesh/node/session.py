@@ -503,7 +503,11 @@ class Session:
         from meshfold_mesh.node.tokens.authenticator import Authenticator
 
         return Authenticator(
-            self.me, self.diagnostics.audit, self.voter_client, self._stages.services.child("tokens")
+            self.me,
+            self.trust.policy,
+            self.diagnostics.audit,
+            self.voter_client,
+            self._stages.services.child("tokens"),
         )
 
     def shared(self, route: Route[Any]) -> Publisher | None:

@@ -1,32 +1,33 @@
-"""A node's copy of the bearer tokens.
+"""Authenticates bearer tokens, and keeps the node's copy of them up to date.
 
 The node fetches all tokens at once, so guessed tokens cost the voters at most one query per `MIN_INTERVAL_S`.
-The copy is saved, and remains in use while the voters are unreachable.
+The copy is saved, and remains in use for the grace period while the voters are unreachable.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hashlib
 import math
 from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
-import msgspec
-
 from meshfold_core.budget import Budget, BudgetPolicy, Limit
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import wait_for_event
-from meshfold_core.errors import GrantDenied, GrantExpired, TransportTimeout
-from meshfold_core.record_codec import Codec
+from meshfold_core.errors import GrantDenied, GrantExpired, NoQuorum, TransportTimeout
+from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.base.reply import is_running_loop
 from meshfold_mesh.member.audit_log import AuditLog
+from meshfold_mesh.member.grace import SAVES
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.node.tokens.principal import PARTY_PREFIX, TokenPrincipal
-from meshfold_mesh.protocol.tokens import TOKEN_TABLE, TokenRole, TokenTable, TokenTableQuery
+from meshfold_mesh.node.tokens.token_copy import TokenCopy
+from meshfold_mesh.protocol.subjects import GROUP
+from meshfold_mesh.protocol.tokens import TOKEN_TABLE, TokenRole, TokenTableQuery
 from meshfold_mesh.rpc.voter_client import VoterClient
+from meshfold_security import PolicyTracker
 
 __all__ = ("Authenticator", "digest_of")
 
@@ -37,7 +38,6 @@ MIN_INTERVAL_S: Final = 0.25
 MAX_INTERVAL_S: Final = 300.0
 #: The seconds that a request waits for a refresh.
 WAIT_S: Final = 3.0
-_SAVED: Final = Codec("member.tokens", TokenTable, "json")
 _NO_ROLE: Final = TokenRole([])
 
 
@@ -49,24 +49,26 @@ def digest_of(secret: str) -> str:
 class Authenticator(BudgetPolicy):
     """Authenticates tokens, and is the policy of their budgets. Use it in the node's event loop."""
 
-    def __init__(self, me: ThisNode, audit: AuditLog, voters: VoterClient, scope: Scope) -> None:
+    def __init__(
+        self, me: ThisNode, policy: PolicyTracker, audit: AuditLog, voters: VoterClient, scope: Scope
+    ) -> None:
         self._me = me
+        self._policy = policy
         self._audit = audit
         self._voters = voters
         self._scope = scope
-        self._path = me.store.restart_state.folder / "tokens.json"
+        self._copy = TokenCopy(me)
         self._refreshed_s = -math.inf
         self._is_offline = False
         self._wanted = asyncio.Event()
         #: set when the next refresh to begin has ended
         self._next = asyncio.Event()
-        self._use(TokenTable())
-        with contextlib.suppress(OSError, msgspec.DecodeError):
-            self._use(_SAVED.decode(self._path.read_bytes()))
+        self._index()
+        scope.defer(self._copy.save_time)
         scope.spawn("refreshing", self._run())
 
-    def _use(self, table: TokenTable) -> None:
-        self._table = table
+    def _index(self) -> None:
+        table = self._copy.table
         self._principals: dict[str, TokenPrincipal] = {}
         self._roles = {
             PARTY_PREFIX + token.name: table.roles.get(token.role, _NO_ROLE)
@@ -74,7 +76,7 @@ class Authenticator(BudgetPolicy):
         }
 
     async def _run(self) -> None:
-        problem = "bearer tokens cannot be refreshed, so revoked ones remain valid on this node"
+        problem = "bearer tokens cannot be refreshed, so revoked ones work here until the grace period ends"
         while True:
             done, self._next = self._next, asyncio.Event()
             self._wanted.clear()
@@ -83,31 +85,36 @@ class Authenticator(BudgetPolicy):
             )
             done.set()
             await asyncio.sleep(MIN_INTERVAL_S)
-            await wait_for_event(self._wanted, MAX_AGE_S if self._is_offline else MAX_INTERVAL_S)
+            # The grace period begins with the last refresh, so an idle node must not let much of it pass.
+            idle_s = min(max(MAX_AGE_S, self._step_ms / 1000), MAX_INTERVAL_S)
+            await wait_for_event(self._wanted, MAX_AGE_S if self._is_offline else idle_s)
+
+    @property
+    def _step_ms(self) -> int:
+        return self._policy.record.grace_ms // SAVES
 
     async def _refresh(self) -> None:
         started_s = self._scope.loop.time()
-        table = await self._voters.ask(TOKEN_TABLE, TokenTableQuery(self._table.version))
+        asked_ms = self._me.clock.mono_ms()
+        table = await self._voters.ask(TOKEN_TABLE, TokenTableQuery(self._copy.table.version))
         self._refreshed_s = started_s
-        if table.version != self._table.version:
-            self._use(table)
-            if (writer := self._me.store.restart_state.writer) is not None:
-                writer.put(self._path, _SAVED.encode(table))
+        if self._copy.confirm(table, asked_ms, self._step_ms):
+            self._index()
 
     async def _refresh_for(self, digest: str) -> None:
         age_s = self._scope.loop.time() - self._refreshed_s
-        is_known = digest in self._table.tokens
+        is_known = digest in self._copy.table.tokens
         if not is_known or age_s > MAX_AGE_S / 2:
             self._wanted.set()
         must_wait = not is_known or (age_s > MAX_AGE_S and not self._is_offline)
         if must_wait and not await wait_for_event(self._next, WAIT_S):
             self._is_offline = True
 
-    async def authenticate(self, secret: str) -> TokenPrincipal:
+    async def authenticate(self, secret: str, grace_ms: int | None = None) -> TokenPrincipal:
         """See `NodeTokens.authenticate`."""
         digest = digest_of(secret)
         await self._refresh_for(digest)
-        token = self._table.tokens.get(digest)
+        token = self._copy.table.tokens.get(digest)
         fix = "create one with `meshfold token create`"
         if token is None and self._is_offline:
             raise TransportTimeout(
@@ -123,9 +130,21 @@ class Authenticator(BudgetPolicy):
         if self._me.clock.now_ms() >= min(token.expires_ms, role.until_ms or token.expires_ms):
             self._audit.record(name, "authenticate", "", False, "expired")
             raise GrantExpired(f"the token {token.name} or its role has expired", fix=fix, principal=name)
+        self._require_grace(name, grace_ms or self._policy.record.grace_ms)
         if name not in self._principals:
             self._principals[name] = TokenPrincipal(token.name, token.role, role, self._record)
         return self._principals[name]
+
+    def _require_grace(self, name: str, grace_ms: int) -> None:
+        age_ms = self._copy.age_ms()
+        if age_ms is None or age_ms > grace_ms:
+            self._audit.record(name, "authenticate", "", False, "grace period ended")
+            raise NoQuorum(
+                "this node cannot tell whether the token was revoked, because no voter has confirmed it"
+                f" within the grace period of {duration_text(grace_ms)}",
+                fix="try again, or use a node that can reach the voters",
+                group=GROUP,
+            )
 
     def has_token(self, principal: str) -> bool:
         """Return whether the token of the principal with this name existed at the last refresh."""
