@@ -117,6 +117,35 @@ async def test_pages_follow_links_only_within_their_folder(tmp_path: Path) -> No
         assert (await client.get("/index.html")).status_code == 404
 
 
+async def test_pages_are_neither_hidden_files_nor_served_to_other_sites(tmp_path: Path) -> None:
+    pages = tmp_path / "data/.site"
+    (pages / ".git").mkdir(parents=True)
+    for name in ("index.html", ".env", ".git/config", ".git/index.html"):
+        (pages / name).write_text("text")
+    (pages / "settings").symlink_to(".env")
+    plan = plan_of(tmp_path, api={"listen": "127.0.0.1:0", "pages": str(pages)})
+    async with api_client(tmp_path, plan) as client:
+        for path in ("/.env", "/%2eenv", "/.git/config", "/.git/", "/.git", "/settings"):
+            assert (await client.get(path)).status_code == 404
+        for host in ("rebound.example", "127.0.0.1.rebound.example", "rebound.example:80", "[", ""):
+            assert (await client.get("/", headers={"Host": host})).status_code == 403
+        for host in ("localhost:9000", "[::1]:9000", "192.0.2.7"):
+            headers = (await client.get("/", headers={"Host": host})).raise_for_status().headers
+            assert headers["content-security-policy"] == "frame-ancestors 'none'"
+            assert headers["x-content-type-options"] == "nosniff"
+
+
+async def test_pages_are_served_to_and_framed_by_the_listed_origins(tmp_path: Path) -> None:
+    pages = tmp_path / "data/pages"
+    pages.mkdir(parents=True)
+    (pages / "index.html").write_text("text")
+    api = {"listen": "127.0.0.1:0", "pages": str(pages), "origins": ["https://panel.local:8443", "*"]}
+    async with api_client(tmp_path, plan_of(tmp_path, api=api)) as client:
+        response = await client.get("/", headers={"Host": "Panel.local:8443"})
+        assert response.headers["content-security-policy"] == "frame-ancestors https://panel.local:8443"
+        assert (await client.get("/", headers={"Host": "rebound.example"})).status_code == 403
+
+
 async def test_a_certificate_is_checked_at_each_use(tmp_path: Path, certificates: Certificates) -> None:
     link = tmp_path / "data/cert.pem"
     link.parent.mkdir()

@@ -37,6 +37,7 @@ from meshfold_connectors.modbus_tags import read_tags
         (Modbus, "tcp://press", {"tags": [{"key": "a", "holding": 0}]}, "needs a type"),
         (Modbus, "tcp://press", {"tags": [{"key": "a", "coil": 0}] * 2}, "occurs twice"),
         (HttpApi, "0.0.0.0:80", {}, "in plaintext"),
+        (HttpApi, "127.0.0.1:80", {"token_grace": "31d"}, "grace period"),
         (HttpApi, "0.0.0.0:80", {"insecure": True, "public": ["a/b/c"]}, "give the clients a token"),
     ],
 )

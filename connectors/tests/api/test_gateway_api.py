@@ -24,7 +24,7 @@ name = "line"
 connections = [{ source = "raw", sink = "alarms" }]
 routes.raw = { address = "gateway/line/raw", schema = "int" }
 routes.alarms = { address = "gateway/line/alarms", schema = "int" }
-api = { listen = "%s", public = ["alarms"] }
+api = { listen = "%s", public = ["alarms"], token_grace = "14d" }
 """
 RAW = mf.route("gateway/line/raw", int, retention="7d")
 

@@ -260,6 +260,36 @@ async def refresh_tokens(api: ApiMesh) -> None:
         await stranger.read("routes", 401)
 
 
+async def test_a_stream_ends_with_the_grace_period_of_its_token(
+    api: ApiMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = await numbers(api, "offline", 1)
+    node = api.shop
+    async with (
+        HttpApi("127.0.0.1:0").serving(node) as url,
+        HttpApi("127.0.0.1:0", token_grace="30d").serving(node) as patient_url,
+        ApiClient(url, api.token) as client,
+        ApiClient(patient_url, api.token) as patient,
+    ):
+        monkeypatch.setattr("meshfold_connectors.api.event_stream.KEEPALIVE_S", 0.1)
+        async with client.follow("shop/sales/offline") as messages:
+            await anext(messages)
+            monkeypatch.setattr(
+                "meshfold_mesh.node.tokens.token_copy.TokenCopy.age_ms", lambda _: 2 * 3_600_000
+            )
+            assert "grace period" in [message async for message in messages][-1]["detail"]
+        assert (await client.read(path, 503))["retryable"]
+        await patient.read(path)
+
+
+async def test_a_declared_schema_cannot_expand_too_far(api: ApiMesh) -> None:
+    schema: object = "int"
+    for _ in range(100):
+        schema = {"inner?": schema}
+    problem = await api.clients[0].submit("routes/shop/sales/deep", 409, "PUT", schema=schema)
+    assert "too large" in problem["detail"]
+
+
 async def test_a_delayed_body_does_not_outlast_a_revocation(api: ApiMesh) -> None:
     path = await numbers(api, "delayed", 1)
 

@@ -3,39 +3,33 @@
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 from collections.abc import Generator, Sequence
 from http import HTTPStatus
 from typing import Final
 
 from starlette.requests import Request
 
+from meshfold_core.browser_checks import host_name, is_loopback
 from meshfold_core.errors import GrantDenied
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.tokens.principal import TokenPrincipal
 from meshfold_mesh.protocol.limits import API_OPEN_REQUESTS, API_PRODUCERS, API_RESOURCES, API_WORK
 
-__all__ = ("Access", "is_loopback")
+__all__ = ("Access",)
 
 #: The producer ids of each token that are not charged again.
 PRODUCERS_MAX: Final = 1024
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether a host name or address is only reachable from this machine."""
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 class Access:
     """The access control of one server.
 
     :param public: the routes that requests without a token may read
+    :param grace_ms: the grace period of tokens, or None for that of the mesh
     """
 
-    def __init__(self, node: Node, public: Sequence[str]) -> None:
+    def __init__(self, node: Node, public: Sequence[str], grace_ms: int | None = None) -> None:
+        self._grace_ms = grace_ms
         authenticator = self._tokens = node.tokens.authenticator
         self._anonymous = authenticator.anonymous(public) if public else None
         self.work = authenticator.budget(API_WORK)
@@ -54,8 +48,8 @@ class Access:
             secret = request.query_params.get("access_token", "") if request.method == "GET" else ""
         try:
             if secret:
-                return await self._tokens.authenticate(secret.strip())
-            if self._anonymous is not None and _is_local(request):
+                return await self._tokens.authenticate(secret.strip(), self._grace_ms)
+            if self._anonymous is not None and is_loopback(host_name(request.headers.get("host", ""))):
                 return self._anonymous
             fix = "send `Authorization: Bearer TOKEN`; `meshfold token create` creates one"
             raise GrantDenied("the request has no token", fix=fix)
@@ -107,11 +101,3 @@ class Access:
         if len(known) > PRODUCERS_MAX:
             del known[next(iter(known))]
         return f"{principal.name}/{producer}"
-
-
-def _is_local(request: Request) -> bool:
-    """Guard against DNS rebinding, with which another site points its own name at this machine."""
-    try:
-        return is_loopback(request.url.hostname or "")
-    except ValueError:
-        return False

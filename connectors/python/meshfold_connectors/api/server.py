@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import Any, Final
 
 from meshfold_connectors.allowed_path import AllowedPath, PathSetting
-from meshfold_connectors.api.access import Access, is_loopback
+from meshfold_connectors.api.access import Access
 from meshfold_connectors.api.app import create_app
 from meshfold_connectors.api.context import Services
 from meshfold_connectors.api.lookup import address_of
@@ -22,10 +22,13 @@ from meshfold_connectors.endpoint import Reach
 from meshfold_connectors.tls import Tls
 from meshfold_core.actors.effects import split_address
 from meshfold_core.asgi import serve_asgi
+from meshfold_core.browser_checks import is_loopback
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.connection_guard import ConnectionGuard
+from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import ConfigError
 from meshfold_core.model.route import Route
+from meshfold_mesh.member.grace import check_grace
 from meshfold_mesh.node import Node
 
 __all__ = ("HttpApi",)
@@ -49,11 +52,17 @@ class HttpApi:
     :param tls: the server's `cert` and `key`, which are read at the start. With `ca`, clients must also
         present a certificate from that authority
     :param insecure: allow plain HTTP outside loopback, as behind a proxy that terminates TLS
-    :param pages: a folder of static files to serve at `/`. They require no token
-    :param origins: other origins whose pages may use the API (CORS), such as `https://panel.local`
+    :param pages: a folder of static files to serve at `/`. They require no token. Hidden files are not
+        served. Except with TLS outside loopback, a request must name an IP address, `localhost`, or the host
+        of `listen` or of one of the `origins`
+    :param origins: other origins whose pages may use the API (CORS), such as `https://panel.local`.
+        They may also show `pages` in a frame
     :param public: routes that can be read without a token. It requires a loopback address
-    :raises ConfigError: if TLS is required and missing, or `public` is used outside loopback
-    :raises WiringError: if the address or a route is invalid
+    :param token_grace: how long tokens stay valid while the node cannot reach the voters, from 15 s to 30
+        days. A revoked token can work for that long. The default is the grace period of the mesh
+    :raises ConfigError: if TLS is required and missing, `public` is used outside loopback, or `token_grace`
+        is out of range
+    :raises WiringError: if the address, a route or the duration is invalid
     """
 
     def __init__(
@@ -65,6 +74,7 @@ class HttpApi:
         pages: PathSetting | None = None,
         origins: Sequence[str] = (),
         public: Sequence[str] = (),
+        token_grace: Duration | None = None,
     ) -> None:
         self._host, port = split_address(listen)
         self._port = port or 0
@@ -77,6 +87,9 @@ class HttpApi:
         if tls is None and not insecure and not is_loopback(self._host):
             fix = "give it a TLS certificate and key, or set `insecure` if a proxy terminates TLS"
             raise ConfigError(f"tokens and events would reach {listen} in plaintext", fix=fix, item="tls")
+        self._token_grace_ms = (
+            None if token_grace is None else check_grace(to_seconds(token_grace, "token_grace"))
+        )
         self._tls = tls
         self._pages = None if pages is None else AllowedPath.of(pages)
         self._origins = tuple(origins)
@@ -91,7 +104,7 @@ class HttpApi:
         :raises ConfigError: if the address, the TLS files or the folder of pages cannot be used
         """
         async with Scope("http api", node.graph.problems) as scope:
-            access = Access(node, self._public)
+            access = Access(node, self._public, self._token_grace_ms)
             cache = RouteCache(node, scope, routes)
             offline = {address: OfflineLatest(node, route) for address, route in cache.declared.items()}
             services = Services(node, access, cache, QueuePool(node, access, scope), offline, asyncio.Event())
@@ -104,7 +117,10 @@ class HttpApi:
             yield url
 
     def _start(self, scope: Scope, services: Services) -> str:
-        app = create_app(services, None if self._pages is None else Pages(self._pages), self._origins)
+        # With TLS, the browser compares the name with the certificate.
+        names = None if self._tls is not None and not is_loopback(self._host) else [self._host.lower()]
+        pages = None if self._pages is None else Pages(self._pages, names, self._origins)
+        app = create_app(services, pages, self._origins)
         options: dict[str, Any] = {}
         if self._tls is not None:
             ca, cert, key = self._tls.file_names()

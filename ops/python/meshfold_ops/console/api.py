@@ -7,12 +7,10 @@ Authorization header, because a browser would also send a cookie to every other 
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 from collections.abc import AsyncGenerator, Callable, Container
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import urlsplit
 
 import msgspec
 from starlette.applications import Starlette
@@ -25,6 +23,7 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshfold_core.asgi import authenticate
+from meshfold_core.browser_checks import host_name, is_loopback, page_headers
 from meshfold_core.errors import GrantDenied, MeshfoldError
 from meshfold_mesh.node import Node
 from meshfold_ops.console.feeds import ACTIONS, Document, Feed
@@ -34,15 +33,9 @@ __all__ = ("HEADERS", "Api")
 
 STATIC: Final = Path(__file__).with_name("static")
 HEADERS: Final = (
-    (
-        "content-security-policy",
-        (
-            "default-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'none';"
-            " frame-ancestors 'none'"
-        ),
-    ),
-    ("x-content-type-options", "nosniff"),
-    ("referrer-policy", "no-referrer"),
+    *page_headers(
+        "default-src 'self'", "img-src 'self' data:", "base-uri 'none'", "form-action 'none'"
+    ).items(),
     ("cache-control", "no-store"),
 )
 
@@ -107,21 +100,13 @@ class _SameOriginOnly:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers = Request(scope).headers
-        own = f"http://{headers.get('host', '')}"
-        if _is_loopback(own) and headers.get("origin", own) == own:
+        host = headers.get("host", "")
+        own = f"http://{host}"
+        if is_loopback(host_name(host)) and headers.get("origin", own) == own:
             await self._app(scope, receive, send)
         else:
             rejection = Response("Open the console at localhost or 127.0.0.1.", HTTPStatus.FORBIDDEN)
             await rejection(scope, receive, send)
-
-
-def _is_loopback(url: str) -> bool:
-    """Return whether the host is a loopback address. The port is ignored, because a tunnel may change it."""
-    try:
-        host = urlsplit(url).hostname or ""
-        return host == "localhost" or ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
 
 
 def _bearer(request: Request) -> str:
