@@ -46,9 +46,8 @@ SLOW = {
     "mesh/allow_a_read",
     "actors/signed_pack",
     "actors/network_on_two_nodes",
+    "applications/web_shop",
 }
-#: They start web servers with several workers.
-SOAK = {"applications/web_shop"}
 #: They need recordings and large libraries, and run in `make test-library`.
 LIBRARY = {"library/sound_alarm", "library/camera_inference"}
 #: They run in `make test-clients`.
@@ -84,8 +83,6 @@ def pattern(expected: str) -> str:
 
 def marked(name: str) -> Any:
     """Mark an example that needs Jaeger: it runs only where Jaeger has been built."""
-    if name in SOAK:
-        return pytest.param(name, marks=pytest.mark.soak)
     if name in SLOW:
         return pytest.param(name, marks=pytest.mark.slow)
     return pytest.param(name, marks=pytest.mark.deploy) if name in NEEDS_JAEGER else name
@@ -123,7 +120,7 @@ def test_the_example_prints_what_it_shows(name: str, environment: dict[str, str]
     assert re.fullmatch(pattern(expected), done.stdout), done.stdout + done.stderr
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_shop_prints_the_same_with_faststream(environment: dict[str, str], tmp_path: Path) -> None:
     with relay_server(tmp_path, "-js", "-sd", str(tmp_path)) as url:
         done = subprocess.run(

@@ -23,7 +23,7 @@ def test_the_fleet_is_no_longer_than_with_faststream() -> None:
     assert len("".join(ours.split())) <= len("".join(theirs.split()))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_version_with_faststream_prints_the_same(tmp_path: Path) -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))

@@ -164,7 +164,7 @@ async def test_database_office_and_traces_have_each_alarm_after_a_kill(
         )
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_it_runs_without_jaeger_and_says_how_to_get_it(
     plant: Plant, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -83,7 +83,7 @@ def refused(answer: subprocess.CompletedProcess[str], code: int, *named: str) ->
     ],
     ids=lambda value: " ".join(value)[:60] if isinstance(value, tuple) else "",
 )
-@pytest.mark.soak
+@pytest.mark.soak_variants
 def test_what_cannot_be_used_is_one_line_and_exit_code_two(
     meshfold: Callable[..., Any], tmp_path: Path, arguments: tuple[str, ...], named: str
 ) -> None:
@@ -91,7 +91,7 @@ def test_what_cannot_be_used_is_one_line_and_exit_code_two(
     assert list(tmp_path.iterdir()) == [], "it left something behind"
 
 
-@pytest.mark.soak
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("path", ["~", "~/state", "$HOME/x", "a$b"])
 def test_a_path_that_the_shell_should_have_replaced_is_refused(
     meshfold: Callable[..., Any], tmp_path: Path, path: str
@@ -101,7 +101,6 @@ def test_a_path_that_the_shell_should_have_replaced_is_refused(
     assert {entry.name for entry in tmp_path.iterdir()} <= {"k"}
 
 
-@pytest.mark.soak
 def test_a_folder_with_other_files_and_what_is_no_folder_are_refused(
     meshfold: Callable[..., Any], tmp_path: Path
 ) -> None:
@@ -122,7 +121,6 @@ def test_a_folder_with_other_files_and_what_is_no_folder_are_refused(
     assert file.read_text() == "mine"
 
 
-@pytest.mark.soak
 def test_a_secret_on_the_command_line_is_refused_and_not_repeated(meshfold: Callable[..., Any]) -> None:
     answer = meshfold("join", "--dir", "j", "mfj1_c2VjcmV0")
     refused(answer, 2, "--token-file")
@@ -183,7 +181,6 @@ def disk(tmp_path: Path) -> Iterator[Callable[..., Path]]:
         subprocess.run(["umount", "--lazy", str(path)], check=True)
 
 
-@pytest.mark.soak
 @pytest.mark.covers("HF1")
 def test_a_full_disk_is_one_line_and_the_state_is_usable_once_there_is_room(
     meshfold: Callable[..., Any], disk: Callable[..., Path]
@@ -209,7 +206,6 @@ def test_a_read_only_disk_is_one_line(meshfold: Callable[..., Any], disk: Callab
     )
 
 
-@pytest.mark.soak
 def test_contexts_that_cannot_be_written_do_not_stop_a_mesh(
     meshfold: Callable[..., Any], tmp_path: Path
 ) -> None:

@@ -57,7 +57,7 @@ def test_every_option_of_every_command_says_what_it_is_for(words: tuple[str, ...
             assert getattr(parameter, "help", None), f"{' '.join(words)}: {parameter.name}"
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_help_is_plain_without_colour_and_names_every_command() -> None:
     found = subprocess.run(
         [sys.executable, "-m", "meshfold", "--help"],
@@ -71,7 +71,7 @@ def test_help_is_plain_without_colour_and_names_every_command() -> None:
         assert words[0] in found.stdout
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_shell_completes_commands_and_options(tmp_path: Path) -> None:
     machine = Machine(tmp_path / "machine")
     for shell, sign in (("bash", "complete "), ("zsh", "#compdef"), ("fish", "complete ")):
@@ -168,7 +168,8 @@ def _token(machine: Machine) -> str:
 
 
 @pytest.mark.parametrize("name", ASKED)
-@pytest.mark.soak
+@pytest.mark.slow
+@pytest.mark.soak_variants
 def test_json_of_a_command_is_one_document_with_its_fields(mesh: Machine, name: str) -> None:
     words, fields = ASKED[name]
     answer = mesh.meshfold(*name.split(), *words(mesh), "--json")
@@ -179,7 +180,7 @@ def test_json_of_a_command_is_one_document_with_its_fields(mesh: Machine, name: 
     assert "Traceback" not in answer.stderr
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_api_prints_its_url_as_json(mesh: Machine) -> None:
     server = mesh.start_meshfold("api", "--listen=127.0.0.1:0", "--json")
     assert server.stdout is not None
@@ -267,7 +268,7 @@ def kept_out(answer: subprocess.CompletedProcess[str]) -> None:
     assert answer.stdout == ""
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_retired_member_is_refused_and_a_voter_cannot_be_retired(mesh: Machine) -> None:
     mesh.ask("invite", "leaver", "--out", "leaver.token")
     mesh.ask("join", "--dir", "leaver", "--token-file", "leaver.token")
@@ -291,7 +292,7 @@ def test_a_retired_member_is_refused_and_a_voter_cannot_be_retired(mesh: Machine
     assert "matches 0 members" in nobody.stderr
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_whoever_holds_no_grant_is_told_which_one_and_gets_exit_code_three(mesh: Machine) -> None:
     mesh.ask("invite", "stranger", "--no-grants", "--out", "stranger.token")
     mesh.ask("join", "--dir", "stranger", "--token-file", "stranger.token")
@@ -313,21 +314,21 @@ def test_whoever_holds_no_grant_is_told_which_one_and_gets_exit_code_three(mesh:
         assert len(answer.stderr.strip().splitlines()) == 1, answer.stderr
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_decision_about_a_life_that_is_none_is_refused(mesh: Machine) -> None:
     answer = mesh.meshfold("node", "decide", "edge", "not-a-life")
     assert answer.returncode in (1, 2), answer.stderr
     assert len(answer.stderr.strip().splitlines()) == 1
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_schema_is_json_schema_and_names_every_setting(mesh: Machine) -> None:
     document = json.loads(mesh.meshfold("schema").stdout)
     assert document["$schema"].startswith("https://json-schema.org/")
     assert "node" in document["$defs"]["Settings"]["properties"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_reader_that_goes_away_is_no_failure(mesh: Machine) -> None:
     """As in `meshfold route watch ... | head -1`."""
     command = f"{shlex.quote(sys.executable)} -m meshfold route watch edge/host/cpu --json"
@@ -355,7 +356,8 @@ def test_a_reader_that_goes_away_is_no_failure(mesh: Machine) -> None:
         ("route watch edge/host/cpu --count 2", "2>&- >&- <&-", 0, ""),
     ],
 )
-@pytest.mark.soak
+@pytest.mark.slow
+@pytest.mark.soak_variants
 def test_streams_that_are_closed_full_or_left_end_no_command_in_a_traceback(
     mesh: Machine, command: str, redirected: str, code: int, said: str
 ) -> None:
@@ -366,7 +368,7 @@ def test_streams_that_are_closed_full_or_left_end_no_command_in_a_traceback(
     assert len(answer.stderr.strip().splitlines()) == (1 if said else 0), answer.stderr
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_up_whose_output_nobody_takes_drains_and_ends_well(tmp_path: Path) -> None:
     machine = Machine(tmp_path / "machine")
     program = f"{shlex.quote(sys.executable)} -m meshfold up --for 1s --dir"
@@ -376,7 +378,7 @@ def test_up_whose_output_nobody_takes_drains_and_ends_well(tmp_path: Path) -> No
         assert "Traceback" not in answer.stderr
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_lines_of_stdin_are_published_as_they_come_and_a_bad_one_is_named(mesh: Machine) -> None:
     script = (
         "printf '1.5\\n2.5\\nx\\n4.5\\n' | %s -m meshfold route publish operator/notes/level - --schema float"
@@ -392,14 +394,14 @@ def test_lines_of_stdin_are_published_as_they_come_and_a_bad_one_is_named(mesh: 
     assert len(answer.stderr.strip().splitlines()) == 1
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_publishing_on_a_route_of_another_is_exit_code_three(mesh: Machine) -> None:
     answer = mesh.meshfold("route", "publish", "edge/host/cpu", "1")
     assert answer.returncode == 3
     assert "OWN" in answer.stderr
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_any_query_is_asked_by_its_name_of_one_node_or_of_all(mesh: Machine) -> None:
     one = mesh.ask("query", "describe", "route=edge/host/cpu", "--node", "edge")
     assert {row["row"] for row in one["rows"]} >= {"RouteRow", "EdgeRow"}

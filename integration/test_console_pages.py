@@ -71,7 +71,7 @@ async def page(browser: Browser, plant: Plant) -> AsyncIterator[Page]:
     assert all(url.startswith(plant.links[0].partition("#")[0]) for url in urls)
 
 
-@pytest.mark.soak
+@pytest.mark.soak("renders every view at every width and in every theme")
 async def test_every_view_has_a_url_and_is_readable_at_every_width_and_theme(
     page: Page, plant: Plant
 ) -> None:

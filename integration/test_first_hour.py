@@ -25,7 +25,7 @@ def run(*command: str | Path, cwd: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_new_app_passes_its_tests_and_is_not_overwritten(tmp_path: Path) -> None:
     assert run(*MESHFOLD, "new", "app", cwd=tmp_path).returncode == 0
     tests = run(sys.executable, "-m", "pytest", cwd=tmp_path / "app")
@@ -73,7 +73,7 @@ def open_feed(link: str) -> Any:
     return feed
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_up_and_ui_serve_the_console_and_stop_with_a_page_open(
     up: Callable[..., Any], until: Callable[..., Any]
 ) -> None:
@@ -94,7 +94,7 @@ def test_up_and_ui_serve_the_console_and_stop_with_a_page_open(
         assert mesh.finish()[0] == 0 and "Traceback" not in mesh.errors()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_example_notebook_runs_in_jupyter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("MESHFOLD_CONTEXTS", "IPYTHONDIR", "JUPYTER_DATA_DIR"):
         monkeypatch.setenv(name, str(tmp_path / name))

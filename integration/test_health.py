@@ -80,7 +80,7 @@ def test_a_node_is_ready_while_its_events_can_move(
     assert process.wait(RUN_S) == 0, errors.read_text()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_up_as_a_whole_has_health_and_metrics_of_every_node(
     up: Callable[..., Any], until: Callable[..., Any]
 ) -> None:

@@ -20,7 +20,7 @@ import pytest
 from integration.machines import RUN_S, Machine, wait_for
 from meshfold_ops.demo.stale_state import remove_stale
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

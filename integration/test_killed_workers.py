@@ -9,7 +9,7 @@ import sys
 import pytest
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["pipeline", "queue"])
 def test_killed_workers_produce_what_one_process_produces(mode: str) -> None:
     command = [

@@ -23,7 +23,7 @@ from integration.machines import RUN_S, Machine, wait_for
 from meshfold_mesh.node.apps.host_sampler import routes_of
 from meshfold_mesh.transport.broker import find_server
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.slow
 
 BROKER = "10.77.0.1"
 HUB = "10.77.0.2"

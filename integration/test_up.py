@@ -69,7 +69,7 @@ def test_up_posts_the_traces_of_every_node_to_the_receiver_it_is_given(up: Calla
     assert sent[arrived.parent].trace == arrived.trace
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_second_terminal_finds_the_running_mesh(up: Callable[..., Any], until: Callable[..., Any]) -> None:
     process = up()
     until(lambda: ready(process), "a running mesh")
@@ -112,7 +112,7 @@ def test_a_second_terminal_finds_the_running_mesh(up: Callable[..., Any], until:
     assert "has stopped" in said
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_each_of_n_nodes_is_a_member_that_reads(up: Callable[..., Any]) -> None:
     process = up("--nodes", "4", "--for", "6s")
     code, document = process.finish()
@@ -129,7 +129,7 @@ def test_each_of_n_nodes_is_a_member_that_reads(up: Callable[..., Any]) -> None:
     assert process.leftovers() == []
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_of_three_members_three_are_voters_and_one_that_leads_may_be_killed(
     up: Callable[..., Any], until: Callable[..., Any]
 ) -> None:
@@ -174,7 +174,7 @@ def test_more_voters_than_members_or_an_even_number_are_refused(up: Callable[...
         assert said in process.errors()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_leader_that_is_told_to_step_down_is_followed_by_a_higher_token(
     up: Callable[..., Any], until: Callable[..., Any]
 ) -> None:
@@ -198,7 +198,8 @@ def test_a_leader_that_is_told_to_step_down_is_followed_by_a_higher_token(
     assert code == 0, process.errors()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("victim", ["edge", "hub", "nats-server"])
 def test_a_killed_child_is_named_restarted_and_leaves_nothing(
     up: Callable[..., Any], until: Callable[..., Any], victim: str
@@ -220,7 +221,7 @@ def test_a_killed_child_is_named_restarted_and_leaves_nothing(
     assert process.leftovers() == []
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_server_that_dies_again_and_again_ends_up_with_exit_code_one(
     up: Callable[..., Any], until: Callable[..., Any]
 ) -> None:
@@ -240,7 +241,8 @@ def test_a_server_that_dies_again_and_again_ends_up_with_exit_code_one(
     assert process.leftovers() == []
 
 
-@pytest.mark.soak
+@pytest.mark.slow
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("children", [0, 1, 2, 3])
 def test_ctrl_c_at_any_moment_of_the_start_leaves_nothing(
     up: Callable[..., Any], until: Callable[..., Any], children: int
@@ -261,7 +263,7 @@ def test_ctrl_c_at_any_moment_of_the_start_leaves_nothing(
     assert code in (0, 130) or (children == 0 and code in (1, -signal.SIGINT))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_ctrl_c_of_a_terminal_reaches_up_alone(up: Callable[..., Any], until: Callable[..., Any]) -> None:
     """`up` stops its child processes in order. They do not receive the signal of the terminal themselves."""
     process = up()
@@ -273,7 +275,7 @@ def test_ctrl_c_of_a_terminal_reaches_up_alone(up: Callable[..., Any], until: Ca
     assert code == 0, process.errors()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_up_dies_with_its_children_on_sigkill(up: Callable[..., Any], until: Callable[..., Any]) -> None:
     process = up()
     until(lambda: len(process.children()) >= 4, "all children")
@@ -295,7 +297,8 @@ def test_up_dies_with_its_children_on_sigkill(up: Callable[..., Any], until: Cal
         (["up", "--dir", "/proc/no-such-place"], "/proc/no-such-place"),
     ],
 )
-@pytest.mark.soak
+@pytest.mark.slow
+@pytest.mark.soak_variants
 def test_bad_input_is_one_line_and_exit_code_two(
     up: Callable[..., Any], arguments: list[str], names: str
 ) -> None:

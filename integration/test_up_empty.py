@@ -9,7 +9,7 @@ import pytest
 
 from integration.machines import Machine, wait_for
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.slow
 
 PROGRAM = """
 import meshfold as mf

@@ -11,7 +11,7 @@ import pytest
 from integration.machines import Machine, Server, wait_for
 from integration.voters import NAMES, Voters
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ from integration.moving_clock import MovingClock
 from meshfold_mesh.transport.broker import find_server
 
 pytestmark = [
-    pytest.mark.soak,
+    pytest.mark.soak("real processes run for 1,100 days; the life test of CI skips time, too"),
     pytest.mark.timeout(3600),
     pytest.mark.skipif(platform.machine() != "x86_64" or not shutil.which("cc"), reason="needs cc on x86-64"),
 ]

@@ -223,6 +223,24 @@ def sleeps(root: Path, paths: list[Path]) -> Iterator[str]:
                 )
 
 
+def soak_tests(root: Path, paths: list[Path]) -> Iterator[str]:
+    """Check that no test leaves CI as a whole, unless its marker says why it is a long run."""
+    for path, tree in trees(root, [path for path in paths if path.name.startswith("test_")], "mark.soak"):
+        for node in tree.body:
+            match node:
+                case ast.FunctionDef(decorator_list=markers) | ast.AsyncFunctionDef(decorator_list=markers):
+                    pass
+                case ast.Assign(targets=[ast.Name(id="pytestmark")], value=value):
+                    markers = value.elts if isinstance(value, ast.List) else [value]
+                case _:
+                    continue
+            if any(ast.unparse(marker) == "pytest.mark.soak" for marker in markers):
+                yield (
+                    f"{path}:{node.lineno}: CI would never run this test: mark only its further seeds or"
+                    " sizes, or give the marker the reason why it is a long run"
+                )
+
+
 def abstract(root: Path, paths: list[Path]) -> Iterator[str]:
     """Check that methods for subclasses are abstract,
     so that Python and the type checker detect when one is missing.
@@ -272,6 +290,7 @@ CHECKS: tuple[Check, ...] = (
     top_folder,
     words,
     sleeps,
+    soak_tests,
     abstract,
     owned_tasks,
     tools_named,

@@ -19,7 +19,7 @@ def test_the_cases_of_the_benchmark_work(tmp_path: Path, monkeypatch: pytest.Mon
     assert DURABLE_MEASUREMENTS[0].run(True) > 0
 
 
-@pytest.mark.soak
+@pytest.mark.soak("runs all suites of the benchmarks")
 def test_a_quick_run_prints_one_document() -> None:
     command = [sys.executable, "-m", "benchmarks", "local", "--quick", "--json"]
     document = json.loads(subprocess.check_output(command, cwd=ROOT))

@@ -12,7 +12,7 @@ from benchmarks.workloads.__main__ import WORKLOADS
 from benchmarks.workloads.chart import chart
 
 
-@pytest.mark.soak
+@pytest.mark.soak("runs all workloads of the benchmarks")
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_a_workload_gives_measurements_that_can_be_drawn(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

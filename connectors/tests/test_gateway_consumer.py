@@ -137,7 +137,6 @@ async def test_an_offline_gateway_computes_and_writes_its_parquet_files(
     assert values == [10.0 * number for number in range(1, len(values) + 1)]
 
 
-@pytest.mark.soak
 async def test_keys_that_change_each_second_are_not_saved_each_second(
     simulated_mesh: SimulatedMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -160,7 +159,6 @@ async def test_keys_that_change_each_second_are_not_saved_each_second(
     assert 1 <= len(checkpoints) <= 2 and min(checkpoints) > 10_000
 
 
-@pytest.mark.soak
 async def test_two_gateways_with_a_failover_source_publish_each_result_once(
     simulated_mesh: SimulatedMesh, tmp_path: Path
 ) -> None:
@@ -186,7 +184,6 @@ async def test_two_gateways_with_a_failover_source_publish_each_result_once(
     assert results[:4] == [1, 2, 3, 4]
 
 
-@pytest.mark.soak
 async def test_an_input_that_nobody_publishes_is_a_warning(
     simulated_mesh: SimulatedMesh, tmp_path: Path
 ) -> None:
@@ -205,7 +202,6 @@ async def test_an_input_that_nobody_publishes_is_a_warning(
     assert "which no node" not in (await simulated_mesh.command("status")).out
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("mistake", ["", "narrow output", "other width"])
 async def test_a_widened_input_keeps_its_windows_or_can_be_undone(
     simulated_mesh: SimulatedMesh, tmp_path: Path, mistake: str

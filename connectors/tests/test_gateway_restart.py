@@ -156,7 +156,7 @@ def plant(simulated_mesh: SimulatedMesh, tmp_path: Path, monkeypatch: pytest.Mon
     return Plant(simulated_mesh, tmp_path)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_an_edited_formula_and_threshold_are_applied_and_the_alarm_keeps_its_state(
     simulated_mesh: SimulatedMesh, plant: Plant
 ) -> None:
@@ -236,7 +236,7 @@ async def test_the_saved_version_gets_no_permission_that_has_ended_and_is_not_us
         await simulated_mesh.restart("gateway")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_version_that_cannot_be_saved_is_a_problem_until_it_is(
     simulated_mesh: SimulatedMesh, plant: Plant
 ) -> None:

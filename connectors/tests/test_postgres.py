@@ -61,7 +61,6 @@ async def test_sinks_that_start_together_create_their_tables_without_a_failure(p
     await asyncio.gather(*(open_one(f"numbers_{index % 2}") for index in range(8)))
 
 
-@pytest.mark.soak
 async def test_what_a_restored_backup_or_table_lacks_is_written_again(peer: Table, bench: Harness) -> None:
     async def write_up_to(last: int) -> None:
         async def is_complete() -> bool:

@@ -32,9 +32,11 @@ def on(disk: SimDisk, recover_to: int | None = None) -> RaftLog:
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-@pytest.mark.parametrize("seed", range(150))
+@pytest.mark.parametrize(
+    "seed", [*range(30), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(30, 150))]
+)
 @pytest.mark.covers("HF9")
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_power_cut_at_any_operation_keeps_what_was_acknowledged(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

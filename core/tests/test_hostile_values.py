@@ -244,7 +244,7 @@ def test_binary_families_carry_nan_and_infinities(number: float) -> None:
         json.dumps(schema.plain(back), allow_nan=False)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @settings(max_examples=400, deadline=None)
 @given(
     st.recursive(

@@ -52,7 +52,7 @@ def test_what_a_crash_left_on_disk_is_marked_because_it_may_have_been_delivered(
     assert [value for value, taints in again.items() if "DELIVERY_DUPLICATED" not in taints] == [100]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("ends", ["closed", "killed"])
 @pytest.mark.parametrize("acknowledged", [0, 3, 500, 999, 1000])
 @pytest.mark.covers("M36")

@@ -210,7 +210,7 @@ def test_an_average_leaves_nan_out_and_begins_anew_behind_an_infinity() -> None:
     assert seen[1:] == [1.0, 1.0, 2.0, math.inf, 5.0, 6.0]
 
 
-@pytest.mark.soak
+@pytest.mark.soak("ten million values")
 def test_sums_and_deviations_of_ten_million_values_are_exact_to_a_billionth() -> None:
     many = 10_000_000
     steps = np.random.default_rng(7).integers(-(2**18), 2**18, many)

@@ -483,7 +483,7 @@ drawn = st.fixed_dictionaries(
 
 
 # Not shrunk: an example takes a tenth of a second, and a failure names its values as they are.
-@pytest.mark.soak
+@pytest.mark.slow
 @settings(max_examples=15, deadline=None, phases=(Phase.reuse, Phase.generate))
 @given(values=drawn)
 def test_whatever_the_schema_takes_renders_to_valid_objects(chart: Chart, values: dict[str, Any]) -> None:

@@ -275,7 +275,8 @@ def nested(path: str, value: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("path", described())
-@pytest.mark.soak
+@pytest.mark.slow
+@pytest.mark.soak_variants
 def test_every_value_that_is_described_changes_what_is_rendered(chart: Chart, path: str) -> None:
     stage = merged(merged(BASE, STAGE), BUNDLED if path.startswith("nats.") else STAGES.get(path, {}))
     changed = merged(stage, nested(path, other(path, described()[path])))

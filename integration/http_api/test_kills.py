@@ -1,4 +1,4 @@
-"""Two API nodes are killed 50 times, and lose their folders each time."""
+"""Two API nodes are killed again and again, and lose their folders each time."""
 
 from __future__ import annotations
 
@@ -22,8 +22,7 @@ from meshfold_connectors.conformance.harness import until
 from meshfold_connectors.conformance.peers import ServerProcess
 from meshfold_mesh.member.enrolment.join_client import join
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(2400)]
-KILLS = 50
+pytestmark = pytest.mark.slow
 #: The pause between the requests of a client. No assertion depends on it.
 PACE_S = 0.05
 NUMBERS = mf.route("shared/line/numbers", int, retention="1d")
@@ -106,8 +105,9 @@ async def replace(machines: Machines, server: ServerProcess, name: str) -> None:
     await server.start()
 
 
+@pytest.mark.parametrize("kills", [3, pytest.param(50, marks=[pytest.mark.soak, pytest.mark.timeout(2400)])])
 async def test_no_acknowledged_event_is_lost_or_repeated(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kills: int
 ) -> None:
     monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
     names = (f"api-{number}" for number in itertools.count())
@@ -133,7 +133,7 @@ async def test_no_acknowledged_event_is_lost_or_repeated(
             publishing, *readers = (
                 tasks.create_task(work()) for work in (clients.publish, clients.follow, clients.consume)
             )
-            for _ in range(KILLS):
+            for _ in range(kills):
                 goal = len(clients.acknowledged) + 20
                 await until(lambda goal=goal: len(clients.acknowledged) > goal)
                 await replace(machines, random.choice(servers), next(names))

@@ -46,7 +46,6 @@ BREAKS: dict[str, Callable[[mf.Node], object]] = {
 }
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("what", BREAKS)
 def test_an_error_that_nobody_handles_fails_the_test(what: str) -> None:
     async def sensor_app(node: mf.Node, stop: asyncio.Event) -> None:
@@ -82,7 +81,6 @@ GLOBAL_LOCK = threading.Lock()
 GLOBAL_POOL = ThreadPoolExecutor(2)
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_global_lock_and_a_global_pool_take_turns(seed: int) -> None:
     def work() -> tuple[int, str]:
@@ -149,7 +147,6 @@ def test_an_unexplained_event_fails_the_test(monkeypatch: pytest.MonkeyPatch) ->
         simulate(test)
 
 
-@pytest.mark.soak
 def test_the_same_seed_gives_the_same_run() -> None:
     async def test(mesh: SimulatedMesh) -> object:
         sensor, panel = await mesh.start("sensor", "panel")
@@ -214,7 +211,6 @@ def test_is_not_async(mesh):
 """
 
 
-@pytest.mark.soak
 def test_the_fixture_needs_no_other_plugin(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(USERS_TESTS)
     result = pytester.runpytest_subprocess(

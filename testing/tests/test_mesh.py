@@ -206,7 +206,6 @@ async def test_three_voters_survive_the_loss_of_their_leader(mesh: SimulatedMesh
     assert not (await mesh.status()).problems
 
 
-@pytest.mark.soak
 async def test_a_skip_renews_logins_and_rotates_keys(mesh: SimulatedMesh, sensor: mf.Node) -> None:
     begun = time.time()
     await mesh.skip("8d")
@@ -228,7 +227,6 @@ async def test_a_skip_ends_a_grant(mesh: SimulatedMesh) -> None:
         guest.share(others)
 
 
-@pytest.mark.soak
 async def test_a_link_carries_events_to_another_site_after_a_cut(
     mesh: SimulatedMesh, sensor: mf.Node
 ) -> None:

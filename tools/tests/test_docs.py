@@ -227,7 +227,7 @@ def test_the_manual_builds_and_loads_nothing_from_elsewhere(site: Path) -> None:
     assert "run_control_loop" in (site / "search.json").read_text("utf-8")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_search_leads_to_the_page_in_a_browser(site: Path) -> None:
     from tools.screenshots import CHROMIUM, WAIT_MS, chromium
 

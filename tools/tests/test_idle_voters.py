@@ -8,7 +8,7 @@ import pytest
 
 from tools import idle_voters
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.slow
 
 
 def test_a_group_that_is_left_alone_holds_no_election(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -63,6 +63,15 @@ def test_banned_words_are_found(tmp_path: Path, word: str) -> None:
     assert not complaints(tidy.words, tmp_path, "a.md", "seen nothing\n")
 
 
+@pytest.mark.parametrize(
+    "source", ["@{}\nasync def test_a(): ...\n", "pytestmark = {}\n", "pytestmark = [other, {}]\n"]
+)
+def test_a_test_that_ci_never_runs_needs_a_reason(tmp_path: Path, source: str) -> None:
+    name = "mesh/tests/test_a.py"
+    assert complaints(tidy.soak_tests, tmp_path, name, source.format("pytest.mark.soak"))
+    assert not complaints(tidy.soak_tests, tmp_path, name, source.format("pytest.mark.soak('a year')"))
+
+
 @pytest.mark.parametrize("call", ["time.sleep(0.1)", "await asyncio.sleep(1)", "sleep(2)"])
 def test_sleeping_tests_are_found(tmp_path: Path, call: str) -> None:
     source = f"async def test_a():\n    {call}\n"

@@ -78,7 +78,6 @@ async def named(mesh: SimulatedMesh, what: str) -> set[str]:
     return {name for name in ("truck-1", "truck-2") if any(f" {name} " in line for line in lines)}
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("retention", [None, "1d"])
 @pytest.mark.parametrize("schema", [UNCHECKED, OldPosition], ids=["same schema", "converted"])
 async def test_streams_and_history_skip_and_count_invalid_values(
@@ -103,11 +102,7 @@ async def test_streams_and_history_skip_and_count_invalid_values(
         assert [event.value.km for event in history] == [1, 2] and history.gaps
 
 
-@pytest.mark.soak_variants
-@each_of(
-    ["handler", "handler+partitions", "sink", "sink+failover", "pipe", "pipe+partitions", "queue"],
-    in_ci=["handler", "pipe+partitions", "queue"],
-)
+@each_of(["handler", "handler+partitions", "sink", "sink+failover", "pipe", "pipe+partitions", "queue"])
 async def test_invalid_values_beyond_a_producers_share_are_counted_and_the_others_go_on(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
@@ -158,10 +153,7 @@ async def test_invalid_values_beyond_a_producers_share_are_counted_and_the_other
     mesh.kill("tracker")
 
 
-@each_of(
-    [f"{clock}+{place}" for clock in ("stuck", "ahead") for place in (*PLACES, "template")],
-    in_ci=["stuck+", "ahead+partitions", "ahead+template"],
-)
+@each_of([f"{clock}+{place}" for clock in ("stuck", "ahead") for place in (*PLACES, "template")])
 async def test_a_wrong_clock_changes_no_window_of_another_device(
     simulated_mesh: SimulatedMesh, kind: str
 ) -> None:
@@ -234,7 +226,7 @@ def test_invented_producers_of_one_route_do_not_evict_other_routes_from_an_offse
     assert offset.has(honest, 1, 5) and len(offset.sources) == SOURCES_MAX
 
 
-@each_of(["handler", "pipe"], in_ci=["handler", "pipe"])
+@each_of(["handler", "pipe"])
 async def test_invented_producers_have_one_share_of_dead_letters_and_their_writer_is_named(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:

@@ -29,7 +29,7 @@ PIPELINES = ("map", "map+failover")
 KINDS = (*EFFECTS, *PIPELINES, "handler+partitions", "map+partitions", "queue+failover")
 
 
-@each_of((*EFFECTS, "queue+failover"), in_ci=("handler+failover",))
+@each_of((*EFFECTS, "queue+failover"))
 async def test_retries_are_counted_and_a_redrive_survives_a_kill(
     simulated_mesh: SimulatedMesh, kind: str
 ) -> None:
@@ -54,7 +54,7 @@ async def test_retries_are_counted_and_a_redrive_survives_a_kill(
     assert await job.listed() == IDLE
 
 
-@each_of(KINDS, in_ci=("handler", "queue+failover"))
+@each_of(KINDS)
 async def test_a_stopped_consumer_is_listed_with_its_lag_and_skips_at_its_next_start(
     simulated_mesh: SimulatedMesh, kind: str
 ) -> None:
@@ -84,8 +84,7 @@ async def test_a_stopped_consumer_is_listed_with_its_lag_and_skips_at_its_next_s
     assert "no consumer" in (await mesh.command("consumer ls")).out
 
 
-@pytest.mark.soak_variants
-@each_of(KINDS[:-1], in_ci=("sink", "map+failover"))
+@each_of(KINDS[:-1])
 async def test_a_backward_seek_reads_again_but_never_skips_and_a_reset_begins_at_since(
     simulated_mesh: SimulatedMesh, kind: str
 ) -> None:
@@ -115,7 +114,7 @@ async def test_a_backward_seek_reads_again_but_never_skips_and_a_reset_begins_at
     await job.has_done(4)
 
 
-@each_of(EFFECTS, in_ci=("handler",))
+@each_of(EFFECTS)
 async def test_an_event_that_always_fails_can_be_skipped_alone(
     simulated_mesh: SimulatedMesh, kind: str
 ) -> None:
@@ -133,7 +132,6 @@ async def test_an_event_that_always_fails_can_be_skipped_alone(
     assert too_late.code == 1 and "has already processed the event" in too_late.json["refusal"]
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("kind", "line", "advice"),
     [

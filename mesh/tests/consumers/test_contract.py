@@ -38,19 +38,6 @@ TOTALS = mf.route("plant/line/totals", int, retention="7d")
 #: The event stays in a window whose function fails, and only the result is a dead letter.
 #: That cannot be redriven.
 WINDOWS = ("window", "window+failover")
-#: Each kind runs in CI, in one of the places. `make soak` runs the other combinations.
-IN_CI = (
-    "handler",
-    "handler+partitions",
-    "sink+failover",
-    "map",
-    "map+partitions",
-    "window",
-    "actor+failover",
-    "thread",
-    "gateway",
-    "queue+failover",
-)
 REDRIVEN = [kind for kind in KINDS if kind not in WINDOWS]
 
 
@@ -68,7 +55,7 @@ async def problems(job: Job) -> list[str]:
     return list((await job.mesh.status()).problems)
 
 
-@each_of(KINDS, in_ci=IN_CI)
+@each_of(KINDS)
 async def test_rules_1_3_4_a_failure_is_retried_listed_and_redriven_once_and_changes_no_other_consumer(
     job: Job, kind: str
 ) -> None:
@@ -126,7 +113,7 @@ async def test_rules_1_3_4_a_failure_is_retried_listed_and_redriven_once_and_cha
 
 
 @pytest.mark.slow
-@each_of(REDRIVEN, in_ci=("handler", "sink+failover", "gateway", "map+partitions"))
+@each_of(REDRIVEN)
 async def test_rule_1_with_a_full_dead_letter_store_the_other_events_stay_pending(
     job: Job, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -155,7 +142,7 @@ async def test_rule_1_with_a_full_dead_letter_store_the_other_events_stay_pendin
 
 
 @pytest.mark.slow
-@each_of(KINDS, in_ci=("handler", "map+failover"))
+@each_of(KINDS)
 async def test_rule_1_events_that_expire_before_they_are_read_are_counted_as_missed(job: Job) -> None:
     mesh = job.mesh
     await job.start()
@@ -175,7 +162,7 @@ async def test_rule_1_events_that_expire_before_they_are_read_are_counted_as_mis
 
 
 @pytest.mark.slow
-@each_of(KINDS, in_ci=("map",))
+@each_of(KINDS)
 async def test_rules_2_3_kills_and_the_default_retries_lose_no_event_and_repeat_no_result(job: Job) -> None:
     chance = random.Random(1)
     numbers = range(1, 25)
@@ -195,7 +182,7 @@ async def test_rules_2_3_kills_and_the_default_retries_lose_no_event_and_repeat_
     assert await job.listed() == IDLE
 
 
-@each_of(ON_DISK[2:], in_ci=("map",))
+@each_of(ON_DISK[2:])
 async def test_rule_2_no_result_leaves_while_its_checkpoint_cannot_be_saved(job: Job) -> None:
     await job.start()
     await job.mesh.advance(2)
@@ -208,7 +195,7 @@ async def test_rule_2_no_result_leaves_while_its_checkpoint_cannot_be_saved(job:
     assert job.has_counted_each_once()
 
 
-@each_of(("map", "map+failover", "map+partitions"), in_ci=("map",))
+@each_of(("map", "map+failover", "map+partitions"))
 async def test_rule_5_checkpoints_have_only_the_changes_and_are_rare_while_nothing_waits(
     job: Job, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -239,7 +226,7 @@ async def test_rule_5_checkpoints_have_only_the_changes_and_are_rare_while_nothi
 
 
 @pytest.mark.slow
-@each_of(ON_DISK, in_ci=("sink", "window"))
+@each_of(ON_DISK)
 async def test_rule_6_own_events_are_processed_once_without_a_broker_across_restarts_and_kills(
     job: Job,
 ) -> None:
@@ -263,10 +250,7 @@ async def test_rule_6_own_events_are_processed_once_without_a_broker_across_rest
 
 
 @pytest.mark.slow
-@each_of(
-    [kind for kind in AT_BROKER if kind not in ("map+partitions", "queue+failover")],
-    in_ci=("handler+partitions", "thread+failover"),
-)
+@each_of([kind for kind in AT_BROKER if kind not in ("map+partitions", "queue+failover")])
 async def test_rule_7_adding_and_removing_failover_keeps_offset_state_and_dead_letters(job: Job) -> None:
     """A node without the checkpoint gets the new version first.
 
@@ -314,7 +298,7 @@ def temporary_folders(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("temporary_folders")
-@each_of(AT_BROKER, in_ci=("handler+failover", "sink+failover"))
+@each_of(AT_BROKER)
 async def test_rule_8_a_new_node_continues_after_a_stop_and_after_a_kill(job: Job) -> None:
     dead = int(job.kind != "window")
     job.error = rejecting(9)

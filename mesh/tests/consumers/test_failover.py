@@ -167,7 +167,6 @@ async def test_a_join_spreads_over_nodes_and_measures_its_skew(mesh: LocalMesh, 
         assert told.hot_key_frequency == 31 / 40 and told.skew > 2
 
 
-@pytest.mark.soak
 async def test_a_backlog_larger_than_the_queue_of_a_partition_loses_nothing(mesh: LocalMesh) -> None:
     blobs = route("hub", "in", "blobs", schema=Schema.bytes(), retention="7d")
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
@@ -329,7 +328,6 @@ async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh:
         assert [one.value for one in totals] == [600_000, 3_000_000, 3_000_001, 3_000_002]
 
 
-@pytest.mark.soak
 @pytest.mark.simulated
 async def test_partitions_move_while_the_voters_lose_their_leader(three: LocalMesh) -> None:
     voters = {name: three.node(name) for name in NAMES}
@@ -432,7 +430,6 @@ async def test_a_silent_producer_shows_in_the_accounting_of_a_task_and_its_cause
             ] == [("edge", True)]
 
 
-@pytest.mark.soak
 async def test_work_that_runs_nowhere_is_a_problem(mesh: LocalMesh) -> None:
     async def problems() -> str:
         return str((await command(mesh, "status", "--json")).document["problems"])

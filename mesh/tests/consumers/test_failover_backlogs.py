@@ -31,7 +31,6 @@ def sleeping(seconds: Callable[[int], float]) -> Callable[[int], int]:
     return slow
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     ("count", "seconds"),
     [(3000, lambda number: 0.001), (4, lambda number: 7.0), (1500, lambda number: 0.05 * (number > 1440))],
@@ -47,7 +46,6 @@ async def test_a_failover_pipeline_works_off_a_backlog_with_a_slow_function(
     await plant.is_well()
 
 
-@pytest.mark.soak
 async def test_partitions_keep_their_leases_while_all_are_slow(plant: Plant) -> None:
     await plant.store(range(400))
     build = doubling(sleeping(lambda number: 0.02))
@@ -56,7 +54,6 @@ async def test_partitions_keep_their_leases_while_all_are_slow(plant: Plant) -> 
     assert sorted(plant.results) == list(range(0, 800, 2))
 
 
-@pytest.mark.soak
 async def test_the_outputs_of_a_backlog_take_as_many_commits_as_they_need(plant: Plant) -> None:
     def build(graph: Graph) -> None:
         graph.pipe(NUMBERS).map(lambda number: bytes(30_000 if number > 500 else 1)).into(LABELS)
@@ -89,7 +86,6 @@ async def test_an_event_that_fits_no_state_becomes_a_dead_letter(plant: Plant) -
     assert "above 1048576" in (await plant.dead_letters())[0]["reason"]
 
 
-@pytest.mark.soak
 async def test_an_event_that_ends_its_process_three_times_alone_becomes_a_dead_letter(plant: Plant) -> None:
     mesh = plant.mesh
     crashes = list[int]()
@@ -113,7 +109,6 @@ async def test_an_event_that_ends_its_process_three_times_alone_becomes_a_dead_l
     assert "crashed 3 times" in (await plant.dead_letters())[0]["reason"]
 
 
-@pytest.mark.soak
 async def test_cuts_during_a_slow_event_do_not_make_it_a_dead_letter(plant: Plant) -> None:
     await plant.store([1])
     await plant.workers(failover_pipeline(doubling(sleeping(lambda number: 20))))
@@ -125,7 +120,6 @@ async def test_cuts_during_a_slow_event_do_not_make_it_a_dead_letter(plant: Plan
     await plant.has([2], within=90)
 
 
-@pytest.mark.soak
 async def test_a_function_that_hangs_is_a_problem(plant: Plant) -> None:
     await plant.store([1, 2])
     await plant.workers(failover_pipeline(doubling(sleeping(lambda number: 50 if number == 2 else 0.2))))
@@ -135,7 +129,6 @@ async def test_a_function_that_hangs_is_a_problem(plant: Plant) -> None:
     await plant.is_well()
 
 
-@pytest.mark.soak
 async def test_a_partition_that_outgrows_its_state_stops_alone(plant: Plant) -> None:
     clicks = route("plant", "web", "clicks", schema=Schema.of(dict[str, str], name="click"), retention="7d")
 
@@ -164,7 +157,6 @@ def totals(graph: Graph) -> None:
     graph.pipe(NUMBERS).window(100, aggregate=sum_()).map(int).into(RESULTS)
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("partitions", [0, 2])
 async def test_a_backward_seek_and_a_reset_empty_the_state_and_a_forward_seek_keeps_it(
     plant: Plant, partitions: int

@@ -208,7 +208,7 @@ def test_wiring_that_would_lose_events_is_refused() -> None:
         host.commit()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("ordering", ["fifo", "priority_stable", "keyed_fifo", "weighted_fair", "unordered"])
 @pytest.mark.parametrize("seed", range(3))
 def test_a_queue_with_takeovers_and_lost_answers_acts_like_a_mailbox(ordering: Any, seed: int) -> None:

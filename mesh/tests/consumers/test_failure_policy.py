@@ -112,7 +112,7 @@ class Job:
         await self.mesh.restart("worker")
 
 
-@pytest.fixture(params=["disk", pytest.param("broker", marks=pytest.mark.soak)])
+@pytest.fixture(params=["disk", "broker"])
 def job(request: pytest.FixtureRequest, simulated_mesh: SimulatedMesh) -> Job:
     return Job(simulated_mesh, failover=request.param == "broker")
 
@@ -259,9 +259,9 @@ async def test_a_result_that_the_clock_causes_follows_the_policy(job: Job) -> No
 @pytest.mark.parametrize(
     "options",
     [
-        pytest.param({"on_failure": mf.Retry(2)}, marks=pytest.mark.soak),
+        {"on_failure": mf.Retry(2)},
         {"run": "thread"},
-        pytest.param({"run": "loop"}, marks=pytest.mark.soak),
+        {"run": "loop"},
     ],
     ids=["own", "thread", "loop"],
 )
@@ -335,7 +335,6 @@ async def test_a_function_behind_a_thread_leaves_no_trace(job: Job) -> None:
     await job.has(100, 103, 123)
 
 
-@pytest.mark.soak
 async def test_kills_in_threaded_ticks_and_failed_steps_change_the_state_once(job: Job) -> None:
     chance = random.Random(1)
 
@@ -367,7 +366,6 @@ async def test_kills_in_threaded_ticks_and_failed_steps_change_the_state_once(jo
     await job.has(*itertools.accumulate([1000, *range(1, 81)]))
 
 
-@pytest.mark.soak
 async def test_an_actor_in_a_process_keeps_its_state(job: Job) -> None:
     await job.start(chain((Total, {"run": "process"})))
     await job.publish([100, -1, 20])
@@ -446,7 +444,7 @@ async def test_a_byte_stream_passes_between_actors_also_if_its_step_is_repeated(
 @pytest.mark.parametrize(
     "flow",
     [
-        pytest.param(mf.FlowPolicy(overflow="drop_oldest"), marks=pytest.mark.soak),
+        mf.FlowPolicy(overflow="drop_oldest"),
         mf.FlowPolicy(backpressure="isolate"),
     ],
     ids=["queue", "isolate"],

@@ -20,8 +20,8 @@ COUNT = 600
     "kind",
     [
         "failover with long reasons",
-        pytest.param("partitions", marks=pytest.mark.soak),
-        pytest.param("queue", marks=pytest.mark.soak),
+        "partitions",
+        "queue",
     ],
 )
 async def test_a_full_store_stops_the_consumer_until_its_dead_letters_are_redriven(

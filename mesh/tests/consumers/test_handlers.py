@@ -43,7 +43,7 @@ async def problems(mesh: SimulatedMesh) -> str:
     return "\n".join(map(str, (await mesh.status()).problems))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_failed_event_is_tried_again_and_holds_up_only_its_key(mesh: SimulatedMesh) -> None:
     mesh.allow_failures("the database is down")
     edge, office = await mesh.start("edge", "office")
@@ -293,7 +293,6 @@ async def test_a_handler_and_a_reader_of_one_route_can_start_before_its_producer
     assert await problems(mesh) == ""
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("ending", ["stop", "kill"])
 async def test_what_a_handler_has_published_is_not_lost_behind_a_full_outbox(
     mesh: SimulatedMesh, ending: str

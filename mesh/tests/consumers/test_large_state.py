@@ -58,9 +58,7 @@ async def add_one_at_a_time(plant: Plant, times: int) -> None:
     "total",
     [
         lambda source: source.scan(sum_()),
-        pytest.param(
-            lambda source: source.scan(lambda sum_so_far, more: sum_so_far + more, 0), marks=pytest.mark.soak
-        ),
+        lambda source: source.scan(lambda sum_so_far, more: sum_so_far + more, 0),
     ],
     ids=["native", "python"],
 )
@@ -83,7 +81,7 @@ async def test_commits_and_a_takeover_move_only_the_keys_that_have_changed(
     assert plant.results == list(range(1, 16))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_increments_never_make_a_state_too_large(simulated_mesh: SimulatedMesh) -> None:
     keys = [f"{number:0200}" for number in range(3000)]
     plant = await filled(simulated_mesh, lambda source: source.scan(sum_()), state_bytes=1 << 20)

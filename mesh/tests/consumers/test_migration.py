@@ -142,7 +142,7 @@ async def test_of_several_disks_the_newest_checkpoint_moves(plant: Plant) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_rolled_back", [True, pytest.param(False, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("is_rolled_back", [True, False])
 async def test_a_kill_after_any_step_continues_from_the_newest_checkpoint(
     plant: Plant, monkeypatch: pytest.MonkeyPatch, is_rolled_back: bool
 ) -> None:
@@ -184,7 +184,7 @@ async def test_a_kill_after_any_step_continues_from_the_newest_checkpoint(
     assert await listed(plant) == [("w1", False, 0)]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_own_events_and_results_of_an_outage_count_once_and_stay_in_order(plant: Plant) -> None:
     mesh = plant.mesh
     worker, _ = await plant.workers(ON_DISK, lambda node: None)
@@ -208,7 +208,7 @@ async def test_own_events_and_results_of_an_outage_count_once_and_stay_in_order(
 RULES = '[roles.all]\npublishes = ["plant/>"]\nreads = [">"]\n{}\n[nodes]\nall = ["*"]\n'
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.mesh(rules=RULES.format('runs = ["sums"]'))
 async def test_the_move_to_the_disk_needs_the_grant_and_takes_a_waiting_command_along(
     simulated_mesh: SimulatedMesh,
@@ -234,7 +234,7 @@ async def test_the_move_to_the_disk_needs_the_grant_and_takes_a_waiting_command_
     await plant.has([100, 120, 123])
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_the_state_of_a_pipeline_is_not_split_or_merged_unless_it_is_reset(plant: Plant) -> None:
     async def is_refused(declare: Declare) -> None:
         consumer: Any = declare(await plant.mesh.restart("w1", nothing))

@@ -86,7 +86,7 @@ def declare_all(partitions: int, node: Node) -> None:
     ("partitions", "size", "kills", "seed"),
     [
         pytest.param(0, 400, 1, 2, marks=pytest.mark.slow),
-        pytest.param(2, 400, 1, 2, marks=pytest.mark.soak),
+        pytest.param(2, 400, 1, 2, marks=pytest.mark.slow),
         *(pytest.param(partitions, 5000, 4, 3, marks=pytest.mark.soak) for partitions in (0, 4)),
     ],
 )

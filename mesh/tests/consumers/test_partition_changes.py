@@ -59,12 +59,8 @@ async def task_names(plant: Plant) -> list[str]:
     ("before", "after"),
     [
         (version(3), version(1, reset_state=True)),
-        pytest.param(version(0), version(3, reset_state=True), marks=pytest.mark.soak),
-        pytest.param(
-            version(3, value % 5),
-            version(3, lambda number: f"#{number % 5}", reset_state=True),
-            marks=pytest.mark.soak,
-        ),
+        (version(0), version(3, reset_state=True)),
+        (version(3, value % 5), version(3, lambda number: f"#{number % 5}", reset_state=True)),
     ],
     ids=["fewer", "first", "an expression is replaced"],
 )
@@ -79,9 +75,7 @@ async def test_no_event_is_lost_repeated_or_overtaken_in_a_rolling_deploy(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "writes", [2, pytest.param(4, marks=pytest.mark.soak)], ids=["before the decision", "after the decision"]
-)
+@pytest.mark.parametrize("writes", [2, 4], ids=["before the decision", "after the decision"])
 async def test_a_rollback_follows_a_crash_in_the_middle_of_the_change(
     plant: Plant, monkeypatch: pytest.MonkeyPatch, writes: int
 ) -> None:
@@ -122,7 +116,7 @@ async def test_another_function_is_refused_at_different_offsets_and_the_advice_w
     assert sorted(plant.results) == list(range(COUNT + 1))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_another_function_is_deployed_while_events_arrive(plant: Plant) -> None:
     """The last old node ends all partitions at one offset."""
 

@@ -22,7 +22,7 @@ from meshfold_mesh.consumers.failover.changelog import TaskChangelog
 from meshfold_mesh.consumers.partitions import partition_reader, shared_reader
 
 PRICES = route("plant", "shop", "prices", schema=Schema.int(), retention="7d")
-KINDS = pytest.mark.parametrize("kind", ["pipeline", pytest.param("handler", marks=pytest.mark.soak)])
+KINDS = pytest.mark.parametrize("kind", ["pipeline", pytest.param("handler", marks=pytest.mark.slow)])
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ async def dropped(plant: Plant) -> Counter[str]:
     )
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_events_that_wait_for_a_partition_survive_a_restart_and_the_loss_of_the_store(
     plant: Plant,
 ) -> None:
@@ -113,7 +113,7 @@ async def test_three_nodes_share_the_keys_of_a_handler_in_order_and_a_kill_loses
     assert len(handled) < 660
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_partition_that_moves_to_a_new_node_finishes_its_call_and_repeats_nothing(
     plant: Plant,
 ) -> None:
@@ -174,7 +174,7 @@ async def test_an_event_without_a_key_is_one_dead_letter_and_is_redriven_to_its_
     assert plant.results == ([2, 6, 4] if kind == "handler" else [1, 2, 3])
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @KINDS
 async def test_missed_events_count_once(plant: Plant, kind: str) -> None:
     numbers = NUMBERS.with_options(retention="20s")
@@ -240,7 +240,7 @@ async def test_partitions_share_a_reader_and_a_full_one_neither_holds_up_the_oth
     assert sorted(plant.results) == list(range(740))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @KINDS
 async def test_a_partition_without_events_rarely_saves_its_offset_and_has_no_lag(
     plant: Plant, monkeypatch: pytest.MonkeyPatch, kind: str
@@ -263,7 +263,7 @@ async def test_a_partition_without_events_rarely_saves_its_offset_and_has_no_lag
     assert await total(plant, "lag") == 0
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_an_offset_without_own_events_stays_within_the_retention(plant: Plant) -> None:
     numbers = NUMBERS.with_options(retention="4s")
     await plant.workers(consumer("pipeline", r=numbers, partitions=2))
@@ -277,7 +277,7 @@ async def test_an_offset_without_own_events_stays_within_the_retention(plant: Pl
     assert await total(plant, "missed") == 0
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @KINDS
 async def test_a_producer_waits_for_all_partitions(plant: Plant, kind: str) -> None:
     broken = {2}
@@ -323,7 +323,7 @@ async def test_since_and_commands_apply_to_all_partitions(plant: Plant, kind: st
     await has(12)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_partitions_get_silence_and_all_kinds_of_side_inputs(plant: Plant) -> None:
     rate = route("plant", "shop", "rate", schema=Schema.int(), latest=True)
     fee = route("plant", "shop", "fee", schema=Schema.int())
@@ -349,7 +349,7 @@ async def test_partitions_get_silence_and_all_kinds_of_side_inputs(plant: Plant)
     assert (sorted(plant.results), sorted(silences)) == (list(range(130, 136)), list(range(6)))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_backlog_is_joined_with_what_a_new_input_had_before_it(plant: Plant) -> None:
     def version(*, with_prices: bool) -> Declare:
         def build(graph: Graph) -> None:
@@ -373,7 +373,6 @@ async def test_a_backlog_is_joined_with_what_a_new_input_had_before_it(plant: Pl
     assert Counter(bills)[8] == 1 and set(bills) == {7, 8}
 
 
-@pytest.mark.soak_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_the_windows_of_a_partition_close_by_the_events_of_another(

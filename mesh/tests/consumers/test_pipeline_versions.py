@@ -38,7 +38,7 @@ def program(stages: Stages, **options: Any) -> Callable[[Any], object]:
     "stages",
     [
         lambda pipe: total(pipe.filter(value > 0)),
-        pytest.param(lambda pipe: total(pipe.filter(bool).map(abs)), marks=pytest.mark.soak),
+        pytest.param(lambda pipe: total(pipe.filter(bool).map(abs)), marks=pytest.mark.slow),
     ],
     ids=["expression", "functions"],
 )
@@ -56,11 +56,9 @@ async def test_a_filter_or_map_can_be_added(plant: Plant, stages: Stages) -> Non
     ("stages", "result"),
     [
         (lambda pipe: pipe.window(2, aggregate=sum_()), 12),
-        pytest.param(lambda pipe: total(pipe).window(1, aggregate=sum_()), 13, marks=pytest.mark.soak),
-        pytest.param(
-            lambda pipe: pipe.window(5, aggregate=sum_(), partition_by=value), 10, marks=pytest.mark.soak
-        ),
-        pytest.param(lambda pipe: pipe.scan(sum_()), 13, marks=pytest.mark.soak),
+        (lambda pipe: total(pipe).window(1, aggregate=sum_()), 13),
+        (lambda pipe: pipe.window(5, aggregate=sum_(), partition_by=value), 10),
+        (lambda pipe: pipe.scan(sum_()), 13),
     ],
     ids=["smaller window", "further window", "other key", "other kind"],
 )
@@ -100,7 +98,6 @@ async def test_an_added_operator_keeps_its_state_and_its_numbers_over_a_rollback
     assert alarms == [1, 301]
 
 
-@pytest.mark.soak_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("partitions", [0, 2])
 async def test_a_new_input_starts_at_its_first_event(plant: Plant, partitions: int) -> None:
@@ -131,7 +128,7 @@ def by_key(by: Any, **options: Any) -> Callable[[Any], object]:
     return lambda node: node.pipeline("sums", by=by, partitions=3, **options)(build)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_other_keys_are_refused_unless_all_partitions_reset_their_state(plant: Plant) -> None:
     plant.mesh.allow_failures("cannot continue")
     await plant.workers(by_key(value))
@@ -211,7 +208,7 @@ async def test_the_number_of_partitions_changes_only_with_reset_state(plant: Pla
     await plant.is_well()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_old_and_new_versions_of_partitions_run_side_by_side(plant: Plant) -> None:
     def version(build: Callable[[Graph], object]) -> Callable[[Any], object]:
         return lambda node: node.pipeline("sums", by={NUMBERS: int}, partitions=3)(build)
@@ -232,7 +229,7 @@ async def test_old_and_new_versions_of_partitions_run_side_by_side(plant: Plant)
     await plant.is_well()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_an_event_of_a_newer_schema_waits_for_its_program_or_for_the_rollback(plant: Plant) -> None:
     mesh = plant.mesh
     texts = route("plant", "line", "numbers", schema=Schema.str(version=2), retention="7d")

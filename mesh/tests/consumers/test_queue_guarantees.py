@@ -74,7 +74,7 @@ async def test_prefetched_jobs_use_no_attempt_when_a_worker_closes(simulated_mes
     assert (snapshot.depth, snapshot.dead) == (7, 3)
 
 
-@pytest.mark.parametrize(("works_s", "crashes"), [(0.0, 3), pytest.param(2.0, 2, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("works_s", "crashes"), [(0.0, 3), (2.0, 2)])
 async def test_a_job_that_kills_its_worker_takes_no_other_job_with_it(
     simulated_mesh: SimulatedMesh, works_s: float, crashes: int
 ) -> None:
@@ -107,7 +107,6 @@ async def test_a_job_that_kills_its_worker_takes_no_other_job_with_it(
     mesh.kill("worker")
 
 
-@pytest.mark.soak
 async def test_a_living_worker_keeps_its_lease_and_shares_what_it_has_prefetched(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -140,7 +139,6 @@ async def test_a_dropped_job_and_one_that_runs_too_long_are_failed_attempts(
     assert "dropped the job" in dropped.reason and "longer than 5 s" in timed_out.reason
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("ordering", ["fifo", "priority_stable", "keyed_fifo", "round_robin_by_producer"])
 async def test_a_backoff_holds_up_only_its_own_key(simulated_mesh: SimulatedMesh, ordering: Any) -> None:
     (node,) = await start(simulated_mesh, "a")
@@ -163,7 +161,6 @@ def test_the_default_pauses_outlast_ten_minutes() -> None:
     assert retry is not None and sum(map(retry.delay, range(1, retry.times + 1))) > 600
 
 
-@pytest.mark.soak
 async def test_delayed_jobs_wait_and_hold_up_nothing_even_over_a_restart(
     simulated_mesh: SimulatedMesh,
 ) -> None:
@@ -315,7 +312,6 @@ class RefundWithNote:
     note: str = "none"
 
 
-@pytest.mark.soak
 async def test_workers_with_compatible_schemas_share_the_jobs_under_either_host(
     simulated_mesh: SimulatedMesh,
 ) -> None:

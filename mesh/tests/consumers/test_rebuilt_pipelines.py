@@ -50,7 +50,6 @@ async def work_on(mesh: LocalMesh, name: str, number: int) -> tuple[list[int], l
     return values(totals), values(squares)
 
 
-@pytest.mark.soak
 async def test_a_failover_pipeline_and_a_queue_continue_after_two_rebuilds(mesh: LocalMesh) -> None:
     assert mesh.context is not None
     lock = RootLock.file(mesh.state_dir / "root.key")

@@ -15,7 +15,6 @@ NUMBERS = mf.route("edge/line/numbers", int, retention="1d")
 COPIES = mf.route("worker/line/copies", int, retention="1d")
 
 
-@pytest.mark.soak_variants
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("record", "prefix", "options", "problem", "command"),

@@ -140,9 +140,7 @@ async def test_a_rewind_equals_an_uninterrupted_run(plant: Plant, seed: int) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "partitions", [pytest.param(2, marks=pytest.mark.soak), 3], ids=["another width", "other partitions"]
-)
+@pytest.mark.parametrize("partitions", [2, 3], ids=["another width", "other partitions"])
 async def test_a_reset_state_is_rebuilt_without_publishing(plant: Plant, partitions: int) -> None:
     feed = Feed(plant, Random(1), NUMBERS, is_live=False)
     await plant.workers(version(partitions=2))
@@ -175,7 +173,6 @@ async def test_an_unchanged_operator_keeps_the_state_of_expired_events(plant: Pl
     assert RESULTS not in partial
 
 
-@pytest.mark.soak_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [MODES[0], MODES[2]], ids=["local", "partitions"])
 async def test_a_handler_seeks_by_event_time(plant: Plant, options: dict[str, Any]) -> None:
@@ -296,9 +293,7 @@ async def test_an_operator_rewinds_compares_and_asks_why(plant: Plant) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "options", [MODES[0], pytest.param(MODES[2], marks=pytest.mark.soak)], ids=["local", "partitions"]
-)
+@pytest.mark.parametrize("options", [MODES[0], MODES[2]], ids=["local", "partitions"])
 async def test_a_downstream_pipeline_counts_each_result_once(plant: Plant, options: dict[str, Any]) -> None:
     mesh = plant.mesh
     first, second = (mf.route(f"plant/line/{name}", int, retention="7d") for name in ("first", "second"))
@@ -333,9 +328,7 @@ async def test_a_downstream_pipeline_counts_each_result_once(plant: Plant, optio
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "latest", [pytest.param(False, marks=pytest.mark.soak), True], ids=["live", "latest"]
-)
+@pytest.mark.parametrize("latest", [False, True], ids=["live", "latest"])
 async def test_a_recomputed_side_input_does_not_taint_new_results(plant: Plant, latest: bool) -> None:
     prices = mf.route("plant/line/prices", int, latest=latest)
     factor = 1
@@ -362,7 +355,7 @@ async def test_a_recomputed_side_input_does_not_taint_new_results(plant: Plant, 
     assert not any(Taint.STATE_RECOMPUTED in event.taints for event in await plant.source.history(RESULTS))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_device_with_a_future_time_does_not_keep_the_fleet_partial(plant: Plant) -> None:
     mesh = plant.mesh
     fleet = mf.route("{device}/line/counts", int, retention="7d")

@@ -34,7 +34,7 @@ def test_it_takes_the_times_of_history(since: Since) -> None:
 
 
 @pytest.mark.parametrize(
-    "options", [{}, pytest.param({"partitions": 2}, marks=pytest.mark.soak)], ids=["local", "partitions"]
+    "options", [{}, pytest.param({"partitions": 2}, marks=pytest.mark.slow)], ids=["local", "partitions"]
 )
 async def test_earlier_events_only_build_state(
     simulated_mesh: SimulatedMesh, options: dict[str, Any]

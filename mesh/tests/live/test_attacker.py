@@ -261,7 +261,7 @@ class Attacker:
         return opened
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_ten_thousand_attempts_read_nothing_and_change_nothing(mesh: LocalMesh) -> None:
     seed = random.randrange(2**32)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:

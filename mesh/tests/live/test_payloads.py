@@ -101,7 +101,6 @@ class Meter:
             writer.close()
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("size", [4 << 20, 1 << 30])
 async def test_over_two_hops_only_what_is_read_moves(mesh: LocalMesh, file: Path, size: int) -> None:
     """With MESHFOLD_FULL_SIZE=1, the large file is downloaded, too."""

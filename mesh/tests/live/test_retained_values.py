@@ -71,7 +71,6 @@ async def test_a_late_reader_gets_the_newest_value_of_every_key_before_anything_
         assert flow.unexplained == 0
 
 
-@pytest.mark.soak
 async def test_a_thousand_routes_are_ready_and_have_their_values_together(mesh: LocalMesh) -> None:
     routes = [route("edge", "test", f"s{number}", schema=Schema.int()) for number in range(1000)]
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:

@@ -80,7 +80,6 @@ async def accounts(hub: Node, r: Any = NUMBERS) -> FlowRow:
     return row
 
 
-@pytest.mark.soak
 async def test_a_slow_reader_at_the_hub_loses_nothing_and_keeps_no_more_than_its_window(
     mesh: LocalMesh,
 ) -> None:
@@ -127,7 +126,6 @@ async def test_the_snapshot_shows_who_holds_a_route_up_and_how_much_it_still_tak
         assert (row.offered, row.delivered, row.pending, row.unexplained) == (100, 16, 84, 0)
 
 
-@pytest.mark.soak
 async def test_a_reader_that_vanishes_holds_the_others_up_no_longer_than_it_counts_as_a_member(
     mesh: LocalMesh,
 ) -> None:
@@ -200,7 +198,6 @@ async def test_a_restarted_reader_and_a_restarted_producer_begin_anew(mesh: Loca
                 assert await drained(stream, 50) == list(range(50))
 
 
-@pytest.mark.soak
 async def test_words_of_credit_that_are_lost_are_said_again(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

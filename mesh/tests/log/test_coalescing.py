@@ -65,7 +65,7 @@ async def test_work_that_is_killed_within_a_run_repeats_and_loses_nothing(plant:
     await plant.is_well()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_work_repeats_nothing_if_the_beginning_of_its_run_has_expired(
     simulated_mesh: SimulatedMesh,
 ) -> None:

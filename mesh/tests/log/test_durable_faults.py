@@ -189,7 +189,6 @@ async def test_events_that_may_be_repeated_after_a_crash_are_marked(mesh: LocalM
         assert event.value == 2 and "DELIVERY_DUPLICATED" in event.taints
 
 
-@pytest.mark.soak
 @pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
 async def test_a_pipeline_gives_the_same_results_after_kills_and_a_full_disk(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
@@ -398,7 +397,6 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
                 await parts_of(outsider).store.routes.log.entries([COUNTS]).poll()
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     "limit", [{"retention_bytes": MIB}, {"retention_events": 8}, {"retention": "4s"}], ids=str
 )
@@ -449,7 +447,6 @@ async def test_a_full_store_refuses_events_and_loses_none(
         assert values(await read_all(mesh, BLOBS)) == [blob, *[b"waits"] * 4]
 
 
-@pytest.mark.soak
 async def test_snapshots_keep_latest_small_and_readable_after_a_rotation_and_a_wipe(mesh: LocalMesh) -> None:
     keys = [f"key-{number}" for number in range(10_000)]
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
@@ -552,7 +549,6 @@ async def stores_a_payload(owner: Node, reader: Node, folder: Path) -> None:
     assert (await reader.graph.payloads.aopen(event)).value == b"scan"
 
 
-@pytest.mark.soak
 def test_work_is_taken_over_while_the_leader_of_the_stream_dies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -561,7 +557,6 @@ def test_work_is_taken_over_while_the_leader_of_the_stream_dies(
     takeover(0, True, cluster=True)
 
 
-@pytest.mark.soak
 async def test_commands_show_check_and_purge_the_store(mesh: LocalMesh) -> None:
     async def run(*words: str) -> Any:
         command = sys.executable, "-m", "meshfold", *words, "--json"
@@ -627,7 +622,6 @@ async def test_a_share_closes_although_its_first_cancellation_is_lost(
         await shared.close()
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("damage", ["flipped bit", "flipped bit, no reader", "truncated", "deleted stream"])
 async def test_a_damaged_store_is_noticed_and_refilled(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, damage: str

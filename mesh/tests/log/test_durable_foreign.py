@@ -84,7 +84,6 @@ async def losses(hub: Node) -> int:
     return (await hub.admin.query(DURABLE_STORE, NOTHING, node=hub.name)).losses
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     "subject",
     [

@@ -57,7 +57,7 @@ def attach(node: Node, how: str, handle: Callable[[int], None]) -> None:
         graph.observe(COUNTS, handle_async)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_queues_with_default_options_get_all_of_a_backlog(mesh: LocalMesh, edge: Node) -> None:
     await stored(edge, range(3000))
     async with mesh.node("reader") as reader, asyncio.timeout(WAIT_S):

@@ -137,7 +137,6 @@ def test_a_lower_size_limit_removes_nothing_that_is_within_it() -> None:
     assert usage.events == 2
 
 
-@pytest.mark.soak
 async def test_at_its_quota_the_events_of_a_node_wait_and_others_go_on(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     disk = disk_of(mesh)

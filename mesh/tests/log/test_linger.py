@@ -52,7 +52,6 @@ async def test_only_a_busy_route_lingers(
     assert entries_max // 2 < shared.counters["entries"] <= entries_max
 
 
-@pytest.mark.soak
 async def test_delayed_results_of_a_pipeline_share_a_frame_and_survive_a_kill(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -84,7 +84,6 @@ class Rows:
         pass
 
 
-@pytest.mark.soak
 async def test_a_handler_and_a_sink_get_each_event_once_across_offline_restarts_and_kills(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -27,7 +27,7 @@ async def run_producer(mesh: SimulatedMesh, numbers: Iterable[int], retention: s
     return bridge
 
 
-@pytest.mark.parametrize("later", [pytest.param(0, marks=pytest.mark.soak), 3])
+@pytest.mark.parametrize("later", [0, 3])
 async def test_whole_runs_and_their_ends_are_counted_when_they_expire(
     simulated_mesh: SimulatedMesh, later: int
 ) -> None:
@@ -59,7 +59,7 @@ async def test_whole_runs_and_their_ends_are_counted_when_they_expire(
     assert handler.counters["dropped"] == {}
 
 
-@pytest.mark.parametrize("first", ["office", pytest.param("edge", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("first", ["office", "edge"])
 async def test_expired_events_that_a_restarted_producer_stores_again_are_not_missed(
     simulated_mesh: SimulatedMesh, first: str
 ) -> None:
@@ -103,7 +103,6 @@ async def test_a_new_reader_has_missed_nothing_that_expired_before_it(simulated_
     assert handler.counters["dropped"] == {}
 
 
-@pytest.mark.soak
 async def test_a_offset_forgets_earlier_runs_and_still_knows_their_events(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -39,7 +39,7 @@ async def restarted(mesh: SimulatedMesh, *, kill: bool = False) -> mf.Node:
     return await mesh.restart("meter")
 
 
-@pytest.mark.parametrize("kill", [pytest.param(False, marks=pytest.mark.soak), True])
+@pytest.mark.parametrize("kill", [False, True])
 async def test_events_of_an_outage_count_once_with_placeholders_after_many_offline_restarts(
     simulated_mesh: SimulatedMesh, kill: bool
 ) -> None:
@@ -100,7 +100,6 @@ async def test_a_backward_seek_counts_the_events_of_the_present_run(simulated_me
     assert await totals(mesh) == [100, 100, 120, 120, 123]
 
 
-@pytest.mark.soak
 async def test_a_window_keeps_the_order_of_events_over_offline_kills(simulated_mesh: SimulatedMesh) -> None:
     def digits(values: tuple[int, ...]) -> int:
         return int("".join(map(str, values)))

@@ -30,7 +30,6 @@ async def stored(mesh: SimulatedMesh) -> list[int]:
     return seen
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("publishes_again", [True, False])
 @pytest.mark.parametrize("count", [25, 32, 39])
 async def test_the_outbox_refills_what_the_server_had_not_synced(
@@ -89,7 +88,6 @@ async def test_a_route_on_which_only_an_earlier_run_has_published_is_refilled(
     assert await stored(mesh) == [1]
 
 
-@pytest.mark.soak
 async def test_a_restart_stores_nothing_twice(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     meter = await mesh.start("meter")
@@ -102,7 +100,6 @@ async def test_a_restart_stores_nothing_twice(simulated_mesh: SimulatedMesh) -> 
     assert await stored(mesh) == [1, 2, 3]
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("partitions", [0, 2])
 @pytest.mark.parametrize("count", [25, 36])
 async def test_work_on_another_host_stores_its_state_and_results_again(

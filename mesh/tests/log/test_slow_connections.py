@@ -228,7 +228,6 @@ def matrix(readers: Sequence[Reader], *cheap: tuple[Reader, int, int]) -> list[A
     return [pytest.param(*case, marks=() if case in usual else pytest.mark.soak) for case in cases]
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("reader", "bytes_per_s", "entry_bytes"),
     matrix(
@@ -304,7 +303,6 @@ async def small_events(office: Office, events: int, kind: str) -> set[int]:
     return got
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("kind", ["failover", "partitions", "queue"])
 @pytest.mark.parametrize(
     ("bytes_per_s", "events"),
@@ -345,7 +343,6 @@ async def test_a_node_logs_in_over_a_very_slow_connection(simulated_mesh: Simula
         await meter.publish(route, 2, until="broker", timeout=180)
 
 
-@pytest.mark.soak
 async def test_a_failover_pipeline_restores_its_state_over_a_slow_connection(
     office: Office, record_property: Record
 ) -> None:
@@ -392,7 +389,6 @@ async def test_a_link_exports_a_backlog_over_a_slow_connection_to_its_broker(
     assert not losses(mesh)
 
 
-@pytest.mark.soak
 async def test_readers_share_a_connection_and_no_query_waits_for_two_entries(office: Office) -> None:
     await office.store(16 * 64 * KIB, routes=BLOBS)
     with office.connection(KBIT_256):
@@ -401,7 +397,6 @@ async def test_readers_share_a_connection_and_no_query_waits_for_two_entries(off
     assert office.got == office.sent
 
 
-@pytest.mark.soak
 async def test_a_reader_adapts_when_the_rate_drops(office: Office) -> None:
     await office.store(3 * MBIT_16)
     with office.connection(MBIT_16):
@@ -414,7 +409,6 @@ async def test_a_reader_adapts_when_the_rate_drops(office: Office) -> None:
     assert not losses(office.mesh)
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize(("bytes_per_s", "entry_bytes"), [(8000, 64 * KIB), (KBIT_256, 512 * KIB)])
 async def test_an_entry_that_takes_longer_than_every_timeout_arrives_once(
     office: Office, bytes_per_s: int, entry_bytes: int
@@ -427,7 +421,6 @@ async def test_an_entry_that_takes_longer_than_every_timeout_arrives_once(
     assert not office.counter("disconnected")
 
 
-@pytest.mark.soak
 async def test_a_live_reader_that_falls_behind_changes_to_pulling(office: Office) -> None:
     await office.store(EVENT_BYTES, EVENT_BYTES)
     office.read(handler)
@@ -451,7 +444,6 @@ async def test_a_reader_that_has_caught_up_needs_no_voter(office: Office) -> Non
     await office.has_all(5)
 
 
-@pytest.mark.soak
 @pytest.mark.mesh(voters=["v1", "v2", "v3"])
 async def test_another_voter_pulls_when_one_is_cut_off(office: Office) -> None:
     await office.store(12 * MBIT_2)
@@ -463,7 +455,6 @@ async def test_another_voter_pulls_when_one_is_cut_off(office: Office) -> None:
     assert office.received_bytes < 1.05 * office.sent_bytes
 
 
-@pytest.mark.soak
 async def test_a_member_cannot_pull_from_the_consumer_of_another(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -491,7 +482,6 @@ async def test_a_member_cannot_pull_from_the_consumer_of_another(
     await office.has_all(1)
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("bytes_per_s", "routes"),
     [(KBIT_256, 1), (KBIT_256, 4), pytest.param(MBIT_16, 1, marks=pytest.mark.soak)],

@@ -34,7 +34,6 @@ def board(node: Node, r: Route[Any]) -> dict[str | None, Any]:
     return {key: event.value for key, event in node.graph.latest_by_key(r).items()}
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("partitioned", [False, pytest.param(True, marks=pytest.mark.slow)])
 async def test_a_display_has_the_current_outputs_after_a_takeover_and_a_restart(
     mesh: LocalMesh, partitioned: bool
@@ -74,7 +73,7 @@ async def test_the_highest_token_of_a_task_wins_and_excludes_no_other_task(mesh:
         assert values(seen) == values(await read_all(mesh, latest=True)) == [9, 2]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_route_latest_looks_into_the_store(mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch) -> None:
     async def latest() -> str:
         return (await command(mesh, "route", "latest", COUNTS.text)).out
@@ -92,7 +91,7 @@ async def test_route_latest_looks_into_the_store(mesh: LocalMesh, monkeypatch: p
             assert event is not None and event.value == 7 and event.time < stopped_ns
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_commands_show_an_output_without_readers_and_a_reader_without_events(mesh: LocalMesh) -> None:
     async def rows(*words: str) -> list[tuple[str | None, int]]:
         found = (await command(mesh, *words, "--json")).document["routes"]

@@ -68,7 +68,6 @@ async def test_the_log_names_who_was_refused_what_and_why(mesh: LocalMesh) -> No
     assert read_audit(lines, bytes.fromhex(audit_page.node_pub)).broken == ""
 
 
-@pytest.mark.soak
 async def test_the_log_has_no_refusal_of_what_nobody_attempted(mesh: LocalMesh) -> None:
     state = route("panel", "line", "state", schema=Schema.int())
     async with (
@@ -271,7 +270,6 @@ async def test_a_plain_restart_is_never_fenced(mesh: LocalMesh) -> None:
         assert parts_of(hub).sealing.opener.counters().get("incarnation", 0) == 0
 
 
-@pytest.mark.soak
 async def test_where_a_reader_heard_several_lives_each_line_of_the_accounting_says_whose_it_is(
     mesh: LocalMesh,
 ) -> None:

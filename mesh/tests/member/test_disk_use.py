@@ -101,7 +101,6 @@ async def test_a_node_that_ended_between_its_new_wrapping_key_and_the_word_of_it
             assert parts_of(edge).me.wrap_record
 
 
-@pytest.mark.soak
 async def test_no_voter_waits_for_its_disk_in_the_event_loop(three: LocalMesh, synced: list[str]) -> None:
     voters = Voters(three)
     for name in NAMES:

@@ -231,7 +231,7 @@ def test_the_root_opens_under_its_lock_only(tmp_path: Path) -> None:
         AuthorityFolder.found(tmp_path / "a", bytes(16), LOCK, now_ms)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_passphrase_seals_and_a_short_one_or_two_locks_do_not() -> None:
     sealed = seal_secret(b"secret", passphrase=b"correct horse battery")
     assert unseal_secret(sealed, passphrase=b"correct horse battery") == b"secret"

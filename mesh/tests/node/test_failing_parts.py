@@ -188,7 +188,7 @@ async def test_an_error_in_any_task_of_a_voter_is_in_the_log_and_in_status(
         assert name in broken, broken
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_an_error_in_any_task_of_a_node_is_in_the_log_and_in_status(
     mesh: LocalMesh, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,7 +19,6 @@ from meshfold_mesh.consumers.registry import ConsumerRegistry
 from meshfold_mesh.log.routes import DurableRoutes
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("path", "kind"),
     [

@@ -149,7 +149,7 @@ async def test_a_pipeline_keeps_the_state_of_each_vehicle_over_a_crash(simulated
     assert pairs(await tracker.history(TOTALS)) == [("truck", 1), ("truck", 3), ("truck", 7), ("van", 10)]
 
 
-@pytest.mark.parametrize("partitions", [None, pytest.param(2, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("partitions", [None, 2])
 async def test_work_that_fails_over_reads_a_fleet(
     simulated_mesh: SimulatedMesh, partitions: int | None
 ) -> None:
@@ -198,7 +198,7 @@ async def test_the_keys_of_many_new_routes_come_together(simulated_mesh: Simulat
     assert ("depot/v7", 7) in seen
 
 
-@pytest.mark.soak
+@pytest.mark.soak("a thousand nodes; the other tests of this file have a few")
 @pytest.mark.timeout(3600)
 async def test_a_thousand_vehicles(simulated_mesh: SimulatedMesh) -> None:
     tracker = await simulated_mesh.start("tracker")

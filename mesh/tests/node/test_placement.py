@@ -267,7 +267,6 @@ def test_lineage_crosses_between_consumers(nodes: Nodes, flow: FlowPolicy | None
         assert (cause.node, cause.route) == ("edge", numbers.text)
 
 
-@pytest.mark.soak
 @pytest.mark.covers("R45")
 def test_a_reader_that_comes_late_stops_or_is_edited_misses_and_repeats_nothing(nodes: Nodes) -> None:
     with closing(Saved(nodes, "late", chain())) as saved:
@@ -482,7 +481,6 @@ def test_a_node_with_another_schema_keeps_the_events_as_dead_letters(nodes: Node
         assert new.results["b.out"] == []
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("is_live", [False, True])
 @pytest.mark.covers("R40", "R41")
 def test_a_byte_stream_crosses_and_its_writer_hears_that_the_reader_left(nodes: Nodes, is_live: bool) -> None:
@@ -602,7 +600,7 @@ def check_series(nodes: Nodes, series: int) -> None:
                 cast("Keeping", one).stops = True
 
 
-@pytest.mark.soak
+@pytest.mark.soak_variants
 @pytest.mark.timeout(max(300, 10 * SERIES))
 @pytest.mark.parametrize("first", range(0, SEEDS // SERIES, SERIES_IN_A_MESH))
 @pytest.mark.covers("R45")

@@ -55,7 +55,6 @@ def in_child(work: Callable[[], None]) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
-@pytest.mark.soak
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_a_node_in_a_forked_child_raises_an_error_and_the_parent_goes_on(mesh: LocalMesh) -> None:
     with mesh.node("hub"), mesh.node("worker") as worker, mesh.node("reader") as reader:
@@ -166,7 +165,6 @@ async def test_a_voter_waits_for_its_server_and_a_new_node_as_long_as_it_is_told
     await hub.__aexit__(None, None, None)
 
 
-@pytest.mark.soak
 async def test_node_run_of_a_new_node_waits_for_its_server_as_long_as_it_is_told(mesh: LocalMesh) -> None:
     assert mesh.server is not None and mesh.context is not None
     async with mesh.node("hub"):

@@ -133,7 +133,6 @@ async def test_one_replica_runs_a_pipeline_and_the_next_continues_with_its_state
         other.pipe(private).into(ORDERS)
 
 
-@pytest.mark.soak
 async def test_replicas_move_the_checkpoint_of_their_member_when_failover_is_added(
     mesh: SimulatedMesh,
 ) -> None:

@@ -72,7 +72,6 @@ def _readers(route: mf.Route[str]) -> dict[str, Callable[[mf.Node], object]]:
     }
 
 
-@pytest.mark.soak
 async def test_live_readers_of_a_durable_route_have_a_problem(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     shop, office, *readers = await mesh.start("shop", "office", *_readers(LIVE))
@@ -88,7 +87,6 @@ async def test_live_readers_of_a_durable_route_have_a_problem(simulated_mesh: Si
     assert len(await problems(mesh)) == len(attached)
 
 
-@pytest.mark.soak
 async def test_durable_readers_of_a_live_route_have_a_problem_until_it_is_stored(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -95,7 +95,6 @@ async def test_an_owner_that_was_started_again_is_met_again(mesh: LocalMesh) -> 
         assert bridge.state == "ready"
 
 
-@pytest.mark.soak
 async def test_a_command_follows_a_route_without_being_a_member(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(PRESSURE).ready(WAIT_S)

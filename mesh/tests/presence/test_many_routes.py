@@ -66,7 +66,7 @@ async def publish_on_all(edge: Node, panel: Node, value: float) -> None:
     await until(lambda: all((event := panel.graph.latest(r)) and event.value == reading for r in ROUTES))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.simulated
 async def test_no_message_grows_with_the_number_of_routes(
     mesh: LocalMesh, sizes: Counter[str], monkeypatch: pytest.MonkeyPatch

@@ -77,7 +77,6 @@ async def test_a_clock_that_was_wrong_while_a_node_ran_has_no_effect_once_it_is_
         assert parts_of(hub).sealing.opener.starts.fenced == {}
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("off_s", [-DAY_S // 2, 50, 2 * DAY_S, 400 * DAY_S])
 async def test_a_life_with_a_wrong_clock_leaves_nothing_to_the_next(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, off_s: int

@@ -289,7 +289,6 @@ async def test_apply_fails_if_the_mesh_has_changed_since_the_plan(simulated_mesh
     assert "rules.toml" in (await mesh.command(f"grant revoke {grant['id']}", check=False)).err
 
 
-@pytest.mark.soak
 async def test_the_last_revisions_are_kept_also_across_a_restart(
     simulated_mesh: SimulatedMesh, tmp_path: Path
 ) -> None:

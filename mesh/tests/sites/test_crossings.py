@@ -64,7 +64,6 @@ async def test_a_call_crosses_with_its_answer_or_its_error_if_the_rules_serve_it
         await office.call(RESET.at_site("edge"), 5)
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("clock", ["-2h", "+2h"])
 async def test_a_call_or_a_setpoint_that_the_relay_holds_never_runs_after_its_deadline(
     simulated_mesh: SimulatedMesh, clock: str

@@ -1,14 +1,13 @@
 """Months in the life of a fleet, in the simulation. Its edges are switched off or cut off most of the time.
 
-`MESHFOLD_FLEET_EDGES` and `MESHFOLD_FLEET_DAYS` set its size, by default 50 and 90. Only the edges that have
-their turn run, which keeps it cheap. Keys are rotated each week by the voters, and now and then by a command.
+Only the edges that have their turn run, which keeps it cheap. Keys are rotated each week by the voters, and
+now and then by a command.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import shutil
 import time
 from collections import defaultdict
@@ -20,8 +19,6 @@ import meshfold as mf
 from meshfold.core import Event
 from meshfold.testing import SimulatedMesh
 
-EDGES = int(os.environ.get("MESHFOLD_FLEET_EDGES", "50"))
-DAYS = int(os.environ.get("MESHFOLD_FLEET_DAYS", "90"))
 #: Days of a turn, in which a tenth of the edges run.
 TURN_DAYS = 3
 GRACE = "30d"
@@ -174,24 +171,28 @@ class Fleet:
         self.switch_off(edges[::2])
 
 
-@pytest.mark.soak
-@pytest.mark.timeout(7200)
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("size", "days"), [(3, 9), pytest.param(50, 90, marks=[pytest.mark.soak, pytest.mark.timeout(7200)])]
+)
 @pytest.mark.mesh(grace=GRACE)
-async def test_edges_that_are_offline_most_of_the_time_lose_nothing(simulated_mesh: SimulatedMesh) -> None:
+async def test_edges_that_are_offline_most_of_the_time_lose_nothing(
+    simulated_mesh: SimulatedMesh, size: int, days: int
+) -> None:
     centre = simulated_mesh
-    edges = [await centre.add_site(f"edge-{number}", grace=GRACE) for number in range(EDGES)]
+    edges = [await centre.add_site(f"edge-{number}", grace=GRACE) for number in range(size)]
     await centre.link(*edges, routes=["office/>"], back=["engine/>"], options=OPTIONS)
     fleet = Fleet(centre, edges)
     await centre.start(("office", fleet.office))
     await asyncio.gather(*map(fleet.start_engine, edges))
     fleet.switch_off(edges)
-    at_once = max(2, EDGES // 10)
-    for number in range(DAYS // TURN_DAYS):
-        turn = [edges[(number * at_once + place) % EDGES] for place in range(at_once)]
+    at_once = max(2, size // 10)
+    for number in range(days // TURN_DAYS):
+        turn = [edges[(number * at_once + place) % size] for place in range(at_once)]
         await fleet.take_turn(number, turn)
         progress = f"day {TURN_DAYS * (number + 1)}, after {time.process_time():.0f} s of CPU time"
         print(progress, flush=True)  # noqa: T201
-    for start in range(0, EDGES, at_once):
+    for start in range(0, size, at_once):
         some = edges[start : start + at_once]
         await fleet.switch_on(some)
         await fleet.catch_up(some)
@@ -201,4 +202,4 @@ async def test_edges_that_are_offline_most_of_the_time_lose_nothing(simulated_me
     ledger = fleet.ledger
     assert ledger.arrived == {name: list(range(1, last + 1)) for name, last in ledger.published.items()}
     assert not (await centre.status()).problems
-    print(f"{sum(ledger.published.values())} events of {EDGES} edges in {DAYS} days")  # noqa: T201
+    print(f"{sum(ledger.published.values())} events of {size} edges in {days} days")  # noqa: T201

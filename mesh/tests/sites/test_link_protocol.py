@@ -53,7 +53,8 @@ def run_with_faults(sim: Simulation, steps: int, *, backups: bool) -> None:
     sim.settle()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("seed", SEEDS)
 def test_72_hours_of_outages_loss_reordering_and_crashes_deliver_all_once_and_in_order(seed: int) -> None:
     with closing(Simulation(seed, LinkRules(interval_s=60))) as sim:

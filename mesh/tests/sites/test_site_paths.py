@@ -58,7 +58,6 @@ def free_addresses(count: int) -> list[str]:
         return [f"127.0.0.1:{one.getsockname()[1]}" for one in sockets]
 
 
-@pytest.mark.soak
 async def test_a_link_works_through_a_leaf_node_and_a_gateway(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -170,7 +169,6 @@ async def test_a_token_cannot_lead_the_password_to_another_relay(
                 assert "[links.molde]" in to_molde().problems.get("relay", "")
 
 
-@pytest.mark.soak
 async def test_an_end_runs_on_a_joined_node_and_every_voter_opens_its_vouchers(
     tmp_path: Path, relay: str
 ) -> None:
@@ -280,7 +278,6 @@ async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_int
             await broker.close()
 
 
-@pytest.mark.soak
 async def test_entries_that_are_lost_before_a_voter_has_counted_them_are_stored_again(
     tmp_path: Path, relay: str
 ) -> None:
@@ -317,7 +314,6 @@ async def test_entries_that_are_lost_before_a_voter_has_counted_them_are_stored_
             assert values(await arrivals(bergen, 2)) == [1, 2]
 
 
-@pytest.mark.soak
 async def test_the_relay_and_both_brokers_read_and_alter_nothing_in_10000_attempts(
     tmp_path: Path, relay: str
 ) -> None:

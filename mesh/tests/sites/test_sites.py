@@ -152,7 +152,7 @@ async def test_large_events_latest_values_and_earlier_key_epochs_cross(tmp_path:
             await eventually(lambda: events[-1].value == 4)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_newest_first_sends_large_events_backwards_and_skips_replaced_values(
     tmp_path: Path, relay: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -194,7 +194,7 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
         assert sent("delivered")[state.text] <= 1
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_wiped_stream_and_lost_journals_are_repaired_without_duplicates(
     tmp_path: Path, relay: str
 ) -> None:
@@ -213,7 +213,7 @@ async def test_a_wiped_stream_and_lost_journals_are_repaired_without_duplicates(
                 assert values(await arrivals(bergen, number + 1)) == list(range(number + 1))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_change_of_the_rules_also_stops_what_waits_in_the_journal(tmp_path: Path, relay: str) -> None:
     rules = LinkRules(routes=(COUNTS.address, BLOBS.address), interval_s=0.2, blind=True)
     async with (
@@ -238,7 +238,7 @@ async def test_a_change_of_the_rules_also_stops_what_waits_in_the_journal(tmp_pa
         assert [row.route for row in sites.status(folder_of(bergen, oslo)).routes] == [BLOBS.text]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_three_sites_that_send_everything_form_no_loop(tmp_path: Path, relay: str) -> None:
     async with contextlib.AsyncExitStack() as stack:
         meshes = [
@@ -272,7 +272,7 @@ async def test_three_sites_that_send_everything_form_no_loop(tmp_path: Path, rel
         }
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
     tmp_path: Path, relay: str
 ) -> None:
@@ -305,7 +305,7 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
     assert (row.result, row.events[0].why) == ("differs", "damaged")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_the_commands_print_json_and_a_killed_end_resumes(tmp_path: Path, relay: str) -> None:
     async with site(tmp_path, "oslo") as oslo, site(tmp_path, "bergen") as bergen, oslo.node("edge") as edge:
         token = str(tmp_path / "token")
@@ -343,7 +343,7 @@ def test_mirrors_of_different_routes_and_sites_differ() -> None:
     assert len({mirror_of(one, name).address for one in addresses for name in ("oslo", "bodo")}) == 20
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_route_that_becomes_shreddable_while_its_link_runs_stays_here(
     tmp_path: Path, relay: str
 ) -> None:

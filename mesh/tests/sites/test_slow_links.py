@@ -110,7 +110,7 @@ def test_an_end_that_is_alone_calls_rarely_and_forgets_its_keys() -> None:
         assert link.run(100, lambda: link.arrived("x")) < 70
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_control_messages_take_a_fifth_of_a_budget_at_most_and_events_the_rest() -> None:
     budget = Budget(14_000, 60)
     with closing(TimedLink(LinkRules(), bytes_per_s=10**6)) as link:

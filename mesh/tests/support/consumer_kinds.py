@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -46,12 +46,9 @@ actors.step.use = "step"
 """
 
 
-def each_of(kinds: Sequence[str], *, in_ci: Collection[str]) -> pytest.MarkDecorator:
-    """Return the parameter `kind`. The kinds that CI does not run have the marker `soak`."""
-    assert set(in_ci) <= set(kinds)
-    return pytest.mark.parametrize(
-        "kind", [kind if kind in in_ci else pytest.param(kind, marks=pytest.mark.soak) for kind in kinds]
-    )
+def each_of(kinds: Sequence[str]) -> pytest.MarkDecorator:
+    """Return the parameter `kind`."""
+    return pytest.mark.parametrize("kind", kinds)
 
 
 def _counted(last: int, number: int) -> int:

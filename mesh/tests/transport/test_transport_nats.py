@@ -129,7 +129,7 @@ async def test_messages_of_several_subscriptions_are_handled_in_the_order_of_the
     await second.close()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_login_that_ends_is_renewed_without_losing_or_doubling_a_message(broker: NatsBroker) -> None:
     sender = broker.client("sender", life_s=3)
     reader = broker.client("reader", life_s=3)

@@ -39,7 +39,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.soak_variants
 @pytest.mark.slow
 @pytest.mark.parametrize("program", [BLOCKING, ASYNC], ids=["blocking", "async"])
 async def test_a_program_whose_voter_cannot_write_ends_with_an_error(mesh: LocalMesh, program: str) -> None:

@@ -24,7 +24,7 @@ async def pass_days(mesh: SimulatedMesh, days: int, *nodes: str) -> None:
     await mesh.advance(20)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_renewal_replaces_the_grant_at_the_node_and_later_in_the_log() -> None:
     async def scenario(mesh: SimulatedMesh) -> None:
         await mesh.start("edge", "away")

@@ -47,7 +47,6 @@ async def flows(machines: Machines, reader: str) -> None:
     await until(lambda: bridge.counters["delivered"] > before)
 
 
-@pytest.mark.soak
 async def test_one_voter_grows_to_three_and_shrinks_to_another_one(tmp_path: Path) -> None:
     async with founded(tmp_path, "hub") as machines:
         await machines.join("hub-2", "hub-3", "edge")
@@ -72,7 +71,6 @@ async def test_one_voter_grows_to_three_and_shrinks_to_another_one(tmp_path: Pat
         assert found is not None and found.version == index
 
 
-@pytest.mark.soak
 async def test_a_change_is_refused_if_the_new_majority_would_not_respond(tmp_path: Path) -> None:
     async with founded(tmp_path, *NAMES) as machines, machines.admin() as admin:
         await machines.join("hub-4")
@@ -125,7 +123,6 @@ async def test_a_voter_list_needs_the_root_key_and_a_majority_and_never_goes_bac
         assert machines.voters_at("hub") == {"hub", "hub-2"}
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize("writes", [1, 2, 3])
 async def test_a_decided_change_is_finished_after_every_voter_stopped_in_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, writes: int

@@ -161,7 +161,7 @@ async def to_lead(operator: Node, name: str) -> None:
                 await parts_of(operator).voter_client.ask_once(GROUP_STEP_DOWN, StepDown("control"), ASK_S)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_voter_that_stands_still_loses_the_lead_and_its_leases_with_it(
     three: LocalMesh, processes: Processes, tmp_path: Path
 ) -> None:

@@ -27,7 +27,6 @@ RATIO = route("line", "out", "ratio", schema=Schema.float(), retention="7d")
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.soak
 async def test_a_killed_producer_is_named_and_its_tail_is_not_shown_as_no_loss(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         edge = await mesh.node("edge").__aenter__()
@@ -56,7 +55,6 @@ async def test_the_latest_stored_event_needs_no_producer(simulated_mesh: Simulat
     assert (await simulated_mesh.command(f"route latest {RATIO.text} --key none", check=False)).code == 1
 
 
-@pytest.mark.soak
 async def test_a_failover_pipeline_is_found_by_its_name_and_its_failures_outlast_a_takeover(
     mesh: LocalMesh,
 ) -> None:

@@ -204,7 +204,7 @@ class Check(Actor):
 """
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.covers("R45")
 def test_a_node_that_is_killed_loses_and_repeats_nothing(meshfold: Command, mesh: LocalMesh) -> None:
     Path("counting.py").write_text(COUNTING)

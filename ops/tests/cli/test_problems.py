@@ -107,7 +107,6 @@ async def test_a_voter_whose_log_cannot_be_written_is_named(
         ]
 
 
-@pytest.mark.soak
 async def test_status_ends_with_1_while_there_is_a_problem_and_sends_nobody_to_itself(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -181,7 +180,6 @@ async def test_a_reader_is_not_shown_as_the_owner_of_a_route(mesh: LocalMesh) ->
         assert shown["node"] is None and "published" not in shown and list(shown["readers"]) == ["hub"]
 
 
-@pytest.mark.soak
 async def test_a_reader_that_has_heard_no_producer_is_listed(mesh: LocalMesh) -> None:
     level = route("edge", "tank", "level", schema=Schema.int())
     async with mesh.node("hub") as hub:

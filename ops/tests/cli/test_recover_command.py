@@ -62,7 +62,6 @@ def test_a_folder_without_a_log_and_one_in_use_are_refused_in_one_line(tmp_path:
     assert "open in another process" in refused.stderr
 
 
-@pytest.mark.soak
 async def test_the_log_of_one_of_several_voters_is_given_up_nowhere(tmp_path: Path) -> None:
     folder = tmp_path / "voter" / "00112233" / "raft"
     log = RaftLog.alone(folder)

@@ -13,7 +13,7 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 ALARM = route("line", "press", "alarm", schema=Schema.int())
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_all_owners_are_named_and_the_newest_event_is_the_latest(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), worker(mesh, "a") as a, worker(mesh, "b") as b:
         for node in (a, b):

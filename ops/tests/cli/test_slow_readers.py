@@ -108,7 +108,6 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
         assert min(ages[:2]) >= 29 and not await found_at(edge, ProblemKind.BACKLOG)
 
 
-@pytest.mark.soak
 async def test_a_reader_does_not_call_itself_up_to_date_while_the_store_is_silent(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,7 +125,6 @@ async def test_a_reader_does_not_call_itself_up_to_date_while_the_store_is_silen
         await eventually(lambda: not reader.flow("hub")[0].lag_unknown)
 
 
-@pytest.mark.soak
 async def test_events_that_a_stream_drops_are_shown_as_lost_at_its_node(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         stream = hub.graph.stream(LEVEL, capacity=3)
@@ -161,7 +159,6 @@ async def test_late_events_that_a_task_drops_are_shown_as_lost_in_that_task(mesh
         assert "0 waiting, 1 lost" in (await command(mesh, "route", "show", LEVEL.text)).out
 
 
-@pytest.mark.soak
 async def test_the_queue_of_a_stream_is_a_backlog_and_skipped_events_are_not_lost(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         stream = hub.graph.stream(LEVEL)

@@ -44,7 +44,7 @@ async def test_a_console_link_works_once_and_nothing_works_without_it(mesh: Loca
         assert "default-src 'self'" in (await client.get("")).headers["content-security-policy"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_the_console_shows_and_changes_only_what_grants_allow(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, console(mesh, "operator") as (admin, operator, _):
         for one in (counts, secret):

@@ -77,7 +77,6 @@ def backups_of(mesh: SimulatedMesh) -> list[Path]:
     return sorted((mesh.folder("hub") / "backups").glob("*"))
 
 
-@pytest.mark.soak
 async def test_a_voter_keeps_the_backups_of_a_week_and_reports_a_failure(
     simulated_mesh: SimulatedMesh, tmp_path: Path
 ) -> None:

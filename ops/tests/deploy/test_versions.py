@@ -53,7 +53,7 @@ def test_different_versions_of_meshfold_are_one_warning_that_names_few_nodes() -
         msgspec.msgpack.decode(msgspec.msgpack.encode(lie), type=Report)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_version_of_an_app_is_that_of_its_package_or_distribution(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -48,7 +48,7 @@ def test_the_plant_keeps_its_promises(seed: int) -> None:
     check(Life(seed))
 
 
-@pytest.mark.soak
+@pytest.mark.soak("three years for each seed; CI runs shorter lives")
 @pytest.mark.timeout(2400)
 @pytest.mark.parametrize("seed", range(1, 21))
 def test_the_plant_runs_for_three_years_without_an_operator(seed: int) -> None:
