@@ -213,3 +213,48 @@ def test_an_actor_gives_an_http_request_its_key_and_time(name: str, config: Any)
         event = graph.latest(net.route("it.out"))
     assert event is not None and event.parents
     assert (event.key, event.time, event.value) == ("n7", at_s * 10**9, {"celsius": 1.5})
+
+
+ITEMS = [{"tag": "a", "v": 1}] * 2000
+LONG = "x" * 16_000
+
+
+@pytest.mark.parametrize(
+    ("schema", "fields", "message", "limit"),
+    [
+        ("float", {"key": "message.long + tag", "value": "v"}, {"long": LONG}, "over 8 MiB"),
+        ("float", {"id": "message.long + tag", "value": "v"}, {"long": LONG}, "over 8 MiB"),
+        ("str", {"value": "message.long"}, {"long": LONG}, "over 8 MiB"),
+        ("str", {"value": "tag * message.times"}, {"times": 10**6}, "over 8 MiB"),
+        ("int", {"value": "length(replace(message.long, 'x', message.long))"}, {"long": LONG}, "over 8 MiB"),
+        ("float", {"each": ["message.outer", "message.all"]}, {"outer": {LONG: 1}}, "over 8 MiB"),
+        ("float", {"each": ["all", "message.all"], "value": "v"}, {}, "16384 items"),
+        ("json", {"value": "message.nested"}, {"nested": [[]] * 1000}, "524288 values"),
+        ("int", {"each": [], "value": "length(many)"}, {"many": [0] * 600_000}, "524288 values"),
+        ("float", {"where": "message.long == ''"}, {"long": LONG * 10}, "256 MiB"),
+        ("int", {"value": "length(tag * message.times)"}, {"times": 10**6}, "256 MiB"),
+        ("bool", {"each": [], "value": "all in lists"}, {"lists": [[]] * 1000}, "over 8 MiB"),
+        ("float", {"value": "v"}, {"long": LONG * 530}, "larger than 8 MiB"),
+    ],
+    ids=range(13),
+)
+def test_a_message_that_exceeds_its_budget_is_refused_as_a_whole(
+    schema: str, fields: dict[str, Any], message: dict[str, Any], limit: str
+) -> None:
+    (reading,) = Device(schema, **{"each": "all"} | fields).send({"all": ITEMS} | message)
+    assert (reading.quality, reading.key) == ("refused", TOPIC) and limit in reading.reason
+
+
+def test_a_long_default_key_counts_for_each_item_and_the_next_message_has_a_new_budget() -> None:
+    device = Device(each="all", value="v")
+    (reading,) = device.send({"all": ITEMS}, LONG)
+    assert reading.quality == "refused"
+    assert [reading.quality for reading in device.send({"all": ITEMS})] == ["good"] * len(ITEMS)
+
+
+def test_the_largest_usual_message_is_within_the_budget() -> None:
+    devices = [{"name": f"press-{number}", "tags": ITEMS[:8]} for number in range(1800)]
+    key = "topic[1] + '/' + parent.name + '/' + tag"
+    device = Device(each=["devices", "tags"], key=key, value="v", time="message.at", time_unit="s")
+    readings = device.send({"at": 1704067200, "devices": devices})
+    assert [reading.quality for reading in readings] == ["good"] * 14_400

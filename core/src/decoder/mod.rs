@@ -3,6 +3,7 @@
 //! The expressions are compiled by `meshfold_core.operators.message_fields`. Their value is a list of variables, whose
 //! positions are the constants below.
 
+mod budget;
 mod payload;
 mod shape;
 
@@ -12,14 +13,12 @@ use std::sync::Arc;
 use serde::Deserialize;
 
 use crate::expr::document::{self, type_of};
-use crate::expr::{Expr, Fault, is_absent, truth};
+use crate::expr::{Expr, Fault, Step, is_absent, truth};
 use crate::operator::Item;
 use crate::payload::Payload;
 use crate::value::Value;
+use budget::Budget;
 use shape::Shape;
-
-/// The number of items that one message may be split into.
-const ITEMS_MAX: usize = 16_384;
 
 const ITEM: usize = 0;
 const MESSAGE: usize = 1;
@@ -102,6 +101,18 @@ pub struct Reading {
     pub item: Option<Value>,
 }
 
+impl Reading {
+    fn failed(failure: Failure, key: Option<Arc<str>>, item: Option<Value>) -> Self {
+        Self {
+            value: Err(failure),
+            key,
+            time: None,
+            id: None,
+            item,
+        }
+    }
+}
+
 /// The result for a message.
 #[derive(Debug, Default)]
 pub struct Decoded {
@@ -118,8 +129,19 @@ pub fn to_json(value: &Value) -> Result<Vec<u8>, Fault> {
 }
 
 impl Decoder {
-    /// Decode one message.
+    /// Decode one message. If it exceeds its budget, it is rejected as a whole, with a single result.
     pub fn decode(&self, message: &Message) -> Decoded {
+        self.decode_within_budget(message).unwrap_or_else(|fault| {
+            let failure = Failure::Refused(fault.into());
+            Decoded {
+                readings: vec![Reading::failed(failure, name(&message.key), None)],
+                unknown: BTreeSet::new(),
+            }
+        })
+    }
+
+    fn decode_within_budget(&self, message: &Message) -> Result<Decoded, Fault> {
+        let budget = Budget::new(message.payload.map_or(0, <[u8]>::len))?;
         let (parsed, syntax) = message.payload.map_or((Value::None, None), payload::parse);
         let mut variables = Variables::default();
         variables[ITEM] = parsed.clone();
@@ -135,19 +157,13 @@ impl Decoder {
             decoder: self,
             message,
             syntax,
-            items: 0,
+            key: name(&message.key),
+            budget: &budget,
             decoded: Decoded::default(),
         };
         run.share(&mut variables);
-        run.split(variables, &[]);
-        if run.items > ITEMS_MAX {
-            run.decoded = Decoded::default();
-            run.fail(
-                Failure::Refused(format!("it has more than {ITEMS_MAX} items")),
-                None,
-            );
-        }
-        run.decoded
+        run.split(variables, &[])?;
+        Ok(run.decoded)
     }
 }
 
@@ -157,7 +173,9 @@ struct Run<'a> {
     message: &'a Message<'a>,
     /// Why the payload is not JSON.
     syntax: Option<crate::json::Fault>,
-    items: usize,
+    /// The key of the message as a string.
+    key: Option<Arc<str>>,
+    budget: &'a Budget,
     decoded: Decoded,
 }
 
@@ -170,29 +188,33 @@ impl Run<'_> {
 
     /// Evaluate the shared paths. Each result is a list, which is empty if the path is missing.
     fn share(&self, variables: &mut Variables) {
-        if !self.decoder.shared.is_empty() {
-            let scope = self.scope(variables);
-            let results = self
-                .decoder
-                .shared
-                .iter()
-                .map(|path| Value::List(path.eval(&scope).into_iter().collect()));
-            variables[SHARED] = Value::List(results.collect());
+        if self.decoder.shared.is_empty() {
+            return;
         }
-    }
-
-    fn fail(&mut self, failure: Failure, item: Option<Value>) {
-        let key = name(&self.message.key);
-        self.decoded.readings.push(Reading {
-            value: Err(failure),
-            key,
-            time: None,
-            id: None,
-            item,
+        let scope = self.scope(variables);
+        let paths = self.decoder.shared.iter().enumerate();
+        let results = paths.map(|(place, path)| match (path, &variables[SHARED]) {
+            // Unlike the parent, the message is the same on all levels.
+            (Expr::Field(steps), Value::List(known)) if steps[0] == Step::Place(MESSAGE) => {
+                known[place].clone()
+            }
+            _ => Value::List(path.eval_with(&scope, self.budget).into_iter().collect()),
         });
+        variables[SHARED] = Value::List(results.collect());
     }
 
-    fn split(&mut self, mut variables: Variables, path: &[Value]) {
+    /// Add a result. This also fails if an expression has exceeded the budget, even if its fault was handled.
+    fn push(&mut self, reading: Reading) -> Result<(), Fault> {
+        self.budget.charge_reading(&reading)?;
+        self.decoded.readings.push(reading);
+        Ok(())
+    }
+
+    fn fail(&mut self, failure: Failure, item: Option<Value>) -> Result<(), Fault> {
+        self.push(Reading::failed(failure, self.key.clone(), item))
+    }
+
+    fn split(&mut self, mut variables: Variables, path: &[Value]) -> Result<(), Fault> {
         let scope = self.scope(&variables);
         let item = (!path.is_empty()).then(|| variables[ITEM].clone());
         let Some(each) = self
@@ -202,6 +224,8 @@ impl Run<'_> {
             .filter(|_| self.message.payload.is_some())
         else {
             let key = self.default_key(path);
+            self.budget
+                .charge_work(key.as_deref().map_or(0, str::len))?;
             let mut reading = Reading {
                 value: Ok(Value::None),
                 key,
@@ -210,9 +234,13 @@ impl Run<'_> {
                 item,
             };
             reading.value = self.read(&scope, &variables[ITEM], &mut reading);
-            return self.decoded.readings.push(reading);
+            return self.push(reading);
         };
-        let entries = match each.0.eval(&scope).and_then(|all| entries(&all)) {
+        let entries = match each
+            .0
+            .eval_with(&scope, self.budget)
+            .and_then(|all| entries(&all))
+        {
             Ok(entries) if entries.is_empty() => {
                 return self.fail(Failure::Skipped(each.explain("it is empty")), item);
             }
@@ -222,7 +250,7 @@ impl Run<'_> {
                     .decoder
                     .r#where
                     .as_ref()
-                    .filter(|filter| filter.0.holds(&scope) == Ok(false));
+                    .filter(|filter| filter.0.holds_with(&scope, self.budget) == Ok(false));
                 let failure = filter.map_or_else(
                     || self.failure(each, fault),
                     |filter| Failure::Skipped(filter.explain("it is false")),
@@ -230,26 +258,22 @@ impl Run<'_> {
                 return self.fail(failure, item);
             }
         };
-        self.items += entries.len();
+        self.budget.charge_items(entries.len())?;
         variables[PARENT] = variables[ITEM].clone();
         self.share(&mut variables);
         for (key, item) in entries {
-            if self.items > ITEMS_MAX {
-                return;
-            }
             let path = [path, &[key]].concat();
             variables[ITEM] = item;
             variables[ITEM_PATH] = Value::List(path[..].into());
-            self.split(variables.clone(), &path);
+            self.split(variables.clone(), &path)?;
         }
+        Ok(())
     }
 
     /// The key of the message, followed by the names of the fields that were split.
     fn default_key(&self, path: &[Value]) -> Option<Arc<str>> {
         let names = path.iter().filter(|step| matches!(step, Value::Str(_)));
-        let parts = std::iter::once(&self.message.key)
-            .chain(names)
-            .filter_map(name);
+        let parts = self.key.clone().into_iter().chain(names.filter_map(name));
         parts.reduce(|all, part| format!("{all:.256}/{part}").into())
     }
 
@@ -285,7 +309,10 @@ impl Run<'_> {
             .payload
             .is_some_and(|payload| payload.starts_with(b"{\""));
         let damage = self.not_json().filter(|_| is_object);
-        match (filter.0.holds(scope), self.message.payload) {
+        match (
+            filter.0.holds_with(scope, self.budget),
+            self.message.payload,
+        ) {
             (Ok(true), _) | (Err(_), None) => Ok(()),
             (Err(fault), _) if !is_absent(fault) => Err(self.failure(filter, fault)),
             (result, _) => Err(damage.unwrap_or_else(|| {
@@ -311,7 +338,7 @@ impl Run<'_> {
         self.filter(scope)?;
         let as_name =
             |value: &Value| name(value).ok_or("the result is not a string, a number or bytes");
-        let key = evaluate(key.as_ref(), scope, as_name);
+        let key = evaluate(key.as_ref(), scope, self.budget, as_name);
         let Some(payload) = self.message.payload else {
             reading.key = key?.or(reading.key.take());
             let refusal = "it is a tombstone; set nullable = true on the route to pass it on";
@@ -320,12 +347,15 @@ impl Run<'_> {
                 .then_some(Value::None)
                 .ok_or_else(|| Failure::Refused(refusal.into()));
         };
-        let is_valid = evaluate(valid.as_ref(), scope, truth);
+        let is_valid = evaluate(valid.as_ref(), scope, self.budget, truth);
         if let (Ok(Some(false)), Some(valid)) = (&is_valid, valid) {
             reading.key = key?.or(reading.key.take());
             return Err(Failure::Bad(valid.explain("it is false")));
         }
         let value = self.select(scope, item, payload)?;
+        self.budget
+            .charge_value(&value)
+            .map_err(|fault| Failure::Refused(fault.into()))?;
         if shape.is_unrelated(&value) {
             return Err(Failure::Skipped(
                 "it has none of the fields of the schema".into(),
@@ -333,8 +363,8 @@ impl Run<'_> {
         }
         reading.key = key?.or(reading.key.take());
         is_valid?;
-        reading.id = evaluate(id.as_ref(), scope, as_name)?;
-        reading.time = evaluate(time.as_ref(), scope, |time| match time {
+        reading.id = evaluate(id.as_ref(), scope, self.budget, as_name)?;
+        reading.time = evaluate(time.as_ref(), scope, self.budget, |time| match time {
             Value::Int(ns) => Ok(*ns),
             _ => Err("the time is null"),
         })?;
@@ -362,7 +392,7 @@ impl Run<'_> {
         match (&self.decoder.value, &self.decoder.shape) {
             (Some(value), _) => value
                 .0
-                .eval(scope)
+                .eval_with(scope, self.budget)
                 .map_err(|fault| self.failure(value, fault)),
             _ if !self.decoder.each.is_empty() => Ok(item.clone()),
             (_, Shape::Bytes) => Ok(Value::Bytes(payload.into())),
@@ -381,12 +411,13 @@ impl Run<'_> {
 fn evaluate<T>(
     field: Option<&Field>,
     scope: &Item,
+    budget: &Budget,
     convert: impl Fn(&Value) -> Result<T, Fault>,
 ) -> Result<Option<T>, Failure> {
     let result = |field: &Field| {
         field
             .0
-            .eval(scope)
+            .eval_with(scope, budget)
             .and_then(|value| convert(&value))
             .map_err(|fault| Failure::Refused(field.explain(fault)))
     };

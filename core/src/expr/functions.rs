@@ -3,6 +3,7 @@
 use std::ops::RangeInclusive;
 
 use super::document::{self, fields, items, type_of};
+use super::meter::{count_values, size};
 use super::ops::equal;
 use super::rounding::{self, Mode};
 use super::{Fault, MISSING, Op, aggregates, plain, strings};
@@ -12,6 +13,9 @@ use crate::value::Value;
 
 /// A function. It gets as many arguments as `named` allows.
 pub type Function = fn(&[Value]) -> Result<Value, Fault>;
+
+/// Returns at most how many bytes a function handles for these arguments.
+pub type Cost = fn(&[Value]) -> usize;
 
 const MANY: usize = usize::MAX;
 
@@ -75,6 +79,19 @@ pub(super) fn named(name: &str) -> Option<(RangeInclusive<usize>, Function)> {
             items(&a[0])?.into_iter().next().ok_or(aggregates::EMPTY)
         }),
         "last" => (1..=1, |a| items(&a[0])?.pop().ok_or(aggregates::EMPTY)),
+        _ => return None,
+    })
+}
+
+/// Return the cost of a function, unless its time and its result are proportional to its arguments.
+pub(super) fn cost(name: &str) -> Option<Cost> {
+    Some(match name {
+        "replace" => |a| strings::replaced_bytes(a).unwrap_or(0),
+        // A list or an object is parsed again for each item that it is compared with.
+        "contains" => |a| match type_of(&a[1]) {
+            "list" | "object" => count_values(&a[0]).saturating_mul(size(&a[1])),
+            _ => 0,
+        },
         _ => return None,
     })
 }

@@ -9,6 +9,7 @@ mod column;
 pub(crate) mod document;
 mod functions;
 mod json;
+pub(crate) mod meter;
 mod ops;
 mod parsers;
 mod rounding;
@@ -20,8 +21,9 @@ use serde_json::Value as Config;
 
 use crate::operator::{BuildError, Item};
 use crate::value::Value;
-pub use functions::Function;
+pub use functions::{Cost, Function};
 pub(crate) use functions::{bytes, text};
+use meter::{Meter, Unlimited};
 pub(crate) use ops::OVERFLOW;
 pub use ops::Op;
 pub use parsers::Parser;
@@ -59,6 +61,8 @@ pub enum Expr {
     Apply(Op, Vec<Expr>),
     /// A function.
     Call(Function, Vec<Expr>),
+    /// A function that may handle far more bytes than its arguments have, with the estimate of that.
+    CostlyCall(Function, Cost, Vec<Expr>),
     /// A condition and two alternatives. Only one of them is evaluated.
     IfElse(Box<[Expr; 3]>),
     /// Whether all fields that an expression reads are there.
@@ -173,13 +177,30 @@ impl Expr {
                 let (takes, function) = functions::named(name)?;
                 takes
                     .contains(&args.len())
-                    .then_some(Self::Call(function, args))
+                    .then(|| match functions::cost(name) {
+                        Some(cost) => Self::CostlyCall(function, cost, args),
+                        None => Self::Call(function, args),
+                    })
             }
         }
     }
 
     /// Evaluate the expression for an item.
     pub fn eval(&self, item: &Item) -> Result<Value, Fault> {
+        self.eval_with(item, &Unlimited)
+    }
+
+    /// Like `eval`, but a meter accounts for each step, and may stop the evaluation.
+    #[inline]
+    pub(crate) fn eval_with(&self, item: &Item, meter: &impl Meter) -> Result<Value, Fault> {
+        let result = self.evaluate(item, meter);
+        meter.step(self, item, result.as_ref().ok())?;
+        result
+    }
+
+    fn evaluate(&self, item: &Item, meter: &impl Meter) -> Result<Value, Fault> {
+        let eval = |operand: &Self| operand.eval_with(item, meter);
+        let eval_all = |args: &[Self]| args.iter().map(eval).collect::<Result<Vec<_>, _>>();
         match self {
             Self::Literal(value) => Ok(value.clone()),
             Self::Value | Self::Field(_) if matches!(item.value, Value::Gone | Value::Lazy(_)) => {
@@ -195,27 +216,33 @@ impl Expr {
             Self::Key => Ok(item.key.clone().map_or(Value::None, Value::Str)),
             Self::Time => Ok(Value::Int(item.time)),
             Self::Call(function, args) => match args.as_slice() {
-                [one] => function(&[one.eval(item)?]),
-                _ => function(
-                    &args
-                        .iter()
-                        .map(|arg| arg.eval(item))
-                        .collect::<Result<Vec<_>, _>>()?,
-                ),
+                [one] => function(&[eval(one)?]),
+                _ => function(&eval_all(args)?),
             },
-            Self::IfElse(args) => args[if args[0].holds(item)? { 1 } else { 2 }].eval(item),
-            Self::Exists(field) => match field.eval(item) {
+            Self::CostlyCall(function, cost, args) => {
+                let args = eval_all(args)?;
+                meter.reserve(|| cost(&args))?;
+                function(&args)
+            }
+            Self::IfElse(args) => eval(
+                &args[if args[0].holds_with(item, meter)? {
+                    1
+                } else {
+                    2
+                }],
+            ),
+            Self::Exists(field) => match eval(field) {
                 Err(MISSING | NO_FIELDS) => Ok(Value::Bool(false)),
                 found => found.map(|_| Value::Bool(true)),
             },
-            Self::Coalesce(args) => coalesce(args, item),
-            Self::PartialObject(args) => partial_object(args, item),
-            Self::Parse(text, parser) => parser.parse(&text.eval(item)?, item.time),
-            Self::Apply(Op::And, args) => short(args, item, false),
-            Self::Apply(Op::Or, args) => short(args, item, true),
+            Self::Coalesce(args) => coalesce(args, item, meter),
+            Self::PartialObject(args) => partial_object(args, item, meter),
+            Self::Parse(text, parser) => parser.parse(&eval(text)?, item.time),
+            Self::Apply(Op::And, args) => short(args, item, meter, false),
+            Self::Apply(Op::Or, args) => short(args, item, meter, true),
             Self::Apply(op, args) => match args.as_slice() {
-                [one] => op.one(&one.eval(item)?),
-                [left, right] => op.two(&left.eval(item)?, &right.eval(item)?),
+                [one] => op.one(&eval(one)?),
+                [left, right] => op.two(&eval(left)?, &eval(right)?),
                 _ => Err("the operation has no operands"),
             },
         }
@@ -223,6 +250,11 @@ impl Expr {
 
     /// Whether the expression is true for an item.
     pub fn holds(&self, item: &Item) -> Result<bool, Fault> {
+        self.holds_with(item, &Unlimited)
+    }
+
+    /// Like `holds`, with a meter.
+    pub(crate) fn holds_with(&self, item: &Item, meter: &impl Meter) -> Result<bool, Fault> {
         // Most filters compare numbers. That needs no intermediate value.
         if let Self::Apply(op, args) = self
             && let [left, right] = args.as_slice()
@@ -231,7 +263,7 @@ impl Expr {
         {
             return Ok(truth);
         }
-        truth(&self.eval(item)?)
+        truth(&self.eval_with(item, meter)?)
     }
 
     /// Evaluate the expression as a float. Returns None if that needs the general method.
@@ -326,10 +358,10 @@ pub(crate) fn truth(value: &Value) -> Result<bool, Fault> {
     }
 }
 
-fn coalesce(args: &[Expr], item: &Item) -> Result<Value, Fault> {
+fn coalesce(args: &[Expr], item: &Item, meter: &impl Meter) -> Result<Value, Fault> {
     let mut result = Err(MISSING);
     for arg in args {
-        result = arg.eval(item);
+        result = arg.eval_with(item, meter);
         if !matches!(result, Ok(Value::None) | Err(MISSING | NO_FIELDS)) {
             break;
         }
@@ -337,12 +369,12 @@ fn coalesce(args: &[Expr], item: &Item) -> Result<Value, Fault> {
     result
 }
 
-fn partial_object(args: &[Expr], item: &Item) -> Result<Value, Fault> {
+fn partial_object(args: &[Expr], item: &Item, meter: &impl Meter) -> Result<Value, Fault> {
     let mut present = Vec::new();
     for [name, value] in args.as_chunks().0 {
-        match value.eval(item) {
+        match value.eval_with(item, meter) {
             Err(MISSING | NO_FIELDS) => {}
-            value => present.extend([name.eval(item)?, value?]),
+            value => present.extend([name.eval_with(item, meter)?, value?]),
         }
     }
     if present.is_empty() && !args.is_empty() {
@@ -351,9 +383,9 @@ fn partial_object(args: &[Expr], item: &Item) -> Result<Value, Fault> {
     functions::object(&present)
 }
 
-fn short(args: &[Expr], item: &Item, ends: bool) -> Result<Value, Fault> {
+fn short(args: &[Expr], item: &Item, meter: &impl Meter, ends: bool) -> Result<Value, Fault> {
     for arg in args {
-        if arg.holds(item)? == ends {
+        if arg.holds_with(item, meter)? == ends {
             return Ok(Value::Bool(ends));
         }
     }

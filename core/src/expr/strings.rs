@@ -23,9 +23,16 @@ pub(super) fn split(args: &[Value]) -> Result<Value, Fault> {
     }
 }
 
+/// Return an upper bound for the size of the result of `replace`.
+pub(super) fn replaced_bytes(args: &[Value]) -> Result<usize, Fault> {
+    let (all, old, new) = (text(&args[0])?, text(&args[1])?, text(&args[2])?);
+    let added = all.matches(old).count().saturating_mul(new.len());
+    Ok(added.saturating_add(all.len()))
+}
+
 pub(super) fn replace(args: &[Value]) -> Result<Value, Fault> {
     let (all, old, new) = (text(&args[0])?, text(&args[1])?, text(&args[2])?);
-    if all.matches(old).count().saturating_mul(new.len()) > BYTES_MAX.saturating_sub(all.len()) {
+    if replaced_bytes(args)? > BYTES_MAX {
         return Err(TOO_LARGE);
     }
     Ok(Value::text(&all.replace(old, new)))
