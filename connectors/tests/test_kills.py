@@ -73,7 +73,7 @@ class Scales:
             messages += [(topic, json.dumps({"id": number, "at": at_ms, "grams": grams}).encode())] * (
                 1 + (number % 10 == 0)
             )
-            window = -(-at_ms // 60_000) * 60, topic
+            window = at_ms // 60_000 * 60, topic
             self.counts[window] += 1
             self.sums[window] += grams
         self.sent += count
@@ -137,6 +137,7 @@ async def test_the_stored_counts_and_sums_are_those_that_were_sent(
         await until(is_complete)
     finally:
         await gateway.kill()
-    rows = await database.query("SELECT extract(epoch FROM time)::bigint, key, count, sum FROM totals")
+    start = "extract(epoch FROM date_trunc('minute', time))::bigint"
+    rows = await database.query(f"SELECT {start}, key, count, sum FROM totals")
     expected = [(*window, count, scales.sums[window]) for window, count in scales.counts.items()]
     assert scales.sent == messages and sorted(rows) == sorted(expected), f"MESHFOLD_TEST_SEED={seed}"

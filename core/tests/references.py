@@ -12,7 +12,7 @@ from typing import Any
 
 __all__ = ("Entry", "IntervalJoin", "Latest", "Lookup", "Rolling", "Sessions", "Watermark", "Windows")
 
-#: (end, key, revision, value)
+#: (last ns, key, revision, value)
 Result = tuple[int, str | None, int, Any]
 
 
@@ -59,7 +59,7 @@ class Watermark:
 
 
 class Windows:
-    """Windows `width` wide that end at multiples of `slide`."""
+    """Windows `width` wide whose last ns is just before a multiple of `slide`."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class Windows:
         self.late: list[int] = []
 
     def ends(self, time: int) -> list[int]:
-        first = -(-time // self.slide) * self.slide
+        first = (time // self.slide + 1) * self.slide - 1
         return list(range(first, time + self.width, self.slide))
 
     def take(self, entry: Entry) -> None:
@@ -119,7 +119,7 @@ class Session:
     fresh: bool = True
 
     def end(self, gap: int) -> int:
-        return max(entry.time for entry in self.entries) + gap
+        return max(entry.time for entry in self.entries) + gap - 1
 
 
 class Sessions:
@@ -145,7 +145,7 @@ class Sessions:
             and not (self.watermark.passed(session.end(self.gap), self.grace) and not session.fresh)
             and any(abs(entry.time - other.time) < self.gap for other in session.entries)
         ]
-        if not near and self.watermark.passed(entry.time + self.gap, self.grace):
+        if not near and self.watermark.passed(entry.time + self.gap - 1, self.grace):
             self.late.append(entry.value)
             return
         near.sort(key=lambda session: session.end(self.gap))

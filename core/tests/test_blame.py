@@ -61,7 +61,7 @@ EARLIER: dict[str, tuple[Callable[[Graph], Pipeline[Any]], str]] = {
     ),
     "aggregate": (
         lambda graph: graph.pipe(IN).window(width="1us", aggregate=broken),
-        'key "a" at time 1000 is lost)',
+        'key "a" at time 999 is lost)',
     ),
     "session": (lambda graph: graph.pipe(IN).window(gap="1us").map(broken), "is lost)"),
     "expression": (lambda graph: sums(graph).map(value // 0), ""),

@@ -179,7 +179,7 @@ def test_invented_producers_do_not_outvote_delayed_devices() -> None:
 def test_producers_that_agree_need_not_agree_with_the_clock_of_the_reader(offset: int) -> None:
     reader = Reader(OPERATORS["window"])
     reader.publish("retired", START + offset)
-    for second in range(1, 62):
+    for second in range(61):
         reader.publish("a", START + offset + second * S)
         reader.publish("b", START + offset + second * S)
         reader.wait(1)

@@ -132,7 +132,8 @@ def test_functions_give_a_datetime_as_the_time_and_a_uuid_as_the_key() -> None:
         total = graph.latest(totals)
         event = graph.publish(orders, FIRST, time=FIRST.at, key=FIRST.id)
         assert total is not None
-        assert (total.key, total.time) == (event.key, event.time) == (str(FIRST.id), 1_767_268_800 * 10**9)
+        assert (event.key, event.time) == (str(FIRST.id), 1_767_268_800 * 10**9)
+        assert (total.key, total.time) == (event.key, event.time + 10**9 - 1)
         with pytest.raises(WiringError, match="time zone"):
             graph.publish(orders, FIRST, time=NOON.replace(tzinfo=None))
 

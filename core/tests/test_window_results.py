@@ -92,9 +92,7 @@ def test_too_many_irregular_parents_become_one_tainted_range() -> None:
     rows=st.lists(
         st.tuples(st.integers(-30, 60), st.sampled_from([1.0, 2.0, 2.5, -7.0, math.nan])), max_size=25
     ),
-    extent=st.sampled_from(
-        [{"width": "20ns", "slide": "7ns"}, {"width": "9ns", "closed": "start"}, {"gap": "6ns"}]
-    ),
+    extent=st.sampled_from([{"width": "20ns", "slide": "7ns"}, {"width": "9ns"}, {"gap": "6ns"}]),
 )
 def test_running_results_are_those_of_the_values_in_the_order_of_their_times(
     rows: list[tuple[int, float]], extent: dict[str, Any]
@@ -146,8 +144,7 @@ def test_records_are_ranked_and_the_earlier_of_two_equal_ones_is_first() -> None
 @pytest.mark.parametrize(
     ("extent", "bounds"),
     [
-        ({"width": "10ns"}, [(0, 10, 2), (10, 20, 1)]),
-        ({"width": "10ns", "closed": "start"}, [(0, 10, 1), (10, 20, 2)]),
+        ({"width": "10ns"}, [(0, 10, 1), (10, 20, 2)]),
         ({"gap": "5ns"}, [(3, 8, 1), (10, 17, 2)]),
         ({"every": "1d"}, [(0, 86_400 * SECOND, 3)]),
     ],
@@ -263,7 +260,6 @@ def test_what_makes_no_sense_is_refused() -> None:
     pipe: Any = Graph().pipe(IN)
     mistakes: tuple[Callable[[], Any], ...] = (
         lambda: pipe.window(2, bounds=True),
-        lambda: pipe.window(gap="1s", closed="start"),
         lambda: pipe.window(2, aggregate=(count(), len)),
         lambda: pipe.window(2, aggregate=()),
         lambda: pipe.window(2, aggregate=top(0)),

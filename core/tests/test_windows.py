@@ -113,7 +113,7 @@ def test_a_jump_of_the_watermark_fires_every_end_it_passed_in_order() -> None:
     for time in (1, 3, 5, 7):
         graph.publish(IN, time, time=time)
     graph.publish(MARKS, 10)
-    assert ends == [2, 4, 6, 8]
+    assert ends == [1, 3, 5, 7]
 
 
 @pytest.mark.covers("M53")
@@ -123,7 +123,7 @@ def test_without_a_watermark_route_the_latest_time_less_out_of_orderness_counts_
     installed = graph.pipe(IN).window(width="10ns", out_of_orderness="5ns").observe(seen.append)
     for time in (3, 12, 9, 15, 10, 14, 30):
         graph.publish(IN, time, time=time)
-    assert seen == [(3, 9, 10), (12, 14, 15)]
+    assert seen == [(3, 9), (10, 12, 14, 15)]
     assert installed.describe().stages[0].gauges["watermark"] == 24
     assert installed.counters.dropped == {}
 
@@ -133,19 +133,19 @@ def test_events_of_one_time_are_all_in_time_without_any_out_of_orderness(how: st
     graph = Graph(clock=ManualClock(1_000), seed=1)
     seen: list[int] = []
     installed = graph.pipe(IN).window(width="10ns", aggregate=count()).observe(seen.append)
-    for time in (10, 11, 20):
+    for time in (9, 10, 19):
         if how == "one by one":
             for item in range(500):
                 graph.publish(IN, item, time=time)
         else:
             keys = ["a"] * 500 if how == "keyed" else None
             graph.publish_many(IN, list(range(500)), times=[time] * 500, keys=keys)
-    # The end of a window belongs to it, and more of that time may come: it fires behind its end.
+    # More events may come in the last ns of a window, so it fires after that.
     assert seen == [500]
-    graph.publish(IN, 1, time=21, key="a" if how == "keyed" else None)
+    graph.publish(IN, 1, time=20, key="a" if how == "keyed" else None)
     assert seen == [500, 1000]
     assert installed.counters.dropped == {}
-    graph.publish(IN, 1, time=20)
+    graph.publish(IN, 1, time=19)
     assert installed.counters.dropped == {"late": 1}
 
 
@@ -177,7 +177,7 @@ def test_a_correction_has_the_same_end_and_the_next_revision() -> None:
     graph.publish(IN, 4, time=1)
     graph.publish(MARKS, 20)
     graph.publish(IN, 8, time=9)
-    assert rows == [(10, 0, 1), (10, 1, 3), (10, 2, 7)]
+    assert rows == [(9, 0, 1), (9, 1, 3), (9, 2, 7)]
     assert installed.counters.dropped == {"late": 1}
 
 
@@ -188,7 +188,7 @@ def test_a_value_behind_the_watermark_counts_while_its_window_is_open() -> None:
     for time in (10, 9, 12, 11, 30, 29, 61, 62):
         graph.publish(IN, 1, time=time)
     assert seen == [6]
-    graph.publish(IN, 1, time=60)
+    graph.publish(IN, 1, time=59)
     assert installed.counters.dropped == {"late": 1}
 
 
@@ -210,10 +210,10 @@ def test_a_late_value_that_joins_two_sessions_takes_back_the_result_that_no_long
     for time in (1, 5, 15, 20, 40):
         graph.publish(IN, 1, time=time)
     rows = [(event.time, event.logical_time, event.value) for event in graph.replay(OUT).events]
-    assert rows == [(10, 0, 2), (20, 0, 1), (25, 0, 1)]
+    assert rows == [(9, 0, 2), (19, 0, 1), (24, 0, 1)]
     late = graph.publish(IN, 1, time=17)
     rows = [(event.time, event.logical_time, event.value) for event in graph.replay(OUT).events][3:]
-    assert rows == [(20, 1, 0), (25, 1, 3)]
+    assert rows == [(19, 1, 0), (24, 1, 3)]
     assert graph.replay(OUT).events[3].parents == [late.id]
     last = {event.time: event.value for event in graph.replay(OUT).events}
     assert sum(last.values()) == 5
@@ -289,7 +289,8 @@ def test_one_time_from_the_future_is_late_and_the_others_go_on() -> None:
         graph.publish(IN, time, time=10**12 if time in (0, 50, 51, 500) else time)
     assert ahead == [50, 51, 500]
     assert installed.counters.dropped == {"ahead": 3}
-    assert sum(seen) == 990 - 3
+    # The first value is not known to be ahead, and waits in its window.
+    assert sum(seen) == 990 - 4
     gauges = installed.describe().stages[0].gauges
     assert (gauges["ahead"], gauges["late"], gauges["watermark"]) == (3, 0, 998)
 
@@ -356,10 +357,10 @@ def test_an_idle_source_holds_nobody_back() -> None:
     batch = tap.drain()
     assert batch is not None
     inlet.push(batch.meta, batch.payload, producer=batch.producer, incarnation=batch.incarnation)
-    graph.publish(IN, 2, time=30)
+    graph.publish(IN, 2, time=29)
     assert seen == []
     clock.advance(1.0)
-    graph.publish(IN, 3, time=31)
+    graph.publish(IN, 3, time=30)
     clock.advance(1.5)
     assert graph.advance() is not None
     assert seen == [(1,), (2,)]
@@ -507,11 +508,11 @@ def restarted(names: list[str | None], overlap: int, at_once: int) -> list[int]:
 
 @pytest.mark.parametrize("at_once", [1, 50])
 def test_windows_go_on_when_a_producer_without_a_name_starts_again(at_once: int) -> None:
-    assert restarted([None] * 3, 0, at_once) == restarted(["edge"] * 3, 0, at_once) == [1, *[10] * 29]
+    assert restarted([None] * 3, 0, at_once) == restarted(["edge"] * 3, 0, at_once) == [10] * 29
     # It repeats some of what it had sent.
     assert sum(restarted([None] * 3, 5, at_once)) >= 270
     # Two with names are two: the one that is silent holds the watermark.
-    assert restarted(["left", "right"], 0, at_once) == [1, *[10] * 9]
+    assert restarted(["left", "right"], 0, at_once) == [10] * 9
 
 
 def test_a_producer_without_a_name_that_speaks_again_counts_again() -> None:

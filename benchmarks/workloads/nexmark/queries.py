@@ -50,14 +50,11 @@ class Query(NamedTuple):
         self.pipeline(graph).into(self.output)
 
     def calls(self, records: Sequence[Record]) -> Iterator[tuple[Route[Any], list[Record], list[int]]]:
-        """Yield the route, the values and the times of each `publish_many`.
-
-        Our windows have their end, so a time is 1 ns later.
-        """
+        """Yield the route, the values and the times of each `publish_many`."""
         for first in range(0, len(records), _ROUND):
             for kind in self.reads:
                 if some := [record for record in records[first : first + _ROUND] if type(record) is kind]:
-                    yield INPUTS[kind], some, [record.ms * 10**6 + 1 for record in some]
+                    yield INPUTS[kind], some, [record.ms * 10**6 for record in some]
 
 
 def _in_euros(graph: Graph) -> Pipeline[Any]:

@@ -144,6 +144,11 @@ impl Keys {
             .map(Self)
     }
 
+    /// Whether the items keep their own keys.
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Set the key of an item from this input.
     pub(super) fn set(&self, port: usize, item: &mut Item) -> Result<(), Fault> {
         if let Some(by) = self.0.get(port) {

@@ -1,7 +1,7 @@
 //! `join_latest` and `lookup_join`: combine the latest values of two or more inputs. All of them are parents of the
-//! result.
+//! result. In a join by key, a latest value without a key applies to all keys that have none of their own.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
@@ -26,9 +26,6 @@ struct LatestSettings {
     /// Whether to combine only items with the same partition key.
     #[serde(default)]
     keyed: bool,
-    /// Whether an item of another input that has no key counts for all keys that have none of their own.
-    #[serde(default)]
-    shared: bool,
     /// The key as an expression, one for each input.
     #[serde(default)]
     by: Vec<Config>,
@@ -44,16 +41,16 @@ struct Latest {
     by: Keys,
     inputs: usize,
     keyed: bool,
-    shared: bool,
     /// The latest item of each input, by key.
     known: Keyed<Vec<Option<Item>>>,
+    /// The keys and ports whose results wait for the other changes of their turn.
+    deferred: BTreeSet<(Key, usize)>,
 }
 
 pub(super) fn latest(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     let LatestSettings {
         inputs,
         keyed,
-        shared,
         by,
         keys_max,
     } = config(with)?;
@@ -69,8 +66,8 @@ pub(super) fn latest(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         by,
         inputs,
         keyed,
-        shared,
         known: Keyed::new(keys_max),
+        deferred: BTreeSet::new(),
     }))
 }
 
@@ -91,10 +88,10 @@ fn combine<'a>(main: &Item, parts: impl Iterator<Item = Option<&'a Item>>) -> It
 impl Latest {
     /// Emit the result of a key that `cause` has changed, if each input has a value for it.
     fn emit(&mut self, key: &Key, cause: &Item, out: &mut Out) {
-        let common = self.known.get(&None).filter(|_| self.shared);
+        let common = self.known.get(&None);
         let side = |port: usize| {
             let own = self.known.get(key)?.state[port].as_ref();
-            own.or_else(|| common.filter(|_| port > 0)?.state[port].as_ref())
+            own.or_else(|| common?.state[port].as_ref())
         };
         if (0..self.inputs).any(|port| side(port).is_none()) {
             return;
@@ -107,6 +104,23 @@ impl Latest {
             made.mark(std::mem::take(&mut entry.mark));
         }
         out.emit(made);
+    }
+
+    /// Emit the results that the latest item of a key on a port has changed, except for the keys in `done`.
+    fn emit_changed(&mut self, key: Key, port: usize, done: &mut BTreeSet<Key>, out: &mut Out) {
+        let Some(cause) = self.known.get(&key).and_then(|own| own.state[port].clone()) else {
+            return;
+        };
+        let mut keys = Vec::new();
+        if key.is_none() {
+            let without = self.known.iter().filter(|(_, at)| at.state[port].is_none());
+            keys.extend(without.map(|(key, _)| key.clone()));
+        }
+        for key in std::iter::once(key).chain(keys) {
+            if done.insert(key.clone()) {
+                self.emit(&key, &cause, out);
+            }
+        }
     }
 }
 
@@ -121,25 +135,28 @@ impl Operator for Latest {
         }
         let key = if self.keyed { item.key.clone() } else { None };
         self.known.charge(&key, &item, out);
-        let sides = &mut self.known.touch(&key).state;
+        let sides = &mut self.known.touch_keeping_common(&key).state;
         sides.resize(self.inputs, None);
         sides[port] = Some(item.clone());
         // Another input changes in the same turn. A result now would contain only half of the change.
         if out.more_on_other_ports() {
+            self.deferred.insert((key, port));
             return;
         }
-        self.emit(&key, &item, out);
-        if self.shared && key.is_none() && port > 0 {
-            let without = self.known.iter().filter(|(_, at)| at.state[port].is_none());
-            let keys: Vec<Key> = without.map(|(key, _)| key.clone()).collect();
-            for key in &keys {
-                self.emit(key, &item, out);
-            }
+        if self.deferred.is_empty() && (key.is_some() || self.known.is_keyless()) {
+            return self.emit(&key, &item, out);
+        }
+        let mut done = BTreeSet::new();
+        let deferred = std::mem::take(&mut self.deferred);
+        for (key, port) in std::iter::once((key, port)).chain(deferred) {
+            self.emit_changed(key, port, &mut done, out);
         }
     }
 
     fn on_chunk(&mut self, port: usize, mut chunk: Chunk, out: &mut Out) -> Ran {
-        if self.inputs != 2 || self.keyed || out.more_on_other_ports() {
+        let has_keys = !self.by.is_empty() || (self.keyed && chunk.keys.is_some());
+        let is_plain = !has_keys && self.known.is_keyless() && self.deferred.is_empty();
+        if self.inputs != 2 || !is_plain || out.more_on_other_ports() {
             return Ran::Alone(chunk.len(), chunk);
         }
         let known = self.known.get_mut(&None).filter(|known| known.mark == 0);
@@ -171,6 +188,27 @@ impl Operator for Latest {
     fn tables(&mut self) -> Vec<&mut dyn Table> {
         vec![&mut self.known]
     }
+
+    fn save(&self) -> Result<Vec<u8>, BuildError> {
+        if self.deferred.is_empty() {
+            return Ok(Vec::new());
+        }
+        save(&self.deferred)
+    }
+
+    fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
+        self.deferred.clear();
+        if !state.is_empty() {
+            self.deferred = load(state)?;
+            self.deferred.retain(|(_, port)| *port < self.inputs);
+        }
+        Ok(())
+    }
+
+    fn roll_back(&mut self, own: &[u8]) -> Result<(), BuildError> {
+        self.tables().into_iter().for_each(Table::roll_back);
+        self.load(own)
+    }
 }
 
 /// What to do with a left item while the right side has no value.
@@ -194,9 +232,6 @@ struct LookupSettings {
     waiting_max: usize,
     #[serde(default)]
     keyed: bool,
-    /// Whether an item of another input that has no key counts for all keys that have none of their own.
-    #[serde(default)]
-    shared: bool,
     /// The key as an expression, one for each input.
     #[serde(default)]
     by: Vec<Config>,
@@ -272,7 +307,7 @@ impl Lookup {
     fn left(&mut self, item: Item, out: &mut Out) {
         let mut key = self.key(&item);
         let right = &self.right;
-        if self.settings.shared && right.get(&key).is_none() && !right.has_lost(&key) {
+        if right.get(&key).is_none() && !right.has_lost(&key) {
             key = None;
         }
         if self.right.get(&key).is_some() {
@@ -328,9 +363,9 @@ impl Lookup {
     fn right(&mut self, item: &Item, out: &mut Out) {
         let key = self.key(item);
         self.right.charge(&key, item, out);
-        self.right.touch(&key).state = Some(item.clone());
+        self.right.touch_keeping_common(&key).state = Some(item.clone());
         for left in std::mem::take(&mut self.state.waiting) {
-            if self.key(&left) == key || (self.settings.shared && key.is_none()) {
+            if key.is_none() || self.key(&left) == key {
                 out.release(&left);
                 self.emit(&left, Some(item), out);
             } else {
@@ -360,7 +395,7 @@ impl Operator for Lookup {
     fn on_chunk(&mut self, port: usize, mut chunk: Chunk, out: &mut Out) -> Ran {
         self.on_time(chunk.common.ingest, out);
         let known = self.right.get(&None);
-        let known = known.filter(|_| port == 0 && !self.settings.keyed);
+        let known = known.filter(|_| port == 0 && self.by.is_empty() && self.right.is_keyless());
         let Some(right) = known.and_then(|known| known.state.as_ref()) else {
             return Ran::Alone(chunk.len(), chunk);
         };

@@ -255,6 +255,23 @@ impl<S: Clone> Keyed<S> {
         &mut self.entries[place]
     }
 
+    /// Like `touch`, for a table in which the state without a key applies to all keys. A new key evicts that state only
+    /// if there is no other.
+    pub(super) fn touch_keeping_common(&mut self, key: &Key) -> &mut Entry<S>
+    where
+        S: Default,
+    {
+        if self.len() >= self.max && self.place(key).is_none() && self.place(&None).is_some() {
+            self.touch(&None);
+        }
+        self.touch(key)
+    }
+
+    /// Whether no key has a state, or has lost one. Items without a key may have a state.
+    pub(super) fn is_keyless(&self) -> bool {
+        self.lost.known.is_empty() && self.len() == usize::from(self.place(&None).is_some())
+    }
+
     /// Whether the state of a key was evicted and the key has not returned.
     pub(super) fn has_lost(&self, key: &Key) -> bool {
         self.lost.has(key)

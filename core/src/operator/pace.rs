@@ -35,7 +35,7 @@ enum When {
     Span(i64),
     /// At every multiple of this time (`sample`).
     Beat(i64),
-    /// When an item arrives on the second port.
+    /// When an item with the same key, or without a key, arrives on the second port.
     Pulse,
 }
 
@@ -82,18 +82,22 @@ impl Hold {
     /// Emit the items that are due at `until`.
     fn emit(&mut self, until: i64, now: i64, out: &mut Out) {
         while let Some((_, held)) = self.keys.expire(|held| held.due <= until) {
-            let Some(mut item) = held.item else {
-                continue;
-            };
-            if let When::Silent(_) = self.when {
-                item.time = out.wall(held.due);
-            } else {
-                out.release(&item);
-            }
-            item.ingest = item.ingest.max(held.due.min(now));
-            item.mark(held.lost);
-            out.emit(item);
+            self.emit_held(held, now, out);
         }
+    }
+
+    fn emit_held(&self, held: Held, now: i64, out: &mut Out) {
+        let Some(mut item) = held.item else {
+            return;
+        };
+        if let When::Silent(_) = self.when {
+            item.time = out.wall(held.due);
+        } else {
+            out.release(&item);
+        }
+        item.ingest = item.ingest.max(held.due.min(now));
+        item.mark(held.lost);
+        out.emit(item);
     }
 }
 
@@ -109,7 +113,12 @@ impl Operator for Hold {
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
         let now = item.ingest;
         if port == 1 {
-            return self.emit(i64::MAX, now, out);
+            if item.key.is_none() {
+                self.emit(i64::MAX, now, out);
+            } else if let Some(entry) = self.keys.take(&item.key) {
+                self.emit_held(entry.state, now, out);
+            }
+            return;
         }
         // An item that arrives at the due time or later must not replace the item that was due.
         self.emit(now, now, out);

@@ -1,11 +1,16 @@
 //! `switch`: passes the values of one of several routes. Another route chooses which.
 //!
+//! Each key has its own choice. A choice or a value without a key applies to all keys that have none of their own.
+//!
 //! The event that chose the route is a parent of each result, and its taints are added.
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
-use super::{BuildError, Item, Operator, Out, config, load, save};
+use super::keyed::{Key, Keyed, keys_default};
+use super::{BuildError, Item, Operator, Out, Table, config, load, save};
 use crate::operator::literal::Literal;
 use crate::value::Value;
 
@@ -28,16 +33,16 @@ struct Settings {
 struct Switch {
     cases: Vec<Value>,
     replay: bool,
-    state: State,
+    keys: Keyed<State>,
+    passed: u64,
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct State {
-    /// The open port, with the item that chose it. None if no route matches.
-    chosen: Option<(usize, Item)>,
-    /// The newest value of each route, if `replay` is set.
-    newest: Vec<Option<Item>>,
-    passed: u64,
+    /// The open port, or 0 if no route matches, with the item that chose it.
+    choice: Option<(usize, Item)>,
+    /// The newest value of each port, if `replay` is set.
+    newest: BTreeMap<usize, Item>,
 }
 
 pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
@@ -45,39 +50,67 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     if cases.is_empty() || cases.len() > CASES_MAX {
         return Err(BuildError(format!("a switch needs 1 to {CASES_MAX} cases")));
     }
-    let state = State {
-        newest: vec![None; cases.len()],
-        ..State::default()
-    };
     Ok(Box::new(Switch {
         cases: cases.iter().map(Literal::value).collect(),
         replay,
-        state,
+        keys: Keyed::new(keys_default()),
+        passed: 0,
     }))
 }
 
 impl Switch {
+    fn own(&self, key: &Key) -> Option<&State> {
+        self.keys.get(key).map(|entry| &entry.state)
+    }
+
+    /// Return a part of the state of a key, or else of the state without a key.
+    fn part<'a, T>(&'a self, key: &Key, of: impl Fn(&'a State) -> Option<&'a T>) -> Option<&'a T> {
+        let own = self.own(key).and_then(&of);
+        own.or_else(|| self.own(&None).and_then(&of))
+    }
+
+    fn choice(&self, key: &Key) -> Option<&(usize, Item)> {
+        self.part(key, |state| state.choice.as_ref())
+    }
+
+    /// Return the keys that an item applies to. Without a key, those include the keys for which `follows` is true.
+    fn affected(&self, item: &Item, follows: impl Fn(&State) -> bool) -> Vec<Key> {
+        let mut keys = vec![item.key.clone()];
+        if item.key.is_none() {
+            let others = self.keys.iter();
+            let others = others.filter(|(key, entry)| key.is_some() && follows(&entry.state));
+            keys.extend(others.map(|(key, _)| key.clone()));
+        }
+        keys
+    }
+
     fn choose(&mut self, item: Item, out: &mut Out) {
         let found = self.cases.iter().position(|case| case.same(&item.value));
-        let before = self.state.chosen.as_ref().map(|(port, _)| *port);
-        let item = item.made().with(Value::None);
-        self.state.chosen = found.map(|place| (place + 1, item));
-        let Some(port) = found.map(|place| place + 1) else {
-            return;
+        let port = found.map_or(0, |place| place + 1);
+        let is_new = self.choice(&item.key).is_none_or(|(open, _)| *open != port);
+        let replayed = if self.replay && is_new {
+            let follows =
+                |state: &State| state.choice.is_none() && state.newest.contains_key(&port);
+            self.affected(&item, follows)
+        } else {
+            Vec::new()
         };
-        if self.replay
-            && before != Some(port)
-            && let Some(newest) = self.state.newest[port - 1].clone()
-        {
-            self.pass(newest, out);
+        let state = &mut self.keys.touch(&item.key).state;
+        state.choice = Some((port, item.made().with(Value::None)));
+        for key in replayed {
+            if let Some(newest) = self.part(&key, |state| state.newest.get(&port)).cloned() {
+                self.pass(key, port, newest, out);
+            }
         }
     }
 
-    fn pass(&mut self, mut item: Item, out: &mut Out) {
-        if let Some((_, choice)) = &self.state.chosen {
+    /// Emit an item for a key, if that key has chosen the item's port.
+    fn pass(&mut self, key: Key, port: usize, mut item: Item, out: &mut Out) {
+        if let Some((_, choice)) = self.choice(&key).filter(|(open, _)| *open == port) {
             item.ingest = item.ingest.max(choice.ingest);
             item.also(choice);
-            self.state.passed += 1;
+            item.key = key;
+            self.passed += 1;
             out.emit(item);
         }
     }
@@ -90,34 +123,45 @@ impl Operator for Switch {
 
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
         if port == 0 {
-            self.choose(item, out);
-            return;
+            return self.choose(item, out);
         }
         if self.replay {
-            self.state.newest[port - 1] = Some(item.clone().made());
+            let state = &mut self.keys.touch(&item.key).state;
+            state.newest.insert(port, item.clone().made());
         }
-        if matches!(&self.state.chosen, Some((open, _)) if *open == port) {
-            self.pass(item, out);
+        let follows = |state: &State| state.choice.is_some() && !state.newest.contains_key(&port);
+        for key in self.affected(&item, follows) {
+            // The event is counted on its edge only once.
+            let copy = if key == item.key {
+                item.clone()
+            } else {
+                item.clone().made()
+            };
+            self.pass(key, port, copy, out);
         }
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {
-        let open = self.state.chosen.as_ref().map_or(0, |(port, _)| *port);
-        vec![("case", open as u64), ("passed", self.state.passed)]
+        let open = self.choice(&None).map_or(0, |(port, _)| *port);
+        vec![("case", open as u64), ("passed", self.passed)]
+    }
+
+    fn tables(&mut self) -> Vec<&mut dyn Table> {
+        vec![&mut self.keys]
     }
 
     fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&self.state)
+        save(&(self.cases.len(), self.passed))
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        let state: State = load(state)?;
-        if state.newest.len() != self.cases.len() {
+        let (cases, passed): (usize, u64) = load(state)?;
+        if cases != self.cases.len() {
             return Err(BuildError(
                 "the saved state has another number of cases".into(),
             ));
         }
-        self.state = state;
+        self.passed = passed;
         Ok(())
     }
 }

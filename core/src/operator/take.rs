@@ -1,5 +1,5 @@
-//! `take`: passes the first values of each key, or the values until another route has an event. `start_with`: emits values before
-//! the first.
+//! `take`: passes the first values of each key, or its values until another route has an event with that key or
+//! without a key. `start_with`: emits values before the first.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
@@ -23,14 +23,14 @@ struct TakeSettings {
 struct Take {
     count: Option<u64>,
     state: Taken,
-    /// With a count: how many values of each key have passed.
+    /// With a count: how many values of each key have passed. Otherwise, the keys that have ended.
     keys: Keyed<u64>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
 struct Taken {
     passed: u64,
-    /// Whether the other route has had an event.
+    /// Whether the other route has had an event without a key.
     over: bool,
 }
 
@@ -53,7 +53,7 @@ impl Take {
 
     fn admits(&mut self, item: &Item) -> bool {
         let Some(count) = self.count else {
-            return true;
+            return self.keys.get(&item.key).is_none();
         };
         let passed = &mut self.keys.touch(&item.key).state;
         let admits = *passed < count;
@@ -68,8 +68,10 @@ impl Operator for Take {
     }
 
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
-        if port == UNTIL {
+        if port == UNTIL && item.key.is_none() {
             self.state.over = true;
+        } else if port == UNTIL {
+            self.keys.touch(&item.key);
         } else if !self.state.over && self.admits(&item) {
             self.state.passed += 1;
             out.emit(item);

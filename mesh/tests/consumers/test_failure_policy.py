@@ -219,7 +219,7 @@ async def test_a_window_is_retried_and_then_only_its_result_is_skipped(job: Job)
     await job.has(1, 2, 11, 21, 22)
     assert 4 <= broken.calls[12] <= 6
     (reason,) = await job.reasons()
-    assert "cannot handle 12 (the result of the key 'b' at 2029-12-26T17:20:20" in reason
+    assert "cannot handle 12 (the result of the key 'b' at 2029-12-26T17:20:19.999" in reason
     refused = await job.mesh.command("consumer redrive job", check=False)
     assert refused.code and "consumer seek" in refused.out + refused.err
 

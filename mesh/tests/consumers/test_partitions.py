@@ -349,6 +349,41 @@ async def test_partitions_get_silence_and_all_kinds_of_side_inputs(plant: Plant)
     assert (sorted(plant.results), sorted(silences)) == (list(range(130, 136)), list(range(6)))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("table", ["side input", "partitioned", "partitioned and mapped"])
+async def test_each_partition_joins_by_key_and_has_the_value_without_a_key(plant: Plant, table: str) -> None:
+    mapped = route("plant", "shop", "mapped", schema=Schema.int(), layer="internal")
+
+    def build(graph: Graph) -> None:
+        if "mapped" in table:
+            graph.pipe(PRICES).map(abs).into(mapped)
+        graph.pipe(NUMBERS).lookup_join(mapped if "mapped" in table else PRICES, max).into(RESULTS)
+
+    by: dict[Route[Any], None] = dict.fromkeys([NUMBERS] if table == "side input" else [NUMBERS, PRICES])
+    await plant.workers(lambda node: node.pipeline("sums", by=by, partitions=3)(build))
+    await plant.source.publish(PRICES, 100, until="broker")
+    await plant.source.publish(PRICES, 200, key="1", until="broker")
+    for number in range(8):
+        await plant.source.publish(NUMBERS, number, key=str(number))
+    await plant.mesh.until(lambda: len(plant.results) == 8)
+    assert Counter(plant.results) == {100: 7, 200: 1}
+
+
+@pytest.mark.slow
+async def test_a_value_for_all_keys_that_cannot_be_broadcast_is_a_dead_letter(plant: Plant) -> None:
+    by: dict[Route[Any], None] = dict.fromkeys([NUMBERS, PRICES])
+    await plant.workers(
+        lambda node: (
+            node.pipe(NUMBERS)
+            .join_latest(PRICES, combine=max)
+            .into(RESULTS, name="sums", by=by, partitions=2)
+        )
+    )
+    await plant.source.publish(NUMBERS, 1, until="broker")
+    await plant.mesh.advance(5)
+    assert "leave the route out of by=" in (await plant.mesh.command("consumer show sums --json")).out
+
+
 @pytest.mark.soak
 async def test_a_backlog_is_joined_with_what_a_new_input_had_before_it(plant: Plant) -> None:
     def version(*, with_prices: bool) -> Declare:

@@ -167,7 +167,7 @@ def _new_sellers(graph: Graph) -> Pipeline[Row]:
 
 
 def _window_of(ms: Expr) -> Expr:
-    return (ms - 1) // WINDOW_MS
+    return ms // WINDOW_MS
 
 
 def leaders_of_both(known: Leaders, more: Leaders) -> Leaders:
@@ -187,7 +187,7 @@ def _by_key(events: Sequence[Event[Any]]) -> Iterable[Row]:
 
 
 def _last_leaders(events: Sequence[Event[Any]]) -> Iterable[Row]:
-    last = {event.time // MS: event.value for event in events}
+    last = {(event.time + 1) // MS: event.value for event in events}
     return ((end, int(auction), bids) for end, leaders in last.items() for auction, bids in leaders)
 
 
@@ -218,8 +218,7 @@ class Query:
         self.pipeline(graph).into(self.output)
 
 
-#: Windows contain their end.
-_WINDOW: Final = f"(ms - 1) // {WINDOW_MS}"
+_WINDOW: Final = f"ms // {WINDOW_MS}"
 _SALES: Final = """(select auction.id, seller, category, expires, max(price) as price from auction
     join bid on bid.auction = auction.id and bid.ms between auction.ms and expires group by all)"""
 _BY_AUCTION: Final[dict[Route[Any], Expr]] = {BIDS: field("auction")}
@@ -267,7 +266,7 @@ QUERIES: Final = (
         _hot_auctions,
         Leaders,
         _BY_AUCTION,
-        f"""select * from (select ((ms - 1) // {SLIDE_MS} + 1 + later) * {SLIDE_MS} as ends, auction,
+        f"""select * from (select (ms // {SLIDE_MS} + 1 + later) * {SLIDE_MS} as ends, auction,
             count(*) as bids
             from bid, range({WINDOW_MS // SLIDE_MS}) as steps(later) group by all)
             qualify bids = max(bids) over (partition by ends)""",

@@ -1,4 +1,4 @@
-"""The option types of the joins of `Pipeline`, and the validation of an interval join's bounds."""
+"""The option types of the joins of `Pipeline`, and their settings for the engine."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from meshfold_core.operators.expressions import Expr
 if TYPE_CHECKING:
     from meshfold_core.model.route import Route
 
-__all__ = ("IntervalOptions", "LatestOptions", "LookupOptions", "interval_bounds")
+__all__ = ("IntervalOptions", "LatestOptions", "LookupOptions", "interval_bounds", "key_settings")
 
 
 class LatestOptions(TypedDict, total=False):
     """The arguments of a join that do not change the type of its results."""
 
-    partition_by: tuple[Expr, ...] | bool | None
+    partition_by: tuple[Expr, ...] | bool
     keys_max: int | None
 
 
@@ -39,6 +39,13 @@ class IntervalOptions(TypedDict, total=False):
     idle: Duration | None
     late: tuple[Route[Any], Route[Any]] | None
     items_max: int
+
+
+def key_settings(partition_by: tuple[Expr, ...] | bool, keys_max: int | None) -> dict[str, Any]:
+    """Return the settings for the keys of a join with latest values."""
+    if isinstance(partition_by, bool):
+        return {"keyed": partition_by, "keys_max": keys_max}
+    return {"by": [expr.form for expr in partition_by], "keys_max": keys_max}
 
 
 def interval_bounds(

@@ -22,7 +22,13 @@ from meshfold_core.operators.engine_spec import (
     literal,
 )
 from meshfold_core.operators.expressions import Aggregate, Choice, Expr, Ranking, field
-from meshfold_core.operators.joins import IntervalOptions, LatestOptions, LookupOptions, interval_bounds
+from meshfold_core.operators.joins import (
+    IntervalOptions,
+    LatestOptions,
+    LookupOptions,
+    interval_bounds,
+    key_settings,
+)
 from meshfold_core.operators.key_state import KeyState, Process, scan_as_process
 from meshfold_core.operators.named_aggregates import record_stages
 from meshfold_core.operators.operator import Installed, Operator, install
@@ -73,7 +79,8 @@ class Pipeline(Generic[T, End]):
     immutable. Each method returns a new pipeline, so several pipelines can share a common prefix.
 
     A stateful stage keeps separate state for each key, which is the event's key or the key set by `key_by`.
-    Events without a key share one state.
+    Events without a key share one state. If a stage has a second input, such as a table or a trigger, an
+    event of that input applies to its own key, or to all keys if it has none.
 
     Pipelines are synchronous and reject async functions with `WiringError`. Pass those to `Graph.observe`
     instead.
@@ -302,14 +309,15 @@ class Pipeline(Generic[T, End]):
         return self.stage(Stage("take", {"count": count}))
 
     def take_until(self, end: Route[Any]) -> Pipeline[T, End]:
-        """Pass values until the first event of `end`."""
+        """Pass the values of each key until `end` has an event with that key, or without a key."""
         return self.stage(Stage("take", ports=(Port(1, end),)))
 
     def switch(self, cases: Mapping[Any, Route[U]], *, replay_latest: bool = False) -> Pipeline[U, End]:
         """Use each value to select a route, and emit the values of the selected route.
 
         A value without a matching case deselects all routes. The selecting event is a parent of every emitted
-        event, which inherits its taints.
+        event, which inherits its taints. Each key has its own selection. A selection or a value without a key
+        applies to all keys that have none of their own.
 
         >>> operator = graph.pipe(ask).switch({True: celsius, False: offset}).into(mirror)
         >>> events = graph.publish(ask, True), graph.publish(celsius, 21.5), graph.publish(offset, 0.5)
@@ -395,7 +403,7 @@ class Pipeline(Generic[T, End]):
         """Emit the newest value of each key periodically, or whenever `trigger` has an event.
 
         With `seconds`, the stage emits at every multiple of that interval. Each value is emitted at most
-        once.
+        once. A trigger with a key emits only the value of that key.
 
         >>> operator = graph.pipe(celsius).sample(trigger=ask).into(mirror)
         >>> events = graph.publish(celsius, 20.0), graph.publish(celsius, 21.0), graph.publish(ask, True)
@@ -595,6 +603,8 @@ class Pipeline(Generic[T, End]):
     ) -> Pipeline[Any, End]:
         """Compute a running result like `scan`, and emit it on each `trigger` event if it has changed.
 
+        A trigger with a key emits only the result of that key.
+
         >>> operator = graph.pipe(celsius).reduce(max_(), trigger=ask).into(mirror)
         >>> numbers = graph.publish_many(celsius, [21.0, 23.0, 22.0])
         >>> event = graph.publish(ask, True)
@@ -745,7 +755,6 @@ class Pipeline(Generic[T, End]):
         *,
         width: EventDuration | None = None,
         slide: EventDuration | None = None,
-        closed: Literal["end", "start"] = "end",
         every: str | None = None,
         zone: str = "UTC",
         gap: EventDuration | None = None,
@@ -774,23 +783,24 @@ class Pipeline(Generic[T, End]):
         Pass exactly one of these arguments:
 
         - `size`: a count window of the last `size` values. It emits a result for each value (with
-          `full_only`, only once there are `size` values), or for each event of `trigger`. With `flush`, the
-          trigger also clears the windows.
-        - `width`: tumbling or sliding windows of event time. A window that ends at `e` covers the times after
-          `e - width`, up to and including `e`. Windows end at multiples of `slide`, which defaults to
-          `width`.
+          `full_only`, only once there are `size` values), or for each event of `trigger` that has the same
+          key or none. With `flush`, the trigger also clears those windows.
+        - `width`: tumbling or hopping windows of event time. They end at multiples of `slide`, which defaults
+          to `width`.
         - `every`: calendar windows in the time zone `zone`, given as a number followed by `d`, `w`, `mo`, `q`
           or `y`, such as `"1d"`. They start at midnight and follow the calendar, so a day may have 23 or 25
-          hours. Each ends 1 ns before the next starts.
+          hours.
         - `gap`: session windows of values that are less than `gap` apart. A session ends `gap` after its last
           value.
+
+        Every event-time window includes its start and excludes its end.
 
         >>> with graph.pipe(celsius).window(2, aggregate=mean(), full_only=True).stream() as means:
         ...     numbers = graph.publish_many(celsius, [20.0, 21.0, 22.0])
         ...     list(means.blocking(timeout=0))
         [20.5, 21.5]
 
-        **Watermark.** An event-time window fires when the watermark reaches its end. If you pass a
+        **Watermark.** An event-time window fires when the watermark reaches its last ns. If you pass a
         `watermark` route, the watermark is the value or time of that route's latest event. Otherwise it is
         the highest event time minus `out_of_orderness` and 1 ns. The slowest producer holds the watermark
         back. A named producer that restarts resumes where it left off. An unnamed producer restarts as a new
@@ -808,10 +818,10 @@ class Pipeline(Generic[T, End]):
         windows that fired at most `grace` ago, and the updated result has the same `time` and the next
         `logical_time`. If no such window remains, the value is sent to `late` and counted as `late`.
 
-        **Results.** `time` is the end of the window, and `logical_time` is the number of updates. An empty
-        window emits nothing. When a late value extends a session or merges two, the earlier result is
-        retracted by an update with the result of an empty window: `()`, 0 for `count` and `sum_`, and None
-        for other aggregates.
+        **Results.** `time` is 1 ns before the end of the window, so a later window assigns the result to the
+        period that it describes. `logical_time` is the number of updates. An empty window emits nothing. When
+        a late value extends a session or merges two, the earlier result is retracted by an update with the
+        result of an empty window: `()`, 0 for `count` and `sum_`, and None for other aggregates.
 
         **Clock changes.** If the clock that timestamps the events is set back by more than a second, open
         windows fire and event time restarts.
@@ -819,8 +829,6 @@ class Pipeline(Generic[T, End]):
         :param aggregate: an aggregate, a tuple or dict of aggregates, or a function of the tuple of values.
             By default the tuple itself is emitted
         :param bounds: emit a `WindowResult`, which includes the start, end and key of an event-time window
-        :param closed: which bound of a `width` window is inclusive. With `start`, as in SQL, a result is
-            timestamped 1 ns before the end
         :param partition_by: a function or expression for the partition key. The default is the event's key
         :param event_time: a function or expression that extracts the event time, as a `datetime` or in ns.
             The default is the event's timestamp
@@ -850,10 +858,6 @@ class Pipeline(Generic[T, End]):
                 fix="pass exactly one of size, width, every and gap",
                 item="window",
             )
-        if closed not in ("end", "start") or (closed == "start" and width is None):
-            raise WiringError(
-                f"closed cannot be {closed!r} here", fix="use 'end', or 'start' with width", item="closed"
-            )
         if bounds and size is not None:
             raise WiringError(
                 "a window of `size` has no bounds", fix="use width, every or gap", item="bounds"
@@ -881,7 +885,7 @@ class Pipeline(Generic[T, End]):
                 name: event_ns(ns, name) for name, ns in durations.items() if ns is not None
             }
             if gap is None:
-                extent |= {"every": every, "zone": zone, "has_start": closed == "start" or None}
+                extent |= {"every": every, "zone": zone}
             config = {**extent, "bounds": bounds or None, "clock": clock, "items_max": items_max, **shared}
             ports = () if watermark is None else (Port(1, watermark, replay=True),)
             stages += [*time, Stage(kind, config, ports, {"late": late} if late is not None else {})]
@@ -937,10 +941,12 @@ class Pipeline(Generic[T, End]):
         self,
         *others: Route[Any],
         combine: Callable[..., Any] | Expr | None = None,
-        partition_by: tuple[Expr, ...] | bool | None = None,
+        partition_by: tuple[Expr, ...] | bool = True,
         keys_max: int | None = None,
     ) -> Pipeline[Any, End]:
-        """Join with the latest values of other routes.
+        """Join with the latest values of other routes that have the same key.
+
+        A value without a key applies to all keys that have no value of their own on that route.
 
         The stage emits a result whenever any input changes, once every route has a value. If one cause
         changes several routes, there is only one result. The join starts with the current latest events of
@@ -955,14 +961,12 @@ class Pipeline(Generic[T, End]):
 
         :param combine: a function of the values, or an expression over `value[0]`, `value[1]` and so on. By
             default the values are emitted as a tuple
-        :param partition_by: join only values with equal keys. Pass one key expression for each input, True to
-            use the events' keys, or False to ignore keys. By default, keys are ignored, except after `key_by`
-            or on a route with placeholders. There the join uses that key, and a keyless value of another
-            route applies to all keys
+        :param partition_by: one key expression for each input, or False to ignore keys. The default is the
+            events' keys
         :param keys_max: the maximum number of keys; see `map`
         """
         ports = tuple(Port(place, r, replay=True) for place, r in enumerate(others, 1))
-        config = {"inputs": len(others) + 1, **self._keys(partition_by, keys_max)}
+        config = {"inputs": len(others) + 1, **key_settings(partition_by, keys_max)}
         return self.stage(Stage("join_latest", config, ports), *combined(combine), label="join")
 
     @overload
@@ -1022,14 +1026,15 @@ class Pipeline(Generic[T, End]):
         *,
         missing: Literal["drop", "wait", "none"] = "drop",
         wait: Duration | None = None,
-        partition_by: tuple[Expr, ...] | bool | None = None,
+        partition_by: tuple[Expr, ...] | bool = True,
         keys_max: int | None = None,
         versioned: bool = True,
         waiting_max: int = 1024,
     ) -> Pipeline[Any, End]:
-        """Enrich each value with the latest value of `right`, as in a stream-table join.
+        """Enrich each value with the latest value of `right` that has its key, as in a stream-table join.
 
-        An event on `right` does not emit a result by itself.
+        A value of `right` without a key applies to all keys that have none of their own. An event on `right`
+        does not emit a result by itself.
 
         >>> joined = graph.pipe(celsius).lookup_join(offset, lambda value, offset: value + offset)
         >>> operator = joined.into(mirror)
@@ -1039,12 +1044,10 @@ class Pipeline(Generic[T, End]):
 
         :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. By default
             the values are emitted as a tuple
-        :param missing: what happens to a value while `right` has none. `drop` discards it and counts it as
-            `expired`. `wait` buffers it for at most `wait`. `none` joins it with None
-        :param partition_by: join only values with equal keys. Pass one key expression for each side, True to
-            use the events' keys, or False to ignore keys. By default, keys are ignored, except after `key_by`
-            or on a route with placeholders. There the join uses that key, and a keyless value of `right`
-            applies to all keys
+        :param missing: what happens to a value while `right` has none for it. `drop` discards it and counts
+            it as `expired`. `wait` buffers it for at most `wait`. `none` joins it with None
+        :param partition_by: a key expression for each side, or False to ignore keys. The default is the
+            events' keys
         :param keys_max: the maximum number of keys; see `map`
         :param versioned: False taints results DET_EXTERNAL_LOOKUP,
             because a replay may find another value on the right side
@@ -1055,7 +1058,7 @@ class Pipeline(Generic[T, End]):
             "missing": missing,
             "versioned": versioned,
             "waiting_max": waiting_max,
-            **self._keys(partition_by, keys_max),
+            **key_settings(partition_by, keys_max),
         }
         if wait is not None:
             config["wait"] = positive_ns(wait, "wait")
@@ -1159,16 +1162,6 @@ class Pipeline(Generic[T, End]):
         return self.stage(
             Stage("interval_join", config, tuple(ports), sides), *combined(combine), label="join"
         )
-
-    def _keys(self, partition_by: tuple[Expr, ...] | bool | None, keys_max: int | None) -> dict[str, Any]:
-        """Return the settings for the keys of a join with latest values."""
-        if isinstance(partition_by, bool):
-            return {"keyed": partition_by, "keys_max": keys_max}
-        if partition_by is not None:
-            return {"by": [expr.form for expr in partition_by], "keys_max": keys_max}
-        has_key_stage = any("key" in (stage.kind, stage.config.get("way")) for stage in self._stages)
-        is_keyed = has_key_stage or bool(self._source.placeholders)
-        return {"keyed": is_keyed, "shared": is_keyed or None, "keys_max": keys_max}
 
     # Terminal operations
 

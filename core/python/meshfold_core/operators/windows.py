@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypedDict, TypeVar
 
 from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.durations import Duration, EventDuration, Instant
@@ -34,7 +34,8 @@ class WindowResult(Generic[T]):
     [WindowResult(start=0, end=1000, key='north', value=2)]
     """
 
-    #: event times in ns. A session starts with its first value
+    #: event times in ns. The window includes `start` and excludes `end`.
+    #: A session starts with its first value
     start: int
     end: int
     key: str | None
@@ -46,7 +47,6 @@ class WindowOptions(TypedDict, Generic[T], total=False):
 
     width: EventDuration | None
     slide: EventDuration | None
-    closed: Literal["end", "start"]
     every: str | None
     zone: str
     gap: EventDuration | None

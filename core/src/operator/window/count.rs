@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use super::content::Content;
-use crate::operator::keyed::{Entry, Keyed, keys_default};
+use crate::operator::keyed::{Entry, Key, Keyed, keys_default};
 use crate::operator::{BuildError, Fold, Item, Operator, Out, Table, Trail, config, load, save};
 use crate::value::Value;
 
@@ -83,8 +83,20 @@ impl Entry<Partition> {
 }
 
 impl CountWindow {
-    fn pulse(&mut self, now: i64, out: &mut Out) {
+    /// Fire the window of the trigger's key, or all windows if it has no key.
+    fn pulse(&mut self, key: &Key, now: i64, out: &mut Out) {
         let full = |partition: &Partition| partition.trail.len() == self.settings.size;
+        if key.is_some() {
+            let own = self.keys.get_mut(key);
+            if let Some(entry) = own.filter(|entry| !self.settings.full_only || full(&entry.state))
+            {
+                entry.fire(&self.content, now, out);
+            }
+            if self.settings.flush {
+                self.keys.remove(key);
+            }
+            return;
+        }
         let all = self.keys.iter_mut();
         let mut order: Vec<_> = all
             .filter(|entry| !self.settings.full_only || full(&entry.state))
@@ -120,7 +132,7 @@ impl Operator for CountWindow {
         let now = item.ingest;
         self.expire(now);
         if port == 1 {
-            return self.pulse(now, out);
+            return self.pulse(&item.key, now, out);
         }
         let input = match self.content.input(&item) {
             Ok(input) => input,

@@ -1,4 +1,7 @@
-//! Where windows start and end. A window contains the times after its start, up to and including its end.
+//! Where windows start and end. A window includes its start and excludes its end.
+//!
+//! In the engine, a window is identified by its last ns, which is also the time of its result. So `end` means that ns
+//! here, and `begin` the last ns before the window.
 
 use std::cell::Cell;
 
@@ -20,8 +23,8 @@ const EPOCH: Date = date(1970, 1, 1);
 
 /// The positions of an operator's windows.
 pub(super) enum Frame {
-    /// Windows of equal width, ns. They end `early` ns before the multiples of `slide`.
-    Even { width: i64, slide: i64, early: i64 },
+    /// Windows of equal width, ns. They end 1 ns before the multiples of `slide`.
+    Even { width: i64, slide: i64 },
     /// Windows of days, weeks, months or years in a time zone.
     Calendar(Calendar),
 }
@@ -44,45 +47,28 @@ impl Iterator for Ends {
     }
 }
 
-/// Return how far it is from a time up to a multiple of `slide`.
+/// Return how far it is from a time up to the last ns before a multiple of `slide`.
 fn up(time: i64, slide: i64) -> i64 {
-    match time.rem_euclid(slide) {
-        0 => 0,
-        over => slide - over,
-    }
+    slide - 1 - time.rem_euclid(slide)
 }
 
 impl Frame {
-    /// Create windows of `width` ns that end at multiples of `slide` ns. With `has_start`, they contain these
-    /// multiples at their start instead, and so end 1 ns earlier.
-    pub(super) fn even(
-        width: i64,
-        slide: Option<i64>,
-        has_start: bool,
-    ) -> Result<Self, BuildError> {
+    /// Create windows of `width` ns that end 1 ns before the multiples of `slide` ns.
+    pub(super) fn even(width: i64, slide: Option<i64>) -> Result<Self, BuildError> {
         let slide = slide.unwrap_or(width);
         if width <= 0 || slide <= 0 || width / slide > OVERLAP_MAX {
             return Err(BuildError(format!(
                 "width and slide must be above 0, and an item can be in at most {OVERLAP_MAX} windows"
             )));
         }
-        let early = has_start.into();
-        Ok(Self::Even {
-            width,
-            slide,
-            early,
-        })
+        Ok(Self::Even { width, slide })
     }
 
     /// Return the ends of the windows that contain a time.
     pub(super) fn ends(&self, time: i64) -> Ends {
         match self {
-            Self::Even {
-                width,
-                slide,
-                early,
-            } => Ends {
-                next: time.checked_add(up(time.saturating_add(*early), *slide)),
+            Self::Even { width, slide } => Ends {
+                next: time.checked_add(up(time, *slide)),
                 slide: *slide,
                 until: time.saturating_add(*width),
             },
@@ -98,7 +84,7 @@ impl Frame {
     /// Whether every time is in a window.
     pub(super) fn is_gapless(&self) -> bool {
         match self {
-            Self::Even { width, slide, .. } => slide <= width,
+            Self::Even { width, slide } => slide <= width,
             Self::Calendar(_) => true,
         }
     }
@@ -106,13 +92,8 @@ impl Frame {
     /// Return the last time that is in the same windows as `time`.
     pub(super) fn slice(&self, time: i64) -> i64 {
         match self {
-            Self::Even {
-                width,
-                slide,
-                early,
-            } => {
-                let shown = time.saturating_add(*early);
-                let to_end = up(shown, *slide);
+            Self::Even { width, slide } => {
+                let to_end = up(time, *slide);
                 let to_start = (to_end - width).rem_euclid(*slide);
                 time.saturating_add(to_end.min(to_start))
             }
@@ -120,23 +101,15 @@ impl Frame {
         }
     }
 
-    /// Return a start or an end as results show it. Windows that contain their start are shown from there.
-    pub(super) fn shown(&self, time: i64) -> i64 {
-        match self {
-            Self::Even { early, .. } => time.saturating_add(*early),
-            Self::Calendar(_) => time.saturating_add(1),
-        }
-    }
-
     /// Return the times at which windows may end.
     pub(super) fn beat(&self) -> Beat {
         match self {
-            Self::Even { slide, early, .. } => Beat::exactly(*slide, -early),
+            Self::Even { slide, .. } => Beat::exactly(*slide, -1),
             Self::Calendar(_) => Beat::exactly(QUARTER_HOUR, -1),
         }
     }
 
-    /// Return the start of the window that ends at `end`. The start itself is not in the window.
+    /// Return the last ns before the window that ends at `end`.
     pub(super) fn begin(&self, end: i64) -> i64 {
         match self {
             Self::Even { width, .. } => end.saturating_sub(*width),

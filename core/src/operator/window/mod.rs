@@ -38,9 +38,6 @@ struct TimeWindow {
     /// The distance between the ends of windows. None: the width, so that each item is in one window.
     #[serde(default)]
     slide: Option<i64>,
-    /// Whether a window contains its start, and not its end.
-    #[serde(default)]
-    has_start: bool,
     /// The length of calendar windows, such as `1d`.
     #[serde(default)]
     every: Option<String>,
@@ -67,7 +64,7 @@ fn utc() -> String {
 pub(super) fn time(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     let given: TimeWindow = config(with)?;
     let frame = match (given.width, &given.every) {
-        (Some(ns), None) => Frame::even(ns, given.slide, given.has_start)?,
+        (Some(ns), None) => Frame::even(ns, given.slide)?,
         (None, Some(every)) if given.slide.is_none() => {
             Frame::Calendar(Calendar::compile(every, &given.zone)?)
         }

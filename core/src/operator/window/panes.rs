@@ -1,6 +1,6 @@
 //! The common part of all windows on event time.
 //!
-//! A window fires when the watermark reaches its end. An item is added to each of its windows that has not fired, and
+//! A window fires when the watermark reaches its last ns. An item is added to each of its windows that has not fired, and
 //! corrects those that fired within `grace`. If there are no such windows, the item is late. This also applies to
 //! windows without items: they fire without a result.
 
@@ -24,6 +24,9 @@ use crate::operator::{BuildError, Item, Operator, Out, Table, Upstream, load, sa
 use crate::registry::DropReason;
 use crate::value::Value;
 
+/// Follows the saved state. A state without it has windows that include their end, and would give wrong results.
+const INCLUDES_START: u8 = 1;
+
 /// Where an item belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
@@ -37,10 +40,10 @@ pub(super) enum Place {
 
 /// A window that fires.
 pub(super) struct Pane {
-    /// Its last time.
+    /// Its first ns.
+    pub(super) start: i64,
+    /// Its last ns.
     pub(super) end: i64,
-    /// Its start and its end, as results show them.
-    pub(super) bounds: (i64, i64),
     /// How often it has fired before.
     pub(super) revision: u64,
     pub(super) summary: Summary,
@@ -48,8 +51,8 @@ pub(super) struct Pane {
 
 /// A result that is no longer valid.
 pub(super) struct Void {
+    pub(super) start: i64,
     pub(super) end: i64,
-    pub(super) bounds: (i64, i64),
     /// The revision that retracts it.
     pub(super) revision: u64,
     /// The item that made it invalid.
@@ -254,12 +257,12 @@ impl<P: Panes> Windowed<P> {
             let mut item = void.cause.made().with(self.content.nothing());
             item.time = void.end;
             item.logical = void.revision;
-            out.emit(self.with_bounds(item, void.bounds));
+            out.emit(self.with_bounds(item, void.start));
         }
         self.schedule(key);
     }
 
-    /// Emit the result of a window. Its time is the window's end, and its logical time the revision. `mark` has the
+    /// Emit the result of a window. Its time is the window's last ns, and its logical time the revision. `mark` has the
     /// taints for items that were lost.
     fn emit(&self, key: &Key, pane: Pane, mark: u64, now: i64, out: &mut Out) {
         match pane.summary.result(&self.content) {
@@ -268,14 +271,16 @@ impl<P: Panes> Windowed<P> {
                 item.logical = pane.revision;
                 item.ingest = now;
                 item.mark(mark);
-                out.emit(self.with_bounds(item, pane.bounds));
+                out.emit(self.with_bounds(item, pane.start));
             }
             Err(fault) => out.fail_result(fault, (key.clone(), pane.end)),
         }
     }
 
-    fn with_bounds(&self, mut item: Item, (start, end): (i64, i64)) -> Item {
+    /// Add the bounds to a result. The end that it shows is the first ns after the window.
+    fn with_bounds(&self, mut item: Item, start: i64) -> Item {
         if self.shows_bounds {
+            let end = item.time.saturating_add(1);
             let key = item.key.clone().map_or(Value::None, Value::Str);
             let value = std::mem::take(&mut item.value);
             item.value = Value::List([Value::Int(start), Value::Int(end), key, value].into());
@@ -439,11 +444,17 @@ impl<P: Panes> Operator for Windowed<P> {
     }
 
     fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&self.state)
+        save(&(&self.state, INCLUDES_START))
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        self.state = load(state)?;
+        let Ok((saved, INCLUDES_START)) = load::<(State, u8)>(state) else {
+            load::<State>(state)?;
+            return Err(BuildError(
+                "the saved state is from a version in which windows included their end, and must be discarded".into(),
+            ));
+        };
+        self.state = saved;
         let keys = &self.keys;
         let known: Vec<Key> = keys.iter().map(|(key, _)| key.clone()).collect();
         self.items = keys

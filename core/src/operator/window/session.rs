@@ -1,5 +1,5 @@
-//! `window_session`: groups the items of one partition key into sessions. Consecutive items of a session are at most
-//! `gap` apart in event time. A session ends `gap` after its last item.
+//! `window_session`: groups the items of one partition key into sessions. Consecutive items of a session are less
+//! than `gap` apart in event time. A session excludes its end, which is `gap` after its last item.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +17,11 @@ struct Session {
     /// The revision of the last result. None if there was no result.
     revision: Option<u64>,
     summary: Summary,
+}
+
+/// Return the last ns of a session whose last item has this time.
+fn last_ns(last: i64, gap: i64) -> i64 {
+    last.saturating_add(gap - 1)
 }
 
 /// Sessions by the time of their first item.
@@ -45,7 +50,7 @@ impl Panes for Sessions {
     type Shape = i64;
 
     fn place(&self, gap: &i64, time: i64, closed: Option<i64>) -> Place {
-        let over = closed.is_some_and(|closed| time.saturating_add(*gap) <= closed);
+        let over = closed.is_some_and(|closed| last_ns(time, *gap) <= closed);
         if over && self.near(*gap, time).next().is_none() {
             Place::Late
         } else {
@@ -70,10 +75,9 @@ impl Panes for Sessions {
             if part.last == last {
                 revision = part.revision;
             } else if let Some(of) = part.revision {
-                let end = part.last.saturating_add(*gap);
                 void.push(Void {
-                    end,
-                    bounds: (*begin, end),
+                    start: *begin,
+                    end: last_ns(part.last, *gap),
                     revision: of + 1,
                     cause: item.clone(),
                 });
@@ -99,7 +103,7 @@ impl Panes for Sessions {
     }
 
     fn next(&self, gap: &i64, grace: i64) -> Option<i64> {
-        let end = |session: &Session| session.last.saturating_add(*gap);
+        let end = |session: &Session| last_ns(session.last, *gap);
         let fires = self
             .open
             .first()
@@ -113,7 +117,7 @@ impl Panes for Sessions {
     fn fire(&mut self, gap: &i64, _: &Content, until: i64) -> Option<Pane> {
         let first = *self.open.first()?;
         let session = self.all.get_mut(&first)?;
-        let end = session.last.saturating_add(*gap);
+        let end = last_ns(session.last, *gap);
         if end > until {
             return None;
         }
@@ -121,8 +125,8 @@ impl Panes for Sessions {
         let revision = session.revision.map_or(0, |revision| revision + 1);
         session.revision = Some(revision);
         Some(Pane {
+            start: first,
             end,
-            bounds: (first, end),
             revision,
             summary: session.summary.clone(),
         })
@@ -131,7 +135,7 @@ impl Panes for Sessions {
     fn forget(&mut self, gap: &i64, closed: i64) -> Usage {
         let mut gone = Usage::default();
         while let Some(first) = self.all.first_entry() {
-            let over = first.get().last.saturating_add(*gap) <= closed;
+            let over = last_ns(first.get().last, *gap) <= closed;
             if !over || self.open.contains(first.key()) {
                 break;
             }

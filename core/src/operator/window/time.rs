@@ -92,8 +92,8 @@ impl Panes for Windows {
         let mut summary = slices.next()?.1.clone();
         slices.for_each(|(_, later)| summary.join(content, later));
         Some(Pane {
+            start: begin.saturating_add(1),
             end,
-            bounds: (frame.shown(begin), frame.shown(end)),
             revision,
             summary,
         })

@@ -647,9 +647,10 @@ class Node:
             order. Changing the number requires `reset_state=True`
         :param by: the partition key: an expression, or a function of the value that returns a string or an
             integer. It must give the same result on every node. An event for which it gives no key becomes a
-            dead letter. Defaults to the key of the event, and events without a key then share one partition.
-            With several inputs, pass a mapping from each partitioned input to its key. The remaining inputs
-            are broadcast to all partitions
+            dead letter. Defaults to the key of the event, and events without a key then share one partition,
+            except those of a table or a trigger, which all partitions get. With several inputs, pass a
+            mapping from each partitioned input to its key. The remaining inputs are broadcast to all
+            partitions
         :param outputs: the routes to publish to the mesh. Defaults to all routes that the operators write,
             except those in the layer `internal`
         :param lease: with failover, the time after which another node takes over from a failed one, from 0.2

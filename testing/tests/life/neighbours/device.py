@@ -84,7 +84,7 @@ class BadDevice(Neighbour):
 
     def __init__(self, plant: Plant) -> None:
         super().__init__(plant)
-        #: by reader, and by the number of a value or the end of a window
+        #: by reader, and by the number of a value or the last ns of a window
         self._expected: dict[tuple[str, int], Expectation] = {}
         #: the results so far, with their times. A window may close before the tracker expects it to
         self._results: dict[tuple[str, int], tuple[float, int]] = {}
@@ -163,7 +163,7 @@ class BadDevice(Neighbour):
     def _expect_results(self, km: int, time_ns: int) -> None:
         self._expect(HANDLER, km, km, READ_S)
         self._expect(STREAM, km, km, READ_S)
-        self._open_windows[time_ns + -time_ns % WIDTH_NS] += 1
+        self._open_windows[time_ns - time_ns % WIDTH_NS + WIDTH_NS - 1] += 1
         for end_ns in [end_ns for end_ns in self._open_windows if end_ns < time_ns - OUT_OF_ORDER_NS]:
             self._expect(WINDOWS, end_ns, self._open_windows.pop(end_ns), CLOSE_S)
 

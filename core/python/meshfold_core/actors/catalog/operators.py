@@ -8,7 +8,7 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any, ClassVar, Final, Literal, NamedTuple, Self
+from typing import Any, ClassVar, Final, NamedTuple, Self
 
 import msgspec
 
@@ -192,7 +192,7 @@ def _same_aggregates(saved: str | dict[str, str], present: str | dict[str, str])
 _WINDOW_STATE: Final[State] = {
     "aggregate": _same_aggregates,
     **dict.fromkeys(("width", "slide", "gap", "grace"), _same_duration),
-    **dict.fromkeys(("every", "zone", "size", "closed")),
+    **dict.fromkeys(("every", "zone", "size")),
 }
 
 
@@ -205,7 +205,6 @@ def window(  # noqa: PLR0917 - these are the settings of the template, which are
     zone: str = "UTC",
     gap: str | None = None,
     size: Count | None = None,
-    closed: Literal["end", "start"] = "end",
     out_of_orderness: str = "0s",
     grace: str = "0s",
     idle: str | None = None,
@@ -217,14 +216,14 @@ def window(  # noqa: PLR0917 - these are the settings of the template, which are
     `last`, either alone or with an expression, as in `sum(value.cents)`. A table of aggregates produces a
     record. The other parameters are those of `Pipeline.window`.
 
-    A window fires when a later value arrives, and its result is timestamped with the end of the window. Late
-    values are sent to `late`.
+    A window includes its start and excludes its end. It fires when a later value arrives, and its result is
+    timestamped 1 ns before the end. Late values are sent to `late`.
     """
     named = {"": aggregate} if isinstance(aggregate, str) else aggregate
     require(named, "a window needs an aggregate", "name one")
     aggregates = tuple(map(_aggregate, named.values()))
     options: dict[str, Any] = {"width": width, "slide": slide, "every": every, "zone": zone, "gap": gap}
-    options |= {"closed": closed, "out_of_orderness": out_of_orderness, "grace": grace, "idle": idle}
+    options |= {"out_of_orderness": out_of_orderness, "grace": grace, "idle": idle}
 
     def build(values: Pipeline[Any], routes: _Routes) -> Pipeline[Any]:
         if isinstance(aggregate, str):
@@ -250,9 +249,9 @@ def join(
     """Joins two inputs by key, and emits `{left, right}`.
 
     With `within`, it emits each pair of values whose times are at most that far apart. Without `within`, it
-    emits the latest values of both sides whenever one changes. `by_key = false` ignores keys, which is useful
-    for two different tags or for values without a key. `out_of_orderness` and `idle` are the same as in
-    `Pipeline.interval_join`.
+    emits the latest values of both sides whenever one changes, and a value without a key applies to all keys.
+    `by_key = false` ignores keys, which is useful for two different tags, or with `within` for values without
+    a key. `out_of_orderness` and `idle` are the same as in `Pipeline.interval_join`.
     """
     pair = record({"left": value[0], "right": value[1]})
 

@@ -1,6 +1,6 @@
 """Computes the key of an event, and the partition of that key. This module uses no network and has no state.
 
-If `by` is None, an event without a key belongs to partition 0. If `by` yields no key, the partition of the
+If `by` is None, `keyless.py` decides about events without a key. If `by` yields no key, the partition of the
 event is unknown.
 """
 
@@ -22,6 +22,7 @@ from meshfold_mesh.base.partition_key import Key
 from meshfold_mesh.consumers.fair_scheduler import STEP_S
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.fingerprint import fingerprint
+from meshfold_mesh.consumers.partitions.keyless import Keyless
 from meshfold_native import expression_keys, plain_scalar, split_by_key
 
 __all__ = ("SIDE_INPUT", "KeyedEvents", "PartitionBy", "Partitioner", "is_function")
@@ -37,6 +38,10 @@ _FUNCTION: Final = "function "
 #: Number of function calls between two checks of the clock.
 CALLS_MAX: Final = 256
 _NO_KEY: Final = "`by` gives no key for it"
+_FOR_ALL_KEYS: Final = (
+    "it has no key and so applies to all keys, but its route is partitioned;"
+    " publish it with a key, or leave the route out of by="
+)
 
 
 def is_function(rule: str) -> bool:
@@ -52,6 +57,7 @@ class KeyedEvents(NamedTuple):
     #: the results of a function, and its errors by the number of the event
     keys: list[str | None] | None = None
     errors: Mapping[int, str] = {}
+    keyless: Keyless = "first"
 
     def split(self, partitions: int) -> tuple[list[list[Event[Any]]], list[Event[Any]]]:
         """Return the events of each partition, and those whose partition is not known."""
@@ -59,8 +65,9 @@ class KeyedEvents(NamedTuple):
         *shares, keyless = split_by_key(
             self.events, partitions, self.events[0].route.schema.kind, form, self.keys
         )
-        if keyless and self.rule == _EVENT_KEY:
-            shares[0] = sorted([*shares[0], *keyless], key=attrgetter("seq"))
+        if keyless and self.rule == _EVENT_KEY and self.keyless != "reject":
+            for number in range(partitions if self.keyless == "broadcast" else 1):
+                shares[number] = sorted([*shares[number], *keyless], key=attrgetter("seq"))
             return shares, []
         return shares, keyless
 
@@ -79,7 +86,7 @@ class KeyedEvents(NamedTuple):
 
     def why_keyless(self, event: Event[Any]) -> str:
         """Return the reason for the dead letter of an event whose partition is not known."""
-        return self.errors.get(event.seq, _NO_KEY)
+        return self.errors.get(event.seq, _FOR_ALL_KEYS if self.rule == _EVENT_KEY else _NO_KEY)
 
 
 class Partitioner:
@@ -88,6 +95,7 @@ class Partitioner:
     :param keys: the keys of the partitioned inputs. Every partition receives all events of the others, the
         **side inputs**
     :param timed_inputs: the inputs whose event time all partitions need
+    :param keyless: by input, which partitions get its events without a key. The default is the first
     :raises WiringError: for a key of a route that is not an input, or an async function
     """
 
@@ -97,6 +105,7 @@ class Partitioner:
         inputs: Sequence[Route[Any]],
         keys: Mapping[Route[Any], Key],
         timed_inputs: Sequence[Route[Any]] = (),
+        keyless: Mapping[Route[Any], Keyless] | None = None,
     ) -> None:
         require_plain("by=", *keys.values())
         if not keys or not keys.keys() <= set(inputs):
@@ -110,6 +119,7 @@ class Partitioner:
         self.routes = RouteFinder(inputs)
         self.timed_inputs = frozenset(route for route in timed_inputs if route in keys)
         self._keys = {route.address: key for route, key in keys.items()}
+        self._keyless = {route.address: policy for route, policy in (keyless or {}).items()}
         #: by the address of each input
         self.rules = {
             route.address: _rule_of(keys[route], options.name) if route in keys else SIDE_INPUT
@@ -120,6 +130,15 @@ class Partitioner:
         """Return the rule of an input, or of a match of one."""
         return self.rules[self.routes.given(route).address]
 
+    def is_broadcast(self, event: Event[Any]) -> bool:
+        """Return whether every partition gets this event of an input."""
+        rule = self.rule(event.route)
+        is_keyless = rule == _EVENT_KEY and event.key is None
+        return rule == SIDE_INPUT or (is_keyless and self._keyless_of(event.route) == "broadcast")
+
+    def _keyless_of(self, route: Route[Any]) -> Keyless:
+        return self._keyless.get(self.routes.given(route).address, "first")
+
     def _function(self, route: Route[Any]) -> Callable[[Any], object] | None:
         key = self._keys.get(self.routes.given(route).address)
         return None if isinstance(key, Expr) else key
@@ -129,8 +148,9 @@ class Partitioner:
 
         They are ignored if the input has no function.
         """
-        rule = self.rule(events[0].route)
-        return KeyedEvents(events, rule, keys if is_function(rule) else None)
+        route = events[0].route
+        rule = self.rule(route)
+        return KeyedEvents(events, rule, keys if is_function(rule) else None, keyless=self._keyless_of(route))
 
     async def keyed(self, events: list[Event[Any]]) -> KeyedEvents:
         """Return events of a partitioned input with their keys.
@@ -139,7 +159,7 @@ class Partitioner:
         """
         route = events[0].route
         if (function := self._function(route)) is None:
-            return KeyedEvents(events, self.rule(route))
+            return self.with_keys(events, [])
         now = asyncio.get_running_loop().time
         end = now() + STEP_S
         errors: dict[int, str] = {}
@@ -155,15 +175,16 @@ class Partitioner:
     def partition_of(self, event: Event[Any]) -> int | str | None:
         """Return the partition of an event, or the reason why it is unknown.
 
-        Return None if the event is not from a partitioned input.
+        Return None if the event is not from an input, or every partition gets it.
         """
-        if self.routes.get(event.route.address) is None or self.rule(event.route) == SIDE_INPUT:
+        if self.routes.get(event.route.address) is None or self.is_broadcast(event):
             return None
         errors: dict[int, str] = {}
         function = self._function(event.route)
-        keys = None if function is None else _call(function, [event], errors)
-        shares, _ = KeyedEvents([event], self.rule(event.route), keys).split(self.partitions)
-        return next((number for number, share in enumerate(shares) if share), errors.get(event.seq, _NO_KEY))
+        keys = [] if function is None else _call(function, [event], errors)
+        keyed = self.with_keys([event], keys)._replace(errors=errors)
+        shares, _ = keyed.split(self.partitions)
+        return next((number for number, share in enumerate(shares) if share), keyed.why_keyless(event))
 
 
 def _call(

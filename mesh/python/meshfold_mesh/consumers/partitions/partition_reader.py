@@ -272,7 +272,8 @@ class PartitionReader:
         """Return the numbers of its events that a partition of an earlier assignment has processed."""
         batch = split.batch
         items = split.shares.get(self.number, ())
-        events = [event for item in items if not item.unusable for event in item.events]
+        usable = (event for item in items if not item.unusable for event in item.events)
+        events = [event for event in usable if not self.partitioner.is_broadcast(event)]
         address = self.partitioner.routes.given(batch.route).address
         numbers: set[int] = set()
         for earlier in self._assignment.earlier:

@@ -33,7 +33,8 @@ def pipeline_tasks(
             item="failover",
         )
     if options.partitions is not None:
-        partitioner = Partitioner(options, wiring.inputs, _keys(options, wiring, by), wiring.timed_inputs)
+        keys = _keys(options, wiring, by)
+        partitioner = Partitioner(options, wiring.inputs, keys, wiring.timed_inputs, wiring.keyless)
         names = task_names(options.partitions)
         return [GraphDefinition(pipeline_spec(options, wiring, name, partitioner)) for name in names]
     if by is not None:

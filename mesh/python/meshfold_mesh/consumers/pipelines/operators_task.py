@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import combinations
 from typing import Any, Final
 
@@ -22,6 +22,7 @@ from meshfold_core.operators.savepoints import Savepoints
 from meshfold_mesh.consumers.checkpoints.records import SavedParts
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.packed import convert_event, described, split_described
+from meshfold_mesh.consumers.partitions.keyless import Keyless, keyless_policy
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.pipelines.lookback import is_stateful
 from meshfold_mesh.consumers.pipelines.saved_operators import SavedOperators
@@ -86,6 +87,8 @@ class OperatorWiring:
     remote_ports: tuple[RemotePort, ...] = ()
     has_actors: bool = False
     has_stateful_stages: bool = False
+    #: by input, which partitions get its events without a key
+    keyless: Mapping[Route[Any], Keyless] = field(default_factory=dict[Route[Any], Keyless])
 
     @classmethod
     def of(
@@ -153,6 +156,7 @@ class OperatorWiring:
                 remote_ports=remote,
                 has_actors=actors.has_sources,
                 has_stateful_stages=is_stateful(graph),
+                keyless={r: keyless_policy(r, graph.operators()) for r in inputs},
             )
 
 

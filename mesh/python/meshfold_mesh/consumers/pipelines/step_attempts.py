@@ -238,5 +238,5 @@ def _result_text(failure: StepFailure) -> str:
     if failure.result is None:
         return "a result"
     key, time_ns = failure.result
-    time = datetime.fromtimestamp(time_ns / 1e9, UTC).isoformat(timespec="milliseconds")
+    time = datetime.fromtimestamp(time_ns // 10**6 / 1000, UTC).isoformat(timespec="milliseconds")
     return f"the result at {time}" if key is None else f"the result of the key {key!r:.100} at {time}"
