@@ -279,7 +279,7 @@ async def test_changes_are_applied_without_loss_and_those_that_do_not_fit_are_no
         await until(lambda: "`width` has changed" in "".join(nodes[-1].graph.problems.lines()))
         sums = await more_sums("second")
         assert (len(nodes), gateway.plan.routes["sums"].retention) == (2, "30d")
-    assert sums == [sum(range(5 * place + 1, 5 * place + 6)) for place in range(len(sums))]
+    assert sums == [sum(range(5 * place, 5 * place + 5)) for place in range(len(sums))]
 
 
 @pytest.mark.slow

@@ -157,7 +157,7 @@ async def test_windows_on_a_route_go_on_when_its_producer_restarts(mesh: LocalMe
             async with mesh.node("edge") as edge:
                 await edge.share(TEMPERATURE).ready(WAIT_S)
                 await bridge.ready(WAIT_S)
-                times = range(100 * life + 1, 100 * life + 101)
+                times = range(100 * life, 100 * life + 100)
                 edge.graph.publish_many(TEMPERATURE, [1.0] * 100, times=times)
                 # The last window of a life fires once the next one has begun.
                 await until(partial(has_seen, 10 * life + 9))
