@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import os
 import ssl
 import time
@@ -31,7 +30,7 @@ from meshfold_core.errors import MeshfoldError, TransportClosed
 from meshfold_core.ports.transport import Message, MessageHandler
 from meshfold_mesh.base.forks import register_after_fork
 from meshfold_mesh.transport.arrivals import ArrivalTimes
-from meshfold_mesh.transport.dialing import WEBSOCKET_SCHEMES, ask_proxy
+from meshfold_mesh.transport.dialing import WEBSOCKET_SCHEMES, ask_proxy, open_streams
 from meshfold_mesh.transport.tls_files import TlsFiles
 
 __all__ = ("HardenedClient", "MessageParser")
@@ -47,9 +46,6 @@ UNSENT_BYTES_MAX = 10 * UNSENT_BYTES
 #: while this node prepares more.
 COLLECTED_MAX = 16
 COLLECTED_BYTES_MAX = 16 * 1024
-#: Seconds before the next address of a host name is tried,
-#: without waiting for the last one to fail (RFC 8305).
-NEXT_ADDRESS_S = 0.25
 #: The maximum size of a WebSocket frame. A server coalesces everything that waits for a client into one
 #: frame.
 FRAME_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -68,14 +64,6 @@ class _Info(msgspec.Struct):
     version: str = ""
     max_payload: int = 0
     connect_urls: list[str] | None = None
-
-
-def _is_address(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 def _sid(subscription: Subscription) -> bytes:
@@ -119,13 +107,7 @@ class _Socket(TcpTransport):
     async def _open(
         self, uri: ParseResult, buffer_size: int, connect_timeout: int
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        # With a delay, asyncio tries several addresses at once. If that is cancelled just after one
-        # has connected, its socket stays open until the garbage collector finds it. Only a host name
-        # needs the delay.
-        delay_s = None if _is_address(uri.hostname or "") else NEXT_ADDRESS_S
-        opening = asyncio.open_connection(
-            uri.hostname, uri.port, limit=buffer_size, happy_eyeballs_delay=delay_s
-        )
+        opening = open_streams(uri.hostname or "", uri.port, buffer_size)
         try:
             reader, writer = await asyncio.wait_for(opening, connect_timeout)
         except (PermissionError, UnicodeError) as error:
@@ -144,11 +126,12 @@ class _Socket(TcpTransport):
 
     def after_fork_in_child(self) -> None:
         """Close the child's copy of the socket, so that the server notices when the parent exits."""
-        # Detach first, so that the child cannot close the descriptor again after it was reused for another
-        # file.
-        number = self._socket._sock.detach()
-        if number >= 0:
-            os.close(number)
+        # The event loop owns the descriptor, and may close it later. So it is replaced instead of closed,
+        # which keeps its number from being reused for another file.
+        if (number := self._socket.fileno()) >= 0:
+            placeholder = os.open(os.devnull, os.O_RDWR)
+            os.dup2(placeholder, number, inheritable=False)
+            os.close(placeholder)
 
     def write(self, payload: bytes) -> None:
         """Write the first command of an event loop iteration immediately, and coalesce the others."""

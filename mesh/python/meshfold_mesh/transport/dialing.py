@@ -1,18 +1,27 @@
-"""The timeouts and the optional HTTP proxy with which a connection reaches its server."""
+"""How a connection reaches its server: the timeouts, the address, and the optional HTTP proxy."""
 
 from __future__ import annotations
 
 import asyncio
 import base64
+import ipaddress
+import socket
 from dataclasses import dataclass, field
+from itertools import zip_longest
 from typing import Final
 from urllib.parse import ParseResult, unquote, urlparse
 
+from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.errors import ConfigError
 
-__all__ = ("WEBSOCKET_SCHEMES", "Dialing", "ask_proxy", "check_proxy")
+__all__ = ("WEBSOCKET_SCHEMES", "Dialing", "ask_proxy", "check_proxy", "open_streams")
 
 WEBSOCKET_SCHEMES: Final = ("ws", "wss")
+#: Seconds before the next address of a host name is tried,
+#: without waiting for the last one to fail (RFC 8305).
+NEXT_ADDRESS_S: Final = 0.25
+
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +50,57 @@ def check_proxy(url: str, item: str) -> str:
     if not is_valid:
         raise ConfigError(f"{item} is not the URL of a proxy", fix="write http://host:port", item=item)
     return url
+
+
+async def open_streams(host: str, port: int | None, limit_bytes: int) -> Streams:
+    """Connect to the first address of a host that responds.
+
+    asyncio does this with `happy_eyeballs_delay`, but uvloop lacks that option.
+
+    :raises OSError: the error of the last address, if all fail
+    """
+    if _is_address(host):
+        return await asyncio.open_connection(host, port, limit=limit_bytes)
+    resolved = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    # Alternate between IPv6 and IPv4, in case one of them does not work at all.
+    families: dict[int, list[tuple[str, int]]] = {}
+    for family, *_, address in resolved:
+        families.setdefault(family, []).append((str(address[0]), int(address[1])))
+    waiting = [address for turn in zip_longest(*families.values()) for address in turn if address]
+    opened: list[Streams] = []
+    errors: list[OSError] = [ConnectionError(f"{host} has no address")]
+
+    async def attempt(address: tuple[str, int]) -> None:
+        try:
+            opened.append(await asyncio.open_connection(*address, limit=limit_bytes))
+        except OSError as error:
+            errors.append(error)
+
+    try:
+        async with Subtasks() as subtasks:
+            running: set[asyncio.Task[None]] = set()
+            while not opened and (waiting or running):
+                if waiting:
+                    running.add(subtasks.start(attempt(waiting.pop(0))))
+                done, running = await asyncio.wait(
+                    running, timeout=NEXT_ADDRESS_S if waiting else None, return_when=asyncio.FIRST_COMPLETED
+                )
+                for task in done:
+                    task.result()
+        if not opened:
+            raise errors[-1]
+        return opened.pop(0)
+    finally:
+        for _, writer in opened:
+            writer.transport.abort()
+
+
+def _is_address(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
 
 
 async def ask_proxy(

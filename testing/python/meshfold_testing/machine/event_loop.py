@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import contextvars
 import errno
+import socket
 import sys
 import traceback
 import weakref
@@ -259,6 +260,10 @@ class EventLoop(asyncio.BaseEventLoop, Runner):
     def remove_signal_handler(self, sig: int) -> bool:
         """Undo `add_signal_handler`."""
         return self.process.signal_handlers.pop(sig, None) is not None
+
+    async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
+        """Return the only address of a simulated machine, which is its name."""
+        return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (host, port))]
 
     async def create_connection(  # type: ignore[override]
         self, protocol_factory: Callable[[], Any], host: str = "", port: int = 0, **options: Any

@@ -53,6 +53,8 @@ class Waiters:
         self._waiters: list[Waiter] = []
         #: fires no later than the first deadline of the waiters
         self._timer: asyncio.TimerHandle | None = None
+        #: when it fires. With uvloop, a timer that is due at once has no `when`
+        self._timer_at = math.inf
 
     def add(self, level: Level, seq: int, timeout_s: float | None) -> asyncio.Future[None]:
         """Return a future that is done when the events up to a number have reached a level."""
@@ -84,13 +86,15 @@ class Waiters:
         return True
 
     def _time_out_at(self, deadline: float) -> None:
-        if deadline < (self._timer.when() if self._timer else math.inf):
+        if deadline < self._timer_at:
+            self._timer_at = deadline
             if self._timer is not None:
                 self._timer.cancel()
             self._timer = self._scope.call_at(deadline, self._time_out)
 
     def _time_out(self) -> None:
         self._timer = None
+        self._timer_at = math.inf
         now = self._loop.time()
         for waiter in self._waiters:
             if waiter.deadline <= now and not self._answer(waiter):
