@@ -213,3 +213,15 @@ def test_an_actor_gives_an_http_request_its_key_and_time(name: str, config: Any)
         event = graph.latest(net.route("it.out"))
     assert event is not None and event.parents
     assert (event.key, event.time, event.value) == ("n7", at_s * 10**9, {"celsius": 1.5})
+
+
+@pytest.mark.parametrize("status", [200, 203, 302, 404, 503])
+def test_only_a_successful_http_response_gives_a_reading(status: int) -> None:
+    with Graph() as graph:
+        net = Network(graph, "poll")
+        net.add("it", template("decode", fields={"value": "watt"}))
+        net.start()
+        net.publish("it.in", {"status": status, "headers": {}, "body": {"watt": 0}})
+        reading = graph.latest(net.route("it.out"))
+        count, _ = graph.failures()
+    assert (reading is None, count) == ((False, 0) if status < 300 else (True, 1))

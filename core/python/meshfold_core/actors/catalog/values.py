@@ -142,9 +142,12 @@ def decode(
     default key are the path of a request, and otherwise the key of the event. `skipped` receives the reason
     for each item that is filtered out or invalid, and for each dropped field. A malformed message is a
     failure, as is a time that differs from that of the event by more than `ahead_max` or `behind_max`.
+    A response with a status of 300 or above is a failure, too, and gives no reading.
     """
     is_http = "exists(body) and exists(headers)"
     body = "from_base64(body.base64) if exists(body.base64) and length(body) == 1 else body"
+    # An expression cannot raise an error, but a conversion can fail.
+    body = f"to_int(headers) if exists(status) and status >= 300 else ({body})"
     settings = {
         "decoder": MessageFields(fields or {}, "/").settings,
         "payload": expression(f"({body}) if {is_http} else value"),
