@@ -101,6 +101,8 @@ def test_the_example_prints_what_it_shows(name: str, environment: dict[str, str]
         if name in NEEDS_MESH:
             mesh = stack.enter_context(LocalMesh(tmp_path / "state"))
             stack.enter_context(mesh.node("hub"))
+            # The demo of `meshfold up` has such a node.
+            mesh.node("outsider", granted=False)
         if name in NEEDS_JAEGER:
             jaeger = stack.enter_context(JaegerServer(tmp_path))
             environment["OTEL_EXPORTER_OTLP_ENDPOINT"] = jaeger.otlp_url

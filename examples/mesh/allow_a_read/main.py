@@ -12,7 +12,7 @@ temperature = mf.route("kiln-7/thermal/temperature", float)
 
 
 async def main() -> None:
-    # On `meshfold up` every node may read everything, except the one with this name.
+    # Every node may read everything, except this one: the demo of `meshfold up` has taken its grant away.
     async with mf.Node.open("outsider") as outsider:
         try:
             outsider.stream(temperature)

@@ -127,7 +127,11 @@ def test_the_commits_of_a_long_run_are_missed_and_stay_below_those_of_the_next_r
 @pytest.mark.simulated
 async def test_work_needs_its_grant_and_its_earlier_shape(mesh: LocalMesh) -> None:
     mesh.grant("outsider", Capability(Action.LEAD | Action.META_READ | Action.PAYLOAD_OPEN, ">"))
-    async with mesh.node("hub") as hub, worker(mesh, "a") as a, mesh.node("outsider") as outsider:
+    async with (
+        mesh.node("hub") as hub,
+        worker(mesh, "a") as a,
+        mesh.node("outsider", granted=False) as outsider,
+    ):
         with pytest.raises(GrantDenied, match="state.internal.consumers.totals.>"):
             outsider.pipeline("totals", failover=True)(add_up)
         with pytest.raises(GrantDenied):

@@ -126,7 +126,7 @@ async def test_the_host_refuses_consumers_that_do_not_fit(mesh: LocalMesh) -> No
         mesh.node("hub"),
         worker(mesh, "a") as a,
         worker(mesh, "b") as b,
-        mesh.node("outsider") as outsider,
+        mesh.node("outsider", granted=False) as outsider,
     ):
         with pytest.raises(WiringError, match="no group"):
             await a.queue("jobs", JOBS).consumer("unknown").areceive()
@@ -162,7 +162,7 @@ async def test_a_snapshot_shows_no_more_than_the_grant_allows(mesh: LocalMesh) -
         mesh.node("hub") as hub,
         worker(mesh, "a") as a,
         mesh.node("link-late") as late,
-        mesh.node("outsider") as blind,
+        mesh.node("outsider", granted=False) as blind,
     ):
         hub.share(JOBS)
         hub.graph.publish(JOBS, 1)

@@ -77,7 +77,7 @@ async def test_a_client_with_wide_permissions_reads_only_ciphertext_and_its_fram
 async def plain_client(mesh: LocalMesh, name: str, errors: list[Exception]) -> Any:
     """A stock client with a node's own credentials, as they lie in its folder."""
     assert mesh.context is not None
-    node = mesh.node(name)
+    node = mesh.node(name, granted=name != "outsider")
     async with node:
         login: Login = parts_of(node).connection.transport._login
     assert login.jwt is not None and login.sign is not None

@@ -198,7 +198,11 @@ async def test_the_owner_checks_the_grant(
     mesh: LocalMesh, action: Action, caveats: tuple[Caveat, ...], error: type[Exception]
 ) -> None:
     mesh.grant("outsider", Capability(action | Action.META_READ, SCANS.address, caveats))
-    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("outsider") as outsider:
+    async with (
+        mesh.node("hub") as hub,
+        mesh.node("edge") as edge,
+        mesh.node("outsider", granted=False) as outsider,
+    ):
         edge.graph.payloads.publish(SCANS, LazyPayloadSource(lambda: DATA))
         event = await arrived(edge, hub, SCANS)
         assert (await hub.graph.payloads.aopen(event)).data == DATA
@@ -210,7 +214,7 @@ async def test_the_owner_checks_the_grant(
 async def test_a_rate_limit_below_the_size_of_a_chunk_only_slows_a_reader(mesh: LocalMesh) -> None:
     slowly = (Caveat(CaveatKind.BYTES_PER_S, (1000,)),)
     mesh.grant("outsider", Capability(Action.META_READ | Action.PAYLOAD_OPEN, SCANS.address, slowly))
-    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider") as outsider:
+    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider", granted=False) as outsider:
         edge.graph.payloads.publish(SCANS, LazyPayloadSource(lambda: DATA[:2000]))
         event = await arrived(edge, outsider, SCANS)
         began = parts_of(edge).scope.loop.time()
@@ -317,7 +321,7 @@ async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
         assert await asyncio.to_thread(read, hub, await from_store(hub, r), 0, 9) == DATA[:9]
         assert (await state_of(hub, r)).size_bytes > len(DATA)
         query = ChunkQuery(r.address, event.payload_reference or "", 1, 0)
-        async with mesh.node("outsider") as outsider:
+        async with mesh.node("outsider", granted=False) as outsider:
             with pytest.raises(GrantDenied):
                 await parts_of(outsider).store.routes.payloads.fetch(event, query, WAIT_S)
         await operator.admin.query(KEY_SHRED, ShredKey(r.address, epoch=1), node="hub", timeout=WAIT_S)

@@ -175,7 +175,7 @@ async def test_a_reader_of_metadata_gets_keys_and_times_without_values(mesh: Loc
         await edge.share(STATE).ready(WAIT_S)
         edge.graph.publish(STATE, 7, key="a")
         await grant(mesh, hub, "outsider", Action.META_READ)
-        async with mesh.node("outsider") as outsider:
+        async with mesh.node("outsider", granted=False) as outsider:
             seen = await reading(outsider, STATE)
             assert [(event.key, event.payload) for event in seen] == [("a", None)]
             edge.graph.publish(STATE, 8, key="b")
@@ -193,7 +193,7 @@ async def test_a_grant_for_what_is_new_brings_no_older_value(mesh: LocalMesh) ->
         whole = Action.META_READ | Action.PAYLOAD_OPEN
         await grant(mesh, hub, "outsider", whole, Caveat(CaveatKind.SINCE_MS, (since_ms,)))
         edge.graph.publish(STATE, 2, key="both")
-        async with mesh.node("outsider") as outsider:
+        async with mesh.node("outsider", granted=False) as outsider:
             seen = await reading(outsider, STATE)
             assert [(event.key, event.value) for event in seen] == [("both", 2)]
 
@@ -202,7 +202,7 @@ async def grant(mesh: LocalMesh, hub: Node, name: str, action: Action, *caveats:
     """Let a node that is a stranger otherwise read STATE."""
     assert mesh.context is not None and mesh.context.authority_dir is not None
     now_ms = time.time_ns() // 1_000_000
-    async with mesh.node(name):
+    async with mesh.node(name, granted=False):
         pass
     made = AuthorityFolder.open(mesh.context.authority_dir).issuer.issue_grant(
         identity_of(mesh.context, name).node_pub,

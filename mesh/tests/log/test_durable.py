@@ -84,6 +84,7 @@ async def test_large_events_are_stored_sealed_and_metadata_readers_get_no_payloa
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
         await store(edge, edge.share(BLOBS), blobs)
         assert values(await read_all(mesh, BLOBS)) == blobs
+        mesh.node("outsider", granted=False)
         await grant(mesh, operator, "outsider", Action.META_READ, BLOBS)
         events = await read_all(mesh, BLOBS, "outsider")
         assert [(event.seq, event.payload) for event in events] == [(1, None), (2, None), (3, None)]

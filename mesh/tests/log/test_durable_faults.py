@@ -393,7 +393,7 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
             )
         with pytest.raises(GrantDenied):
             await liar.admin.query(DURABLE_PURGE, PurgeRequest(COUNTS.address), node="hub")
-        async with mesh.node("outsider") as outsider:
+        async with mesh.node("outsider", granted=False) as outsider:
             with pytest.raises(GrantDenied):
                 await parts_of(outsider).store.routes.log.entries([COUNTS]).poll()
 

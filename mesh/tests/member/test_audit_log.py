@@ -42,7 +42,7 @@ async def test_the_log_names_who_was_refused_what_and_why(mesh: LocalMesh) -> No
         await edge.share(FLOW).ready(WAIT_S)
         await hub.read(FLOW).ready(WAIT_S)
         edge.graph.publish(FLOW, 1)
-        async with mesh.node("outsider") as outsider:
+        async with mesh.node("outsider", granted=False) as outsider:
             with pytest.raises(GrantDenied):
                 outsider.read(FLOW)
             with pytest.raises(GrantDenied):
@@ -171,7 +171,7 @@ async def test_a_holder_passes_on_less_without_anybodys_help(mesh: LocalMesh) ->
     reading = Action.META_READ | Action.PAYLOAD_OPEN
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.share(FLOW).ready(WAIT_S)
-        async with mesh.node("third") as third, mesh.node("outsider"):
+        async with mesh.node("third") as third, mesh.node("outsider", granted=False):
             pass
         assert third.name == "third"
         parent = signed(mesh, "third", "read.logical.edge.>", reading | Action.DELEGATE, depth_left=1)
@@ -187,7 +187,7 @@ async def test_a_holder_passes_on_less_without_anybodys_help(mesh: LocalMesh) ->
         with pytest.raises(ConfigError, match="attenuation"):
             attenuate_from(holder, parent.hash.hex(), pub, "read.logical.>", reading, (), 600)
         (outsider / "passed.grant").write_bytes(made.raw)
-        async with mesh.node("outsider") as reader:
+        async with mesh.node("outsider", granted=False) as reader:
             await reader.read(FLOW).ready(WAIT_S)
             edge.graph.publish(FLOW, 5)
             await until(lambda: reader.graph.latest(FLOW) is not None)

@@ -73,7 +73,8 @@ async def changed(mesh: LocalMesh, operator: Node, hub: Node, edge: Node) -> Non
 async def test_no_node_waits_for_its_disk_in_the_event_loop(
     mesh: LocalMesh, tmp_path: Path, synced: list[str]
 ) -> None:
-    hub, edge, outsider = [await asyncio.to_thread(mesh.node, name) for name in ("hub", "edge", "outsider")]
+    hub, edge = [await asyncio.to_thread(mesh.node, name) for name in ("hub", "edge")]
+    outsider = await asyncio.to_thread(mesh.node, "outsider", granted=False)
     async with hub:
         folder = (await joined(mesh, tmp_path / "guest", (int(Action.META_READ), LEVEL.address))).path
         guest = await asyncio.to_thread(lambda: Node.open(state_dir=folder))
@@ -110,7 +111,7 @@ async def test_no_voter_waits_for_its_disk_in_the_event_loop(three: LocalMesh, s
     async with asyncio.timeout(WAIT_S):
         await voters.start(*NAMES)
     async with await asyncio.to_thread(three.node, "edge") as edge:
-        async with await asyncio.to_thread(three.node, "outsider"):
+        async with await asyncio.to_thread(three.node, "outsider", granted=False):
             await shredded_and_revoked(three, voters.nodes["hub"], edge)
         leader = await voters.leader()
         await voters.stop(leader)
@@ -148,7 +149,7 @@ async def test_a_node_does_not_start_in_the_folder_of_another(mesh: LocalMesh) -
     async with mesh.node("hub") as hub:
         async with mesh.node("edge"):
             pass
-        async with mesh.node("outsider"):
+        async with mesh.node("outsider", granted=False):
             pass
         nodes = mesh.state_dir / "nodes"
         shutil.copy(nodes / "outsider" / "start", nodes / "edge" / "start")

@@ -38,11 +38,11 @@ async def holding(mesh: LocalMesh, action: Action) -> AsyncIterator[tuple[Node, 
     """(hub, edge, a node whose only grant is this action on the secret route)."""
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.share(SECRET).ready(WAIT_S)
-        async with mesh.node("outsider"):
+        async with mesh.node("outsider", granted=False):
             pass
         grant = signed(mesh, "outsider", SECRET.address, action)
         await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
-        async with mesh.node("outsider") as holder:
+        async with mesh.node("outsider", granted=False) as holder:
             yield hub, edge, holder
 
 

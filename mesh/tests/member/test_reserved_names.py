@@ -39,3 +39,8 @@ async def test_only_a_rule_that_says_so_gives_all_consumers(simulated_mesh: Simu
     await mesh.apply('[roles.worker]\nruns = ["*"]\n[nodes]\nworker = ["worker"]')
     worker = await mesh.start("worker")
     await worker.election(TASK.election).campaign()
+
+
+def test_an_open_mesh_grants_the_same_to_every_ordinary_name() -> None:
+    outsider, panel = (capabilities_for(name, is_open=True) for name in ("outsider", "panel"))
+    assert [capability.actions for capability in outsider] == [capability.actions for capability in panel]

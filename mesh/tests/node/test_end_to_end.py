@@ -83,7 +83,7 @@ async def test_the_accounting_equation_holds_after_a_clean_stop(mesh: LocalMesh)
 
 
 async def test_an_outsider_is_refused_with_the_grant_it_lacks(mesh: LocalMesh) -> None:
-    async with mesh.node("hub"), mesh.node("outsider") as outsider:
+    async with mesh.node("hub"), mesh.node("outsider", granted=False) as outsider:
         with pytest.raises(GrantDenied, match="META_READ") as caught:
             outsider.read(TEMPERATURE)
         assert TEMPERATURE.text in str(caught.value)
@@ -208,12 +208,12 @@ async def test_a_granted_outsider_reads_after_its_next_start_and_a_revoked_one_d
     reading = Action.META_READ | Action.PAYLOAD_OPEN
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.share(TEMPERATURE).ready(WAIT_S)
-        async with mesh.node("outsider") as outsider:
+        async with mesh.node("outsider", granted=False) as outsider:
             with pytest.raises(GrantDenied):
                 outsider.read(TEMPERATURE)
         grant = signed(mesh, "outsider", TEMPERATURE.address, reading)
         await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
-        async with mesh.node("outsider") as outsider:
+        async with mesh.node("outsider", granted=False) as outsider:
             await outsider.read(TEMPERATURE).ready(WAIT_S)
             taken = asyncio.ensure_future(take(outsider, TEMPERATURE, 1))
             await asyncio.sleep(0)
@@ -239,5 +239,5 @@ async def test_a_granted_outsider_reads_after_its_next_start_and_a_revoked_one_d
                 )
         await operator.admin.query(GRANT_REVOKE, RevokeGrant(second.hash.hex()), node="hub")
         with pytest.raises(GrantDenied, match="no valid grant"):
-            async with mesh.node("outsider"):
+            async with mesh.node("outsider", granted=False):
                 pass

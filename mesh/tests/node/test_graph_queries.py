@@ -55,7 +55,7 @@ async def test_another_nodes_graph_answers_typed_and_paged(mesh: LocalMesh) -> N
 
 @pytest.mark.covers("M111")
 async def test_a_member_without_grants_learns_nothing(mesh: LocalMesh) -> None:
-    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider") as outsider:
+    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider", granted=False) as outsider:
         event = edge.graph.publish(TEMPERATURE, 1.0)
         stranger = parts_of(outsider).me.identity
         for name in COMMANDS.keys() - {"audit", "catalog", "latest", "trace"}:

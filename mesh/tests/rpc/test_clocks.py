@@ -269,7 +269,7 @@ async def test_a_voter_whose_clock_nobody_shares_forgets_no_revocation(
     monkeypatch.setattr("meshfold_mesh.rpc.clock_check.COMPARE_WRONG_S", 0.01)
     start_with(monkeypatch, ())
     async with mesh.node("hub") as hub, mesh.node("edge"), mesh.node("operator") as operator:
-        async with mesh.node("outsider"):
+        async with mesh.node("outsider", granted=False):
             pass
         grant = signed(mesh, "outsider", FLOW.address, READING)
         await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")

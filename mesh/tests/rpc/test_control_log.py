@@ -44,7 +44,7 @@ async def test_what_was_not_granted_is_refused_and_the_meshs_own_keys_are_not_fo
     async with (
         mesh.node("hub"),
         mesh.node("edge") as edge,
-        mesh.node("outsider") as outsider,
+        mesh.node("outsider", granted=False) as outsider,
         mesh.node("operator") as operator,
     ):
         with pytest.raises(GrantDenied, match="OWN"):

@@ -268,7 +268,7 @@ async def test_a_fence_that_knows_better_stops_the_block_before_it_runs(
 
 
 async def test_without_a_grant_nobody_campaigns_or_steps_others_down(mesh: LocalMesh) -> None:
-    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider") as outsider:
+    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider", granted=False) as outsider:
         with pytest.raises(GrantDenied, match="LEAD"):
             async with outsider.election("line-7").lead():
                 pytest.fail("ran")
@@ -286,7 +286,7 @@ async def test_who_owns_routes_leads_nothing_but_what_it_was_granted(mesh: Local
     assert mesh.context is not None and mesh.context.authority_dir is not None
     issuer = AuthorityFolder.open(mesh.context.authority_dir).issuer
     async with mesh.node("hub"), mesh.node("operator") as operator:
-        async with mesh.node("outsider"):
+        async with mesh.node("outsider", granted=False):
             pass
         now_ms = time.time_ns() // 1_000_000
         long = "line/" + "x" * 123
@@ -302,7 +302,7 @@ async def test_who_owns_routes_leads_nothing_but_what_it_was_granted(mesh: Local
                 policy_epoch=0,
             )
             await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
-        async with mesh.node("outsider") as outsider:
+        async with mesh.node("outsider", granted=False) as outsider:
             for name in ("line-7", "raft", long):
                 election = outsider.election(name)
                 assert (await election.campaign()).token.number > 0

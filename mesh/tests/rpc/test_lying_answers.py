@@ -163,7 +163,11 @@ def test_rows_earn_time_for_a_listing_up_to_a_limit() -> None:
 
 async def test_who_may_not_read_all_routes_learns_of_problems_but_not_their_texts(mesh: LocalMesh) -> None:
     mesh.grant("outsider", Capability(Action.OWN | Action.VALIDATE, OWN.address))
-    async with mesh.node("hub") as hub, mesh.node("outsider") as outsider, mesh.node("operator") as operator:
+    async with (
+        mesh.node("hub") as hub,
+        mesh.node("outsider", granted=False) as outsider,
+        mesh.node("operator") as operator,
+    ):
         hub.graph.problems.report("door", "door code 4711", fix="forget 4711")
         parts_of(hub).diagnostics.problems.report("reader", "door code 4711", severity="warning")
         code = route("hub", "door", "code", schema=Schema.str())
@@ -185,7 +189,11 @@ async def test_who_may_not_read_all_routes_learns_of_problems_but_not_their_text
 
 @pytest.mark.slow
 async def test_what_a_node_says_of_routes_counts_as_far_as_its_grants_go(mesh: LocalMesh) -> None:
-    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("outsider") as outsider:
+    async with (
+        mesh.node("hub") as hub,
+        mesh.node("edge") as edge,
+        mesh.node("outsider", granted=False) as outsider,
+    ):
         await edge.share(PRESSURE).ready(WAIT_S)
         event = edge.graph.publish(PRESSURE, 1.0)
         liar = await narrow(mesh, outsider)
@@ -208,7 +216,7 @@ async def test_what_a_node_says_of_routes_counts_as_far_as_its_grants_go(mesh: L
 
 @pytest.mark.slow
 async def test_a_node_that_reads_by_name_is_neither_ended_nor_misled_by_another(mesh: LocalMesh) -> None:
-    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider") as outsider:
+    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider", granted=False) as outsider:
         await edge.share(PRESSURE).ready(WAIT_S)
         edge.graph.publish(PRESSURE, 1.0)
         liar = await narrow(mesh, outsider)

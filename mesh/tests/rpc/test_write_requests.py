@@ -109,7 +109,7 @@ async def test_requests_of_one_writer_are_taken_in_their_order(mesh: LocalMesh) 
 
 
 async def test_without_a_grant_neither_side_lets_it_through(mesh: LocalMesh) -> None:
-    async with writing(mesh) as (edge, _, _), mesh.node("outsider") as outsider:
+    async with writing(mesh) as (edge, _, _), mesh.node("outsider", granted=False) as outsider:
         with pytest.raises(GrantDenied, match="WRITE_REQUEST"):
             await outsider.request(LAMP.request, 1.0)
     async with writing(mesh) as (edge, panel, _):

@@ -84,13 +84,13 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
         with pytest.raises(KeyMissing):
             parts_of(sending).sealing.keyring.key_for("d", COUNTS.addr)
         bergen.grant("outsider", Capability(READING | Action.REPLAY_READ, COUNTS.address))
-        async with bergen.node("outsider") as spy:
+        async with bergen.node("outsider", granted=False) as spy:
             assert await learned(spy, events[0].id) == set()
             with pytest.raises(GrantDenied):
                 await spy.admin.query(DURABLE_CHECK, CheckStream([]), node="hub", timeout=WAIT_S)
 
         granted = await grant(bergen, operator, "outsider", READING, MIRROR)
-        async with bergen.node("outsider") as spy:
+        async with bergen.node("outsider", granted=False) as spy:
             got = collect(spy, FROM_OSLO)
             bridge = spy.read(FROM_OSLO)
             await eventually(lambda: got)

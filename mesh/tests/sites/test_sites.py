@@ -121,7 +121,7 @@ async def test_events_cross_both_ways_unchanged_and_wait_while_a_site_is_away(
         await store(theirs, theirs.share(COUNTS), [-2])
         assert values(await read_all(bergen)) == [-1, -2]
         assert {row.route for row in sites.status(folder).routes} == {COUNTS.text}
-        async with bergen.node("outsider") as outsider:
+        async with bergen.node("outsider", granted=False) as outsider:
             with pytest.raises(GrantDenied, match="counts@oslo"):
                 outsider.read(FROM_OSLO)
 
@@ -411,6 +411,7 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
                 await vouchers.write(query)
         voucher = await vouchers.write(VouchRequest(theirs, COUNTS.address, producer))
         async with bergen.node("operator") as operator:
+            bergen.node("outsider", granted=False)
             await grant(bergen, operator, "outsider", Action.META_READ, mirror)
             other = OpenVoucher(mirror_of(COUNTS.addr, "bodo").address, voucher, True)
             with pytest.raises(FrameRejected, match="cluster"):
@@ -418,7 +419,7 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
             other = OpenVoucher(mirror_of(BLOBS.addr, "oslo").address, voucher, True)
             with pytest.raises(FrameRejected, match="unwrap"):
                 await Vouchers(parts_of(operator).voter_client).open(other, 0)
-        async with bergen.node("outsider") as outsider:
+        async with bergen.node("outsider", granted=False) as outsider:
             events = collect(outsider, FROM_OSLO)
             outsider.read(FROM_OSLO)
             await eventually(lambda: len(events) >= 2)

@@ -31,5 +31,5 @@ def guest_of(folder: MemberFolder) -> Node:
 def outsider_of(mesh: LocalMesh) -> bytes:
     """The key of a node that has no grant."""
     assert mesh.context is not None
-    mesh.node("outsider")
+    mesh.node("outsider", granted=False)
     return identity_of(mesh.context, "outsider").node_pub

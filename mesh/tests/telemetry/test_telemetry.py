@@ -151,7 +151,7 @@ async def test_inputs_of_two_traces_are_links_of_a_new_one(mesh: LocalMesh, sink
 
 
 async def test_a_refusal_is_a_span_with_an_error(mesh: LocalMesh, sink: OtlpSink) -> None:
-    async with mesh.node("hub"), mesh.node("outsider") as outsider:
+    async with mesh.node("hub"), mesh.node("outsider", granted=False) as outsider:
         with pytest.raises(GrantDenied):
             outsider.read(RAW)
         spans = await waited(sink, "outsider deny META_READ")
@@ -181,7 +181,7 @@ async def test_the_trace_of_an_event_can_be_asked_for_without_a_receiver(
                 trace = await edge.admin.query(TRACE, TraceQuery(event=event.id), node="hub")
         by_trace = await edge.admin.query(TRACE, TraceQuery(trace=event.trace.hex()), node="edge")
         with pytest.raises(GrantDenied):
-            async with mesh.node("outsider") as outsider:
+            async with mesh.node("outsider", granted=False) as outsider:
                 await outsider.admin.query(TRACE, TraceQuery(event=event.id), node="hub")
     assert trace.trace_id == by_trace.trace_id == event.trace.hex()
     assert [(span.service, span.kind) for span in trace.spans] == [("hub", "CONSUMER")]

@@ -369,7 +369,7 @@ async def test_consumers_end_with_their_grant_and_those_of_others_stay(
         grant = await issue(mesh, operator, folder.keys.node_pub, COUNTS.address)
         async with guest_of(folder) as guest:
             listener = await follow(mesh, folder, guest)
-        async with contextlib.AsyncExitStack() as stack, mesh.node("outsider") as other:
+        async with contextlib.AsyncExitStack() as stack, mesh.node("outsider", granted=False) as other:
             events = collect(other)
             await other.read(COUNTS, since="first").ready(WAIT_S)
             await eventually(lambda: values(events) == [1])

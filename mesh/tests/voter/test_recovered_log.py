@@ -11,7 +11,7 @@ from meshfold_mesh.protocol.members import MEMBER_RETIRE, MemberSelector
 
 async def test_the_policy_does_not_go_back_with_the_log(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
-        async with mesh.node("outsider"), mesh.node("edge"):
+        async with mesh.node("outsider", granted=False), mesh.node("edge"):
             pass
         (log,) = mesh.state_dir.glob("voter/*/raft/log.*")
         length = log.stat().st_size

@@ -21,7 +21,7 @@ from meshfold_security.policy_record import REVOKED_MAX
 
 async def test_a_revocation_goes_when_its_grant_has_ended_and_not_before(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge"), mesh.node("operator") as operator:
-        async with mesh.node("outsider"):
+        async with mesh.node("outsider", granted=False):
             pass
         grants = [
             signed(mesh, "outsider", FLOW.address, READING),
@@ -58,7 +58,7 @@ async def test_a_revocation_goes_when_its_grant_has_ended_and_not_before(mesh: L
 
 async def test_a_voter_signs_no_record_that_unsays_what_still_holds(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
-        async with mesh.node("outsider"):
+        async with mesh.node("outsider", granted=False):
             pass
         grant = signed(mesh, "outsider", FLOW.address)
         await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")

@@ -130,11 +130,11 @@ async def test_a_revoked_reader_cannot_open_the_next_epoch_and_others_see_no_gap
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.share(FLOW).ready(WAIT_S)
         await hub.read(FLOW).ready(WAIT_S)
-        async with mesh.node("outsider"):
+        async with mesh.node("outsider", granted=False):
             pass
         grant = signed(mesh, "outsider", FLOW.address)
         await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
-        async with mesh.node("outsider") as reader:
+        async with mesh.node("outsider", granted=False) as reader:
             await reader.read(FLOW).ready(WAIT_S)
             recorded: list[bytes] = []
             tap = parts_of(reader).connection.subjects.route_any_site("d", FLOW.addr)
@@ -177,11 +177,11 @@ async def test_a_lost_key_packet_is_asked_for_and_nothing_is_lost(mesh: LocalMes
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.share(FLOW).ready(WAIT_S)
         reader_grant_below = "read.logical.edge.line.>"
-        async with mesh.node("outsider"):
+        async with mesh.node("outsider", granted=False):
             pass
         grant = signed(mesh, "outsider", reader_grant_below)
         await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
-        async with mesh.node("outsider") as reader:
+        async with mesh.node("outsider", granted=False) as reader:
             await reader.read(FLOW).ready(WAIT_S)
             # The packet goes missing on its way: the node has to notice by the first frame it cannot open.
             await parts_of(reader).policy_sync.subscriptions[0].close()
@@ -245,12 +245,12 @@ async def test_frames_whose_key_never_comes_are_lost_for_a_reason_that_is_named(
     monkeypatch.setattr("meshfold_mesh.member.pending_frames.AGE_MS_MAX", 50)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.share(FLOW).ready(WAIT_S)
-        async with mesh.node("outsider"):
+        async with mesh.node("outsider", granted=False):
             pass
         await operator.admin.query(
             GRANT_ISSUE, IssueGrant(signed(mesh, "outsider", "read.logical.edge.line.>").raw), node="hub"
         )
-        async with mesh.node("outsider") as reader:
+        async with mesh.node("outsider", granted=False) as reader:
             await reader.read(FLOW).ready(WAIT_S)
             # Neither the packet nor the answer to asking for it arrives.
             await parts_of(reader).policy_sync.subscriptions[0].close()
@@ -459,14 +459,14 @@ async def test_a_revoked_node_that_goes_on_to_listen_hears_ciphertext(mesh: Loca
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.share(words).ready(WAIT_S)
         await hub.read(words).ready(WAIT_S)
-        async with mesh.node("outsider"):
+        async with mesh.node("outsider", granted=False):
             pass
         grant = signed(mesh, "outsider", words.address)
         await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         listener = wide_open(mesh)
         await listener.connect()
         try:
-            async with mesh.node("outsider") as reader:
+            async with mesh.node("outsider", granted=False) as reader:
                 await reader.read(words).ready(WAIT_S)
                 edge.graph.publish(words, canary)
                 await until(lambda: delivered(reader, words) == 1)

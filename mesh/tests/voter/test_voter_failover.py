@@ -129,11 +129,11 @@ async def test_when_the_leading_voter_is_killed_another_decides_and_the_first_ca
             kept[f"app/edge/b{turn}"] = await edge.control_log.put(f"app/edge/b{turn}", b"after")
             tokens.append(await led_once(edge, fence))
             # A grant, and its revocation, by the new one.
-            async with three.node("outsider"):
+            async with three.node("outsider", granted=False):
                 pass
             grant = signed(three, "outsider", SECRET.address)
             await parts_of(operator).voter_client.ask(GRANT_ISSUE, IssueGrant(grant.raw), ASK_S)
-            async with three.node("outsider") as reader:
+            async with three.node("outsider", granted=False) as reader:
                 got: Any = reader.read(SECRET)
                 await got.ready(WAIT_S)
                 edge.graph.publish(SECRET, f"turn {turn}")

@@ -163,7 +163,7 @@ async def test_a_voter_that_was_away_has_every_key_before_it_decides(voters: Vot
         ask = parts_of(operator).voter_client.ask
         first = await voters.leader()
         away = next(name for name in NAMES if name != first)
-        async with voters.mesh.node("outsider"):
+        async with voters.mesh.node("outsider", granted=False):
             pass
         await voters.stop(away)
         await ask(KEY_ROTATE, RotateKey(">"), ASK_S)

@@ -50,7 +50,7 @@ async def test_the_console_shows_and_changes_only_what_grants_allow(mesh: LocalM
         for one in (counts, secret):
             await hub.share(one).ready(WAIT_S)
             hub.graph.publish(one, 2**60 + 1)
-        async with mesh.node("outsider"):
+        async with mesh.node("outsider", granted=False):
             words = f"-m meshfold grant issue outsider {counts.text} --action META_READ --action PAYLOAD_OPEN"
             assert await (await asyncio.create_subprocess_exec(sys.executable, *words.split())).wait() == 0
         (grant,) = (

@@ -114,6 +114,7 @@ async def test_tracebacks_and_dead_letters_go_only_to_who_may_read_them_and_only
 ) -> None:
     handled: list[int] = []
     refused = {4111, 4112}
+    mesh.node("outsider", granted=False)
     mesh.grant("outsider", Capability(READING, NUMBERS.address))
     async with (
         mesh.node("hub") as hub,

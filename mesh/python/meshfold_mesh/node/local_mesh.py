@@ -14,7 +14,7 @@ from typing import Self
 from meshfold_mesh.base.folders import FolderLock, state_folder
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment import AuthorityFolder, RootLock, local_voters
-from meshfold_mesh.member.enrolment.local_enrolment import grant_locally
+from meshfold_mesh.member.enrolment.local_enrolment import enrol_without_grant, grant_locally
 from meshfold_mesh.node import Node
 from meshfold_mesh.transport.broker import EmbeddedServer
 from meshfold_security import Capability, Grant
@@ -116,9 +116,15 @@ class LocalMesh:
         )
         self.context.save()
 
-    def node(self, name: str) -> Node:
-        """Return a node of this mesh that is not yet connected."""
+    def node(self, name: str, *, granted: bool = True) -> Node:
+        """Return a node of this mesh that is not yet connected.
+
+        :param granted: with False, a new node does not get the grant that opens the mesh to it, now or at a
+            later start. It may do only what `grant`, `meshfold grant issue` or the rules allow
+        """
         assert self.context is not None
+        if not granted:
+            enrol_without_grant(self.context, name, time.time_ns() // 1_000_000)
         return Node.open(name, context=self.context.path)
 
     def grant(self, name: str, *capabilities: Capability) -> Grant:

@@ -10,6 +10,7 @@ import asyncio
 import json
 import secrets
 import tempfile
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -20,9 +21,10 @@ from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.base.folders import state_folder
 from meshfold_mesh.member.context import Context
+from meshfold_mesh.member.enrolment.local_enrolment import enrol_without_grant
 from meshfold_mesh.node.apps.host_sampler import routes_of
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_ops.demo.members import UpMembers
+from meshfold_ops.demo.members import OUTSIDER, UpMembers
 from meshfold_ops.demo.node_process import NodeProcess
 from meshfold_ops.demo.stale_state import PREFIX, remove_stale
 from meshfold_ops.demo.summary import DeniedAction
@@ -96,6 +98,8 @@ class DemoMesh:
             marks = self._folder / "marks.json"
             marks.touch(mode=0o600)
             marks.write_text(json.dumps(self._marks))
+        if OUTSIDER in self._names:
+            enrol_without_grant(context, OUTSIDER, time.time_ns() // 1_000_000)
         self.children = {
             name: NodeProcess(name, context.path, marks, self._folder, self._on_message, self._environment)
             for name in self._names

@@ -1,10 +1,9 @@
 """Local enrolment: a process that can read a mesh's authority becomes a member under any name it chooses.
 
-The name determines the first grant. `outsider` gets none. Any other name owns the routes whose owner token is
-that name. In an open mesh, it may also read everything, make and serve every call, lead every election, run
-every consumer, and publish on `shared/>`. `operator` may administer everything. A name that begins with
-`link-` may run the links, and store what other sites send. Reserved names are rejected. The rules add further
-grants.
+The name determines the first grant. A node owns the routes whose owner token is its name. In an open mesh, it
+may also read everything, make and serve every call, lead every election, run every consumer, and publish on
+`shared/>`. `operator` may administer everything. A name that begins with `link-` may run the links, and store
+what other sites send. Reserved names are rejected. The rules add further grants.
 """
 
 from __future__ import annotations
@@ -44,6 +43,7 @@ __all__ = (
     "capabilities_for",
     "check_voters",
     "enrol_locally",
+    "enrol_without_grant",
     "grant_locally",
     "identity_of",
     "local_identity",
@@ -51,7 +51,6 @@ __all__ = (
 )
 
 OPERATOR = "operator"
-OUTSIDER = "outsider"
 #: In an open mesh, every node may publish the routes of this owner.
 SHARED_OWNER = "shared"
 IDENTITY_MS = 365 * 86_400_000
@@ -231,7 +230,7 @@ def check_voters(names: Sequence[str]) -> None:
 
 def capabilities_for(name: str, *, is_open: bool, operator: bool = False) -> tuple[Capability, ...]:
     """The capabilities that a name is granted when it enrols."""
-    if name == OUTSIDER or name in RESERVED_NAMES:
+    if name in RESERVED_NAMES:
         return ()
     if name.startswith(LINK_PREFIX) and not operator:
         return (
@@ -280,6 +279,17 @@ def enrol_locally(context: Context, name: str, now_ms: int) -> Enrolment:
     # Several commands may be the first to run as `operator`.
     with lock_folder(context.state_dir / "nodes"):
         return _enrol(context, name, now_ms)
+
+
+def enrol_without_grant(context: Context, name: str, now_ms: int) -> None:
+    """Enrol `name`, and disable its first grant in the way that a revocation does. Further grants stay.
+
+    Call it before the node first starts. It raises the errors of `enrol_locally`.
+    """
+    enrol_locally(context, name, now_ms)
+    own = context.state_dir / "nodes" / escape_token(name) / "local.grant"
+    if own.exists():
+        disable_grants(own.parent, [Grant.parse(own.read_bytes()).hash])
 
 
 def _enrol(context: Context, name: str, now_ms: int) -> Enrolment:
