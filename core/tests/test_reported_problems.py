@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from core.tests.sample_actors import Complaining, Total, reported, until
 from meshfold.core import Graph, OpenProblem, Problems
 from meshfold.core.actors import Network, Stop, actor
 from meshfold.core.errors import WiringError
+from meshfold_core.model import problem_log
 from meshfold_core.model.problems import CHARS_MAX, PROBLEMS_MAX
 
 
@@ -116,3 +118,50 @@ def test_the_replacement_of_a_stopped_actor_has_no_problem() -> None:
         assert graph.problems.open()
         net.replace("it", Total)
         assert graph.problems.open() == []
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    clock = SimpleNamespace(now_s=100.0)
+    monkeypatch.setattr(problem_log, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    return clock
+
+
+def test_a_problem_is_logged_when_it_opens_and_when_it_clears(
+    clock: SimpleNamespace, caplog: pytest.LogCaptureFixture
+) -> None:
+    source = Problems("edge").part("meter", lambda text: text.replace("secret", "***"))
+    for attempt in range(5):
+        source.report("login", f"secret is wrong ({attempt})", fix="renew it")
+    clock.now_s += 2
+    source.clear("login")
+    source.close()
+    assert caplog.messages == [
+        "edge: meter: *** is wrong (0); renew it",
+        "edge: cleared after 2.0 s: meter: *** is wrong (4)",
+    ]
+
+
+def test_a_problem_that_keeps_returning_neither_floods_the_log_nor_hides_another(
+    clock: SimpleNamespace, caplog: pytest.LogCaptureFixture
+) -> None:
+    problems = Problems("edge")
+    for _ in range(1000):
+        problems.clear("meter")
+        problems.report("meter", "it is down")
+    assert len(caplog.messages) == 2 * problem_log.SUBJECT_OPENINGS_MAX + 1
+    assert "keeps returning" in caplog.messages[-1]
+    problems.report("disk", "it is full")
+    clock.now_s += problem_log.INTERVAL_S
+    problems.report("meter", "it is down")
+    assert caplog.messages[-2:] == ["edge: it is full", "edge: it is down"]
+
+
+@pytest.mark.usefixtures("clock")
+def test_a_thousand_problems_do_not_flood_the_log(caplog: pytest.LogCaptureFixture) -> None:
+    problems = Problems("edge")
+    for number in range(1000):
+        problems.report(f"meter {number}", "it is down")
+    assert "too many problems" in caplog.messages[-1]
+    problems.close()
+    assert len(caplog.messages) == 2 * problem_log.OPENINGS_MAX + 1

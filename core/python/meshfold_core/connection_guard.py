@@ -20,7 +20,6 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from meshfold_core.budget import Budget, Limit
-from meshfold_core.logs import get_logger
 from meshfold_core.model.problems import Problems
 
 __all__ = ("ConnectionGuard", "Endpoints")
@@ -33,8 +32,6 @@ REPORTED_S: Final = 60.0
 
 #: The host and port of the server and of the client, as in an ASGI scope.
 Endpoints: TypeAlias = tuple[tuple[str, int], tuple[str, int]]
-
-_log = get_logger("meshfold.http")
 
 
 @dataclass(slots=True)
@@ -52,7 +49,7 @@ class ConnectionGuard:
     """
 
     def __init__(self, timeout_s: float, problems: Problems | None = None) -> None:
-        self.problems = problems
+        self.problems = Problems("HTTP server") if problems is None else problems
         self._timeout_s = timeout_s
         self._lock = threading.RLock()
         self._connections: dict[Endpoints, _Connection] = {}
@@ -105,11 +102,8 @@ class ConnectionGuard:
     def report(self, text: str) -> None:
         """Warn about a client that has exceeded a limit, for `REPORTED_S`."""
         with self._lock:
-            if self._reported_until_s is None:
-                _log.warning("%s", text)
             self._reported_until_s = time.monotonic() + REPORTED_S
-            if self.problems is not None:
-                self.problems.report("connections", text, fix="stop or block that client", severity="warning")
+            self.problems.report("connections", text, fix="stop or block that client", severity="warning")
 
     def close(self) -> None:
         """Disconnect all clients."""
@@ -143,8 +137,7 @@ class ConnectionGuard:
 
     def _clear_problem(self) -> None:
         self._reported_until_s = None
-        if self.problems is not None:
-            self.problems.clear("connections")
+        self.problems.clear("connections")
 
     def _disconnect(self, endpoints: Endpoints) -> None:
         """Shut a connection down. Its server notices that, and closes the socket."""

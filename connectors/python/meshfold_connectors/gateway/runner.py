@@ -173,13 +173,9 @@ class _Installation:
 
 async def _serve(node: Node, plan: Plan, on_started: Callable[[], None]) -> None:
     assert plan.api is not None
-    try:
-        async with plan.api.serving(node, plan.routes.values()):
-            on_started()
-            await asyncio.Event().wait()
-    except MeshfoldError as error:
-        _log.warning("the HTTP API has not started, and is retried: %s", error)
-        raise
+    async with plan.api.serving(node, plan.routes.values()):
+        on_started()
+        await asyncio.Event().wait()
 
 
 def _actors_of(plan: Plan) -> object:

@@ -37,6 +37,7 @@ from meshfold_core.concurrency.exception_log import ExceptionLog, Redact
 from meshfold_core.concurrency.tasks import Backoff, cancel_and_wait, wait_despite_cancellation
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.logs import get_logger
+from meshfold_core.model.problems import Problems
 
 __all__ = ("OnFailure", "ProblemSink", "Scope", "error_text")
 
@@ -92,7 +93,7 @@ class Scope:
     Create it inside its event loop, and either close it or use `async with`. Only `child`, `defer` and the
     `*_threadsafe` methods may be called from other threads.
 
-    :param problems: gets the problems of this scope and its children. Without it they are logged
+    :param problems: gets the problems of this scope and its children. Without it they are only logged
     :param exceptions: gets what this scope and its children pass to `record_exception`
     :param on_failure: makes this scope the supervisor of itself and its children.
         Without a supervisor, `close` raises the failure
@@ -111,7 +112,7 @@ class Scope:
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop() if parent is None else parent.loop
         self._path: str = name if parent is None else f"{parent._path}/{name}"
         self._parent = parent
-        self._problems = problems
+        self._problems: ProblemSink = Problems(name) if problems is None else problems
         self._exceptions = exceptions
         self._on_failure = on_failure
         #: an ordered set
@@ -333,18 +334,14 @@ class Scope:
         """Set a problem. It lasts until `clear`, or until this scope is closed."""
         if self.closed:
             return
-        if self._problems is not None:
-            self._problems.report(f"{self._path}: {name}", text)
-        elif name not in self._reported:
-            _log.warning("%s: %s", self._path, text)
+        self._problems.report(f"{self._path}: {name}", text)
         self._reported.add(name)
 
     def clear(self, name: str) -> None:
         """Clear the problem with this name, if there is one."""
         if name in self._reported:
             self._reported.remove(name)
-            if self._problems is not None:
-                self._problems.clear(f"{self._path}: {name}")
+            self._problems.clear(f"{self._path}: {name}")
 
     def record_exception(self, source: str, error: BaseException, redact: Redact = str) -> None:
         """Record the traceback of a non-fatal exception. See `ExceptionLog.record`."""

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, Literal, NamedTuple
 
 from meshfold_core.model.arguments import check_choice
+from meshfold_core.model.problem_log import ProblemLog
 
 __all__ = ("OpenProblem", "Problems")
 
@@ -30,8 +31,9 @@ class OpenProblem(NamedTuple):
 class _Shared:
     """The state that a `Problems` shares with its parts."""
 
-    def __init__(self) -> None:
+    def __init__(self, log: ProblemLog | None) -> None:
         self.lock = threading.RLock()
+        self.log = log
         #: keyed by the reporting part and the subject, oldest report first
         self.open: dict[tuple[object, str], OpenProblem] = {}
         #: the keys of the warnings among them, in the same order
@@ -45,8 +47,27 @@ class _Shared:
     def drop_oldest(self) -> None:
         """Drop the oldest warning, or the oldest error if there is no warning."""
         severity: Literal["error", "warning"] = "warning" if self.warnings else "error"
-        self.pop(next(iter(self.warnings or self.open)))
+        key = next(iter(self.warnings or self.open))
+        self.pop(key)
+        if self.log is not None:
+            self.log.forget(key)
         self.evicted[severity] = self.evicted.get(severity, 0) + 1
+
+    def remove(self, keys: Iterable[tuple[object, str]]) -> None:
+        """Clear the problems that have these keys."""
+        lines: list[str] = []
+        with self.lock:
+            for key in keys:
+                if (problem := self.pop(key)) is None:
+                    continue
+                if len(self.open) == len(self.warnings):
+                    self.evicted.pop("error", None)
+                if not self.open:
+                    self.evicted.clear()
+                if self.log is not None:
+                    lines += self.log.cleared(key, problem.text)
+        if self.log is not None:
+            self.log.write(lines)
 
 
 class Problems:
@@ -55,6 +76,9 @@ class Problems:
     If the graph belongs to a node, its problems appear in `meshfold status`, `doctor`, `top`, the console,
     `/readyz` and the metrics. All methods are thread-safe and never wait for the graph.
 
+    The logger `meshfold.problems` gets a warning when a problem opens, and another when it clears. Each
+    minute, it gets at most 3 openings of one subject, and 60 in total.
+
     >>> graph.problems.report("database", "the database refuses the login", fix="renew the password")
     >>> graph.problems.lines()
     ['kiln: the database refuses the login; renew the password']
@@ -62,12 +86,13 @@ class Problems:
     >>> graph.problems.open()
     []
 
-    :param owner: the prefix of each entry of `lines`
+    :param owner: the prefix of each entry of `lines`, and of each line in the log
+    :param log: False if the caller shows the problems itself
     """
 
-    def __init__(self, owner: str) -> None:
+    def __init__(self, owner: str, *, log: bool = True) -> None:
         self._owner = owner
-        self._shared = _Shared()
+        self._shared = _Shared(ProblemLog(owner) if log else None)
         self._key = object()
         self._prefix = ""
         self._closed = False
@@ -106,21 +131,15 @@ class Problems:
                 shared.warnings[key] = None
             if len(shared.open) > PROBLEMS_MAX:
                 shared.drop_oldest()
+            if shared.log is None or key not in shared.open:
+                return
+            lines = shared.log.reported(key, problem.subject, _line(problem), severity)
+        shared.log.write(lines)
 
     def clear(self, subject: str) -> None:
         """Clear the problem of a subject. Does nothing if there is none."""
         if self._shared.open:
-            self._remove((self._key, subject[:CHARS_MAX]))
-
-    def _remove(self, key: tuple[object, str]) -> None:
-        shared = self._shared
-        with shared.lock:
-            if shared.pop(key) is None:
-                return
-            if len(shared.open) == len(shared.warnings):
-                shared.evicted.pop("error", None)
-            if not shared.open:
-                shared.evicted.clear()
+            self._shared.remove([(self._key, subject[:CHARS_MAX])])
 
     def open(self) -> list[OpenProblem]:
         """Return the open problems of the whole graph, the oldest report first."""
@@ -129,10 +148,7 @@ class Problems:
 
     def lines(self) -> list[str]:
         """Return one log line for each open problem."""
-        return [
-            f"{self._owner}: {problem.text}" + (f"; {problem.fix}" if problem.fix else "")
-            for problem in self.open()
-        ]
+        return [f"{self._owner}: {_line(problem)}" for problem in self.open()]
 
     @property
     def evicted(self) -> dict[Literal["error", "warning"], int]:
@@ -151,7 +167,7 @@ class Problems:
 
         :param redact: removes secrets from the text and the fix of each problem
         """
-        part = Problems(self._owner)
+        part = Problems(self._owner, log=False)
         part._shared = self._shared
         part._prefix = f"{self._prefix}{name}: "
         part._redact = redact or self._redact
@@ -164,8 +180,12 @@ class Problems:
         """
         with self._shared.lock:
             self._closed = True
-            for key in [key for key in self._shared.open if key[0] is self._key]:
-                self._remove(key)
+            keys = [key for key in self._shared.open if key[0] is self._key]
+        self._shared.remove(keys)
+
+
+def _line(problem: OpenProblem) -> str:
+    return f"{problem.text}; {problem.fix}" if problem.fix else problem.text
 
 
 def _bounded(text: str) -> str:

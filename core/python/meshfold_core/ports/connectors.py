@@ -88,7 +88,7 @@ class Setup:
     counters: Counter[str] = field(default_factory=Counter[str])
     #: the connector's problems. `meshfold status` shows each one, without the revealed secrets, until the
     #: connector clears it or is stopped
-    problems: Problems = field(default_factory=lambda: Problems("connector"))
+    problems: Problems = field(default_factory=lambda: Problems("connector", log=False))
     #: set by a probe. A source that decodes messages calls it with the topic, the payload and the readings of
     #: each, and with the reason if there are no readings
     on_message: Callable[[str, bytes | None, Sequence[Reading], str], None] | None = None

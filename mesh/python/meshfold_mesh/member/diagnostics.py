@@ -24,5 +24,5 @@ class Diagnostics:
         self.producers = ProducerFaults(me.name, directory, me.clock)
         self.refusals = Refusals(me.name, directory, self.audit, self.recorder, self.producers)
         #: the problems of the node's components. The application has its own, in the graph
-        self.problems = Problems(me.name)
+        self.problems = Problems(me.name, log=not me.quiet)
         self.exceptions = ExceptionLog()

@@ -55,9 +55,10 @@ async def start_in_background(name: str, scope: Scope, steps: Sequence[Step]) ->
 
     def go_on_alone(why: object) -> None:
         text = f"has started offline, and records durable events while it keeps trying to connect: {why}"
-        if type(why) not in reasons:
-            reasons.add(type(why))
-            _log.warning("%s %s", name, text)
+        if reasons and type(why) not in reasons:
+            # The problem is logged only with its first reason.
+            _log.warning("%s is still offline: %s", name, why)
+        reasons.add(type(why))
         scope.report(PROBLEM, text)
         decided.set()
 
@@ -69,8 +70,6 @@ async def start_in_background(name: str, scope: Scope, steps: Sequence[Step]) ->
             if reasons:
                 raise
             refusals.append(error)
-        if reasons:
-            _log.warning("%s has connected to its mesh", name)
         scope.clear(PROBLEM)
         decided.set()
 

@@ -48,7 +48,8 @@ class _ChildProblems(Problems):
     """
 
     def __init__(self, owner: str) -> None:
-        super().__init__(owner)
+        # The parent logs them.
+        super().__init__(owner, log=False)
         #: by subject; None if it was cleared
         self._changes: dict[str, OpenProblem | None] = {}
 

@@ -160,9 +160,7 @@ class FailoverConsumer(TaskConsumer):
     async def _wait_for_repair(self, supervisor: FailoverSupervisor, error: MeshfoldError) -> None:
         """Stay failed, and run no task, until a command allows discarding the checkpoint."""
         scope = self._context.scope
-        problem = supervisor.problem_of(error)
-        _log.error("%s", problem)
-        scope.report("checkpoint", problem)
+        scope.report("checkpoint", supervisor.problem_of(error))
         scope.record_exception(f"the consumer {self.name}", error)
         self._fail(error)
         await cancel_and_wait(self._campaigns.values())
