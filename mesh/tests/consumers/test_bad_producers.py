@@ -143,7 +143,9 @@ async def test_invalid_values_beyond_a_producers_share_are_counted_and_the_other
     await store(honest, 2.0)
     await mesh.advance(10)
     assert sorted(handled) == [1, 2]
-    assert await dropped(mesh) == {"dead_letter": 5, "schema": 15}
+    assert await dropped(mesh) == {"schema": 15}
+    rows = (await mesh.command("audit flow --json")).json["routes"]
+    assert sum(row["dead_letters"] for row in rows) == 5
 
     mesh.kill("tracker")
     await mesh.restart("tracker")

@@ -86,14 +86,13 @@ async def test_rules_1_3_4_a_failure_is_retried_listed_and_redriven_once_and_cha
     events = [(await job.store(number, settle_s=0.5))[0] for number in (1, 2, 3, 4, 5)]
     await job.has_done(1, 2, 5)
     assert [job.calls[number] for number in (2, 3, 4)] == [2, 3, 1]
-    assert await job.audited() == (
-        {"delivered": 5} if kind in WINDOWS else {"delivered": 3, "dead_letter": 2}
-    )
+    assert await job.audited() == ({"delivered": 5} if kind in WINDOWS else {"delivered": 3, "dead": 2})
 
     job.beside = lambda node: node.pipe(NUMBERS).key_by(lambda _: "all").scan(mf.sum_()).into(TOTALS)
     worker = await job.crash()
     await mesh.advance(5)
     assert await job.listed() == IDLE | {"dead": 2}
+    assert await job.audited() == ({} if kind in WINDOWS else {"dead": 2})
     lines = await problems(job)
     assert all("the consumer job" in line and "`meshfold consumer show job" in line for line in lines)
     assert sum(int(line.split("has dead letters: ")[1][0]) for line in lines) == 2
@@ -118,6 +117,7 @@ async def test_rules_1_3_4_a_failure_is_retried_listed_and_redriven_once_and_cha
         assert (await job.command("redrive")).json["redriven"] == 1
         await job.has_done(3)
         assert job.has_counted_each_once()
+        assert await job.audited() == {"delivered": 1, "dead_letter": 1}
     if job.kind != "queue":
         await job.command("seek --to first --yes")
         await job.has_done(1, 2, 3, 4, 5)

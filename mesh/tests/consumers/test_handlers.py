@@ -273,7 +273,7 @@ async def test_a_handler_waits_for_a_newer_program_and_puts_its_events_aside_aft
 
     await stored(await mesh.restart("edge"), range(2, 4))
     await mesh.until(lambda: saved == [0, 1, 2, 3])
-    assert handler.counters["dropped"] == {"dead_letter": 2}
+    assert (handler.counters["dead_letters"], handler.counters["dropped"]) == (2, {})
 
     texts: list[str] = []
     await (await mesh.restart("office")).on(NEWER, name="save")(texts.append).ready()

@@ -164,7 +164,7 @@ async def test_an_event_without_a_key_is_one_dead_letter_and_is_redriven_to_its_
     assert "no such customer" in letter["reason"]
     (problem,) = (await plant.mesh.status()).problems
     assert "has dead letters: 1" in problem
-    assert (await total(plant, "dead"), await dropped(plant)) == (1, {"dead_letter": 1})
+    assert (await total(plant, "dead"), await dropped(plant)) == (1, {})
     await plant.mesh.command("consumer redrive sums")
     await plant.mesh.advance(3)
     assert len(await plant.dead_letters()) == 1

@@ -241,11 +241,12 @@ class Job:
         return sums | {"running": all(row["running"] for row in rows), "pending": rows[0]["pending"]}
 
     async def audited(self) -> Counter[str]:
-        """Return what `audit flow` has of its present run: `delivered`, and what was dropped by reason."""
+        """Return what `audit flow` has of its present run: `delivered`, `dead`, and the drops by reason."""
         rows = (await self.mesh.command("audit flow --json", check=False)).json["routes"]
         total = Counter[str]()
         for row in (row for row in rows if (row.get("task") or "").startswith("job/")):
-            total.update(row["dropped"] | {"delivered": row["delivered"]})
+            assert not row["unexplained"]
+            total.update(row["dropped"] | {"delivered": row["delivered"], "dead": row["dead_letters"]})
         return +total
 
     async def dead_letters(self, options: str = "") -> list[dict[str, Any]]:

@@ -679,7 +679,8 @@ class SimulatedMesh:
         """Check that no event was lost silently.
 
         This records a failure for each route and running reader that violates
-        `offered = delivered + dropped + pending`. It runs automatically at the end of every test.
+        `offered = delivered + dropped + dead_letters + pending`. It runs automatically at the end of every
+        test.
         """
         for program in self._all_programs():
             node = program.node if isinstance(program, NodeProgram) else None

@@ -94,4 +94,7 @@ class ConsumerCommands:
         shown = {consumer: await self.look_at_dead_letters(consumer) for consumer in with_letters}
         flow = (await mesh.command("audit flow --json", check=False)).json
         pending = sum(row["pending"] for row in flow["routes"])
-        return Audit(mesh.elapsed_s, is_idle, tasks, in_status, shown, pending, flow["unexplained"])
+        in_flow = Counter[str]()
+        for row in flow["routes"]:
+            in_flow[(row.get("task") or "").rpartition("/")[0]] += row["dead_letters"]
+        return Audit(mesh.elapsed_s, is_idle, tasks, in_status, shown, pending, flow["unexplained"], in_flow)

@@ -99,12 +99,18 @@ async def _write_rows(world: World, node: Node, consumer: str, site: str | None)
 
     readings = READINGS[world.releases[node.name].schema]
     handler = node.on(readings if site is None else readings.at_site(site), name=consumer)(insert)
+
+    def record_losses() -> None:
+        counters = handler.counters
+        letters = {"dead_letters": count} if (count := counters.get("dead_letters")) else {}
+        world.history.losses[consumer, node.incarnation] = counters["dropped"] | letters
+
     try:
         while True:
             await asyncio.sleep(POLL_S)
-            world.history.losses[consumer, node.incarnation] = handler.counters["dropped"]
+            record_losses()
     finally:
-        world.history.losses[consumer, node.incarnation] = handler.counters["dropped"]
+        record_losses()
 
 
 async def _publish_limits(world: World, node: Node) -> None:

@@ -154,7 +154,7 @@ def wait_for_the_broker(history: History) -> None:
 def audit(history: History, *, pending: int = 0, **row: object) -> None:
     tasks = [TaskSeen(consumer, True, 0, 0, 0) for consumer in EXPECTED]
     tasks[0] = tasks[0]._replace(**row)  # type: ignore[arg-type] # any field
-    history.audits.append(Audit(190, True, tuple(tasks), {}, {}, pending, 0))
+    history.audits.append(Audit(190, True, tuple(tasks), {}, {}, pending, 0, {}))
 
 
 SPOILERS: dict[str, Callable[[History], object]] = {

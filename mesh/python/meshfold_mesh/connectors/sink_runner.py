@@ -122,6 +122,8 @@ class _SinkConnection:
         scope.defer(self._problems.close)
         #: whether the last write has failed for a reason that applies to every event
         self.is_blocked = False
+        #: whether the connection has failed, and has not recovered yet
+        self.has_failed = False
         self._setup = self._new_setup()
         self._is_open = False
         self._pauses = BACKOFF.delays()
@@ -162,6 +164,7 @@ class _SinkConnection:
 
     def _recover(self) -> None:
         self.is_blocked = False
+        self.has_failed = False
         self._task.phase = "connected"
         self._scope.clear("connection")
 
@@ -208,6 +211,7 @@ class _SinkConnection:
                 raise
             reason = "it awaited something that was cancelled"
         self._task.phase = "connecting"
+        self.has_failed = True
         self._task.tally["failures"] += 1
         self._scope.report("connection", f"{what} has failed, and is reconnecting: {reason}")
         raise OSError(errno.EIO, reason)
@@ -241,6 +245,10 @@ class SinkRunner(HandlerRunner):
         # The connection reports its own failures and timeouts.
         calls.is_observed = False
         return calls
+
+    def is_retrying(self) -> bool:
+        """See `TaskRunner.is_retrying`."""
+        return self._connection.has_failed or super().is_retrying()
 
     async def _read_all(self) -> NoReturn:
         stored, _ = await self._connection.connect()

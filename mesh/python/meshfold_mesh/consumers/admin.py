@@ -21,6 +21,7 @@ from meshfold_mesh.protocol.consumers import (
     CONSUMER_LETTERS,
     CONSUMER_SHOW,
     CONSUMER_SYNC,
+    RETRYING,
     ChangedDeadLetters,
     ChangeDeadLetters,
     CommandResult,
@@ -125,7 +126,8 @@ class ConsumerAdmin:
             node=self._node,
             failover=not runner.checkpoints.is_local,
             progress=runner.progress(runner.offset()),
-            counters=runner.totals.counters(runner.counters),
+            counters=runner.totals.counters(runner.counters)
+            | ({RETRYING: 1} if runner.is_retrying() else {}),
             letters=[self._row(sender, runner, letter, with_value=bool(asked.event)) for letter in letters],
             queue=runner.queue_details(),
         )

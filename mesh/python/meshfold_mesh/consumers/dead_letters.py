@@ -18,7 +18,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
@@ -36,7 +36,10 @@ from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.protocol.queues import REASON_CHARS_MAX
 from meshfold_native import pack_events, redact, unpack_events
 
-__all__ = ("DEAD_BYTES_MAX", "DeadLetterRecord", "DeadLetters")
+__all__ = ("DEAD_BYTES_MAX", "DeadLetterRecord", "DeadLetters", "Removal")
+
+#: Why a dead letter is removed. One that is replaced by a new one counts as `redriven`.
+Removal: TypeAlias = Literal["redriven", "discarded", "read_again"]
 
 #: The store is full at this number of dead letters, or at this size.
 DEAD_MAX: Final = 10_000
@@ -146,8 +149,9 @@ class DeadLetters:
         #: the events in all letters, and in the shared ones
         self.events = 0
         self.shared_events = 0
-        #: Called with each event that has exhausted its attempts, unless it already has a dead letter.
-        self.on_failed: Callable[[Event[Any]], object] = id
+        #: Called after each change. See `DeadLetterAccounts`.
+        self.on_added: Callable[[DeadLetterRecord], None] = lambda letter: None
+        self.on_removed: Callable[[DeadLetterRecord, Removal], None] = lambda letter, removal: None
         self._unsaved = _Changes()
         self._load(saved.get(_PART, b""))
         #: the size of the part in the last checkpoint
@@ -257,8 +261,6 @@ class DeadLetters:
 
         :param is_invalid: charge its producer. Ask `admits_invalid` first
         """
-        if attempts and event.id not in self._by_id:
-            self.on_failed(event)
         producer = self._shares.party_of(event.producer, event.route.addr) if is_invalid else ""
         letter = self._new_letter(event.id, group, event.route.address, 1, attempts, reason)
         packed = pack_events([event if self._keeps_payload(event) else redact(event)])
@@ -342,6 +344,7 @@ class DeadLetters:
                 self._charge(letter.producer, 0, len(description))
             producer, incarnation, _, seq = parse_event_id(letter.id)
             self._highest[producer, incarnation] = max(seq, self._highest.get((producer, incarnation), 0))
+        self.on_added(letter)
 
     def _charge(self, producer: str, letters: int, size_bytes: int) -> None:
         self._size_bytes += size_bytes
@@ -406,11 +409,12 @@ class DeadLetters:
         """Yield the dead letters that are due for redelivery. Do not modify the store while iterating."""
         return filter(self._is_current, map(self._letters.__getitem__, self._redriven))
 
-    def remove(self, letters: Iterable[DeadLetterRecord]) -> None:
+    def remove(self, letters: Iterable[DeadLetterRecord], removal: Removal = "redriven") -> None:
         """Remove letters, unless they are gone."""
         for letter in letters:
             if self._letters.pop(letter.number, None) is not None:
                 self._discard(letter)
+                self.on_removed(letter, removal)
 
     def remove_those_of(self, events: Sequence[Event[Any]]) -> None:
         """Remove the dead letters of events that are read again after a backward seek.
@@ -418,7 +422,7 @@ class DeadLetters:
         The events must be from one producer, and in order.
         """
         if events and events[0].seq <= self._highest.get((events[0].producer, events[0].incarnation), -1):
-            self.remove(self.find([event.id for event in events]))
+            self.remove(self.find([event.id for event in events]), "read_again")
 
     def _discard(self, letter: DeadLetterRecord) -> None:
         self._unsaved.removed.append(letter.number)

@@ -240,6 +240,10 @@ class TaskRunner(ABC):
     def progress(self, offset: ReaderOffset) -> TaskProgress:
         """Return the task's progress at one of those offsets."""
 
+    @abstractmethod
+    def is_retrying(self) -> bool:
+        """Return whether its function or its connection has failed, and is being retried."""
+
     def queue_details(self) -> QueueDetails | None:
         """Return the jobs and the groups of a queue."""
         return None

@@ -155,6 +155,11 @@ class HandlerCalls(Generic[T]):
                     self._changed.clear()
                     await self._changed.wait()
 
+    @property
+    def is_retrying(self) -> bool:
+        """Whether an event has failed, and is not finished yet."""
+        return self._failing > 0
+
     def _add_worker(self) -> None:
         if (
             len(self._running) == self._workers < self._spec.concurrency

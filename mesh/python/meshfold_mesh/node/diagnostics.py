@@ -103,7 +103,8 @@ class NodeDiagnostics:
     def audit_flow(self, *, values: bool = False) -> Reply[FlowAudit]:
         """Account for the events of every route at every other node that reads it.
 
-        If no event was lost silently, each row satisfies `offered = delivered + dropped + pending`.
+        If no event was lost silently, each row satisfies
+        `offered = delivered + dropped + dead_letters + pending`.
 
         :param values: also return the latest value of each route that this node may decrypt, as a short
             string in `latest`

@@ -33,6 +33,7 @@ __all__ = (
     "CONSUMER_UNREGISTER",
     "LETTERS_SHOWN_MAX",
     "OUTPUTS_MAX",
+    "RETRYING",
     "TASKS_SHOWN_MAX",
     "TASK_PROGRESS",
     "ChangeDeadLetters",
@@ -71,6 +72,8 @@ LETTERS_NAMED_MAX: Final = 1000
 TASKS_SHOWN_MAX: Final = 32
 INPUTS_MAX: Final = 64
 OUTPUTS_MAX: Final = 64
+#: The entry of `RunningTask.counters` that is 1 while the task retries its function or its connection.
+RETRYING: Final = "retrying"
 
 ConsumerKind: TypeAlias = Literal["handler", "pipeline", "sink", "queue"]
 SeekAction: TypeAlias = Literal["skip", "seek_forward", "seek_backward", "reset"]

@@ -67,6 +67,7 @@ class ReaderTotals(Record, frozen=True, kw_only=True):
     published: int = 0
     offered: int = 0
     delivered: int = 0
+    dead_letters: int = 0
     pending: int = 0
     unexplained: int = 0
     unknown_tail: int = 0
@@ -108,7 +109,7 @@ class FlowAudit(Record, frozen=True):
     #: the readers inside the nodes that have dropped events or have a backlog
     local: list[QueueRow]
     outboxes: list[OutboxBacklog]
-    #: the number of events for which `offered = delivered + dropped + pending` does not hold
+    #: the number of events for which `offered = delivered + dropped + dead_letters + pending` does not hold
     unexplained: int
     #: the nodes that did not respond, each as its name, a colon and the reason
     silent: list[str]
@@ -191,6 +192,7 @@ def _reading(reader: str, flow: Sequence[FlowRow], queues: Sequence[QueueRow]) -
         published=sum(row.published for row in flow),
         offered=sum(row.offered for row in flow),
         delivered=sum(row.delivered for row in flow),
+        dead_letters=sum(row.dead_letters for row in flow),
         pending=sum(row.pending for row in flow),
         unexplained=_unexplained(flow),
         unknown_tail=sum(row.unknown_tail for row in flow),

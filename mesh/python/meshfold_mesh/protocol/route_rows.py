@@ -51,7 +51,7 @@ class RouteRow(Record, frozen=True, kw_only=True):
 class FlowRow(Record, frozen=True, kw_only=True, omit_defaults=True):
     """The flow accounting of one reader for one producer run.
 
-    The invariant is `offered = delivered + dropped + pending + unexplained`.
+    The invariant is `offered = delivered + dropped + dead_letters + pending + unexplained`.
 
     A reader that has not heard from any producer has a single row, in which `producer` and `incarnation` are
     empty. So does a consumer of a route with placeholders.
@@ -96,6 +96,15 @@ class FlowRow(Record, frozen=True, kw_only=True, omit_defaults=True):
     credit: Int64 | None = None
     #: a short preview of the latest value, if it was requested and the requester may decrypt it
     latest: Name | None = None
+
+    @property
+    def dead_letters(self) -> int:
+        """The events that a task holds as dead letters. They count as dropped only when they are discarded.
+
+        It is not sent, because it follows from the other terms of the invariant.
+        """
+        others = self.delivered + sum(self.dropped.values()) + self.pending + self.unexplained
+        return 0 if self.task is None else max(0, self.offered - others)
 
 
 class QueueRow(Record, frozen=True, kw_only=True, omit_defaults=True):

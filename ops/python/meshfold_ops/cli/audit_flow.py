@@ -7,7 +7,7 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 import typer
-from msgspec import structs
+from msgspec import structs, to_builtins
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.protocol.consumers import task_label
@@ -25,17 +25,21 @@ __all__ = ("flow",)
 
 @on_mesh
 def flow(call: Invocation) -> None:
-    """Check that offered = delivered + dropped + pending for every route and reader.
+    """Check that offered = delivered + dropped + dead letters + pending for every route and reader.
 
     The output has one line for each run of a producer. A reader inside a node, such as a stream, is listed
-    only if it has dropped or pending events.
+    only if it has dropped or pending events. Dead letters are shown only if there are any. They count as
+    dropped when they are discarded.
 
     Exits with 1 if events are unexplained or a node does not respond.
 
     Example: meshfold audit flow
     """
     audit = call.run(_audit)
-    call.emit(audit, _lines)
+    document = to_builtins(audit)
+    for row, shown in zip(audit.routes, document["routes"], strict=True):
+        shown["dead_letters"] = row.dead_letters
+    call.emit(document, lambda _: _lines(audit))
     raise typer.Exit(exit_code(audit.silent, holds=audit.unexplained == 0))
 
 
@@ -69,8 +73,9 @@ def _lines(audit: FlowAudit) -> list[str]:
 
 
 def _flow_line(row: FlowRow, *, has_several_runs: bool) -> str:
+    dead_letters = f" + dead letters {row.dead_letters}" if row.dead_letters else ""
     return (
-        _equation(row, refetched_text(row), row.pending)
+        _equation(row, refetched_text(row) + dead_letters, row.pending)
         + (f"  unknown tail (up to {row.unknown_tail}, or more if disconnected)" if row.unknown_tail else "")
         + ("" if row.incarnation or row.offered else "  no producer seen")
         + _task(row)
@@ -79,10 +84,10 @@ def _flow_line(row: FlowRow, *, has_several_runs: bool) -> str:
     )
 
 
-def _equation(row: FlowRow | QueueRow, refetched: str, pending: int) -> str:
+def _equation(row: FlowRow | QueueRow, after_dropped: str, pending: int) -> str:
     return (
         f"{row.route:<28} {row.reader:<8} offered {row.offered} = delivered {row.delivered}"
-        f" + dropped {_dropped(row.dropped)}{refetched} + pending {pending}"
+        f" + dropped {_dropped(row.dropped)}{after_dropped} + pending {pending}"
     )
 
 

@@ -68,6 +68,7 @@ def _table(rows: list[ConsumerRow]) -> list[str]:
     ]
     for label, row in zip(labels, rows, strict=True):
         state = "running" if row.running else "stopped" if row.reachable else "unreachable"
+        state = "retrying" if row.retrying else state
         state += ", failover" if row.failover else ""
         state += f", {row.pending} pending" if row.pending else ""
         lag = "?" if row.lag is None else row.lag
@@ -121,7 +122,8 @@ def ls(
     """List consumers with their lag.
 
     Lag is the number of stored events that a consumer has not processed yet. Stopped consumers are included,
-    and each partition has its own row.
+    and each partition has its own row. The state is `retrying` while the function of a consumer or the
+    connection of a sink keeps failing; `meshfold status` shows the error.
 
     Example: meshfold consumer ls
     """

@@ -20,6 +20,7 @@ from meshfold_mesh.protocol.consumers import (
     CONSUMER_SHOW,
     CONSUMER_SYNC,
     LETTERS_SHOWN_MAX,
+    RETRYING,
     TASKS_SHOWN_MAX,
     ChangedDeadLetters,
     ChangeDeadLetters,
@@ -75,6 +76,8 @@ class ConsumerRow(msgspec.Struct, kw_only=True):
     failover: bool
     routes: list[str]
     running: bool
+    #: whether it runs, but its function or its connection has failed and is being retried
+    retrying: bool
     #: False if its node does not respond. The node may be down, or disconnected and still running the task
     reachable: bool
     #: the number of unprocessed stored events, or None if unknown. A partition counts the events of all keys
@@ -213,6 +216,7 @@ async def consumer_rows(
             failover=task.failover,
             routes=[Address.parse(count.route).short for count in task.progress.inputs],
             running=state is not None,
+            retrying=state is not None and RETRYING in state.counters,
             reachable=state is not None or task.node not in silent,
             lag=task.lag(own),
             dead=own.dead,

@@ -124,7 +124,7 @@ async def new_field_at_a_producer_first(plant: Plant, dice: Random) -> None:
             plant.history.readings[number].usable = False
         await plant.restart(OFFICE)
         # The office puts the newer events aside, and goes on.
-        await plant.mesh.until(lambda: plant.history.counted(TABLE, "dead_letter"))
+        await plant.mesh.until(lambda: plant.history.counted(TABLE, "dead_letters"))
         await plant.deploy(OFFICE, schema="noted")
         await plant.mesh.advance(TICK_S)
         await plant.consumers.run("redrive", TABLE)

@@ -43,6 +43,8 @@ def _disagreements(history: History, audit: Audit) -> Iterator[tuple[str, str]]:
                 consumer,
                 f"`consumer ls` has {dead} dead letters, and `status` and `consumer show` have {others}",
             )
+        if (in_flow := audit.dead_in_flow.get(consumer, 0)) > dead:
+            yield consumer, f"`consumer ls` has {dead} dead letters, and `audit flow` has {in_flow}"
         if audit.is_idle and any(task.lag != 0 for task in tasks):
             yield consumer, f"nothing is left to do, but its lags are {[task.lag for task in tasks]}"
         missed = sum(task.missed for task in tasks)

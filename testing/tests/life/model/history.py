@@ -146,6 +146,8 @@ class Audit(NamedTuple):
     #: the sums of `audit flow`
     pending: int
     unexplained: int
+    #: the dead letters of each consumer in `audit flow`, which has none for failed results
+    dead_in_flow: dict[str, int]
 
 
 class PermissionChanged(NamedTuple):

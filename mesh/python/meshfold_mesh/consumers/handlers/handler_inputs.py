@@ -18,6 +18,7 @@ from meshfold_core.model.ids import event_id
 from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.batch_decoder import incomplete_input
+from meshfold_mesh.consumers.dead_letter_accounts import DeadLetterAccounts
 from meshfold_mesh.consumers.handlers.handler_state import HandlerState
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.totals import SKIPPED_BY_TIME
@@ -66,6 +67,7 @@ class HandlerInputs:
     """The input of a handler in one run. It begins to read at the first `next`.
 
     :param dropped: gets the events that were not delivered, by reason
+    :param counts_shared: whether it counts the events that no partition can use
     """
 
     def __init__(
@@ -77,6 +79,7 @@ class HandlerInputs:
         dropped: Counter[str],
         *,
         reads_outboxes: bool,
+        counts_shared: bool = True,
     ) -> None:
         self._context = context
         self._route = route
@@ -86,6 +89,10 @@ class HandlerInputs:
         self._reads_outboxes = reads_outboxes
         self._intake = Intake(route, context.diagnostics.refusals)
         self.accounts = Accounts(route, context.me.clock.mono_ns())
+        self._counts_shared = counts_shared
+        DeadLetterAccounts(
+            state.dead, {route: self.accounts}, counts_shared=self._counts_shared, dropped=dropped
+        ).start()
         self.log_reader: LogReader | None = None
         start = state.head.offset_in(route, state.offset.offset)
         state.head.address = route.address
@@ -231,15 +238,9 @@ class HandlerInputs:
 
     def _drop_undecodable(self, batch: Batch, reason: str, *, is_shared: bool = False) -> None:
         count = batch.count - batch.seen
-        is_kept = self._state.dead.add_undecodable(batch, reason, is_shared=is_shared)
-        if not is_kept:
+        if not self._state.dead.add_undecodable(batch, reason, is_shared=is_shared):
             self._state.counters["invalid"] += count
-        self._drop(batch, "dead_letter" if is_kept else "schema", count * self._counts_shared)
-
-    @property
-    def _counts_shared(self) -> bool:
-        """Whether it counts the events that all partitions drop."""
-        return True
+            self._drop(batch, "schema", count * self._counts_shared)
 
     async def _decode(self, opened: OpenBatch) -> ValidatedEvents:
         batch = opened.batch
@@ -298,8 +299,8 @@ class HandlerInputs:
         """Turn an open event into a dead letter, in its stored form."""
         description = self._intake.description_of(ticket.opened.batch)
         (event,) = self._stored_events(ticket.opened.part(seq, seq))
+        self._finish_failed(ticket, seq, is_shared)
         self._state.dead.add(event, description, reason, attempts=attempts, is_shared=is_shared)
-        self._finish_dropped(ticket, seq, "dead_letter", is_shared)
 
     def reject_invalid(self, read: ReadBatch, reasons: Mapping[int, str]) -> None:
         """Turn invalid open events into dead letters, or skip those beyond their producer's share."""
@@ -308,22 +309,26 @@ class HandlerInputs:
         description = self._intake.description_of(batch)
         for event in (event for event in self._stored_events(batch) if event.seq in reasons):
             is_shared = event.seq in read.shared
-            if is_kept := dead.admits_invalid(event, description):
+            is_counted = self._finish_failed(read.ticket, event.seq, is_shared)
+            if dead.admits_invalid(event, description):
                 dead.add(event, description, reasons[event.seq], is_shared=is_shared, is_invalid=True)
             else:
                 self._state.counters["invalid"] += 1
-            self._finish_dropped(read.ticket, event.seq, "dead_letter" if is_kept else "schema", is_shared)
+                if is_counted:
+                    read.ticket.account.withdraw_delivered(1)
+                    self._dropped["schema"] += read.ticket.account.drop("schema", 1)
 
     def _stored_events(self, batch: Batch) -> list[Event[Any]]:
         """Return the events unconverted. They become dead letters, so they carry the taint of a redrive."""
         return self._intake.stored_events(batch, [Taint.DELIVERY_DUPLICATED])
 
-    def _finish_dropped(self, ticket: StoredTicket, seq: int, reason: str, is_shared: bool) -> None:
+    def _finish_failed(self, ticket: StoredTicket, seq: int, is_shared: bool) -> bool:
+        """Advance the offset past a failed event. Return False if another partition counts it."""
         self.finish(ticket, seq)
-        ticket.account.delivered -= 1
-        ticket.account.offered -= 1
-        if self._counts_shared or not is_shared:
-            self._dropped[reason] += ticket.account.drop(reason, 1)
+        is_counted = self._counts_shared or not is_shared
+        if not is_counted:
+            ticket.account.withdraw_delivered(1)
+        return is_counted
 
     def _close(self, opened: OpenBatch) -> None:
         self.progress.remove(opened)

@@ -22,7 +22,7 @@ from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.commands import AppliedCommands, input_counts, moved, skipped_events
-from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
+from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters, Removal
 from meshfold_mesh.consumers.handlers.crash_loop_detector import STRIKES_MAX, CrashLoopDetector
 from meshfold_mesh.consumers.handlers.handler_inputs import HandlerInputs, ReadBatch, StoredTicket
 from meshfold_mesh.consumers.handlers.handler_state import HandlerHeader, HandlerState
@@ -401,8 +401,8 @@ class HandlerRunner(TaskRunner):
             self._inputs.add_dead_letter(*self._failed_events.popleft())
             self._finished(1)
 
-    def _remove_letters(self, letters: Sequence[DeadLetterRecord]) -> None:
-        self.dead.remove(letters)
+    def _remove_letters(self, letters: Sequence[DeadLetterRecord], removal: Removal = "redriven") -> None:
+        self.dead.remove(letters, removal)
         self._dead_letter()
         self._has_room.set()
 
@@ -469,7 +469,7 @@ class HandlerRunner(TaskRunner):
     def discard(self, letters: Sequence[DeadLetterRecord]) -> list[DeadLetterRecord]:
         """See `TaskRunner.discard`."""
         self._state.counters["discarded"] += self.totals.letters(letters)
-        self._remove_letters(letters)
+        self._remove_letters(letters, "discarded")
         return list(letters)
 
     # Commands
@@ -518,7 +518,7 @@ class HandlerRunner(TaskRunner):
             if self._state.partition is not None and not command.is_forward:
                 self._state.partition.discard_earlier_assignments()
         if command.action == "reset":
-            self.dead.remove(self.dead.find())
+            self.dead.remove(self.dead.find(), "read_again")
             del self._state.counters["recovered"]
         self._state.counters["skipped"] += skipped or 0
         return CommandResult(command.id, skipped)
@@ -541,6 +541,10 @@ class HandlerRunner(TaskRunner):
             dead=self.dead_events(),
             caught_up=self._inputs.caught_up and self._inputs.progress.is_idle,
         )
+
+    def is_retrying(self) -> bool:
+        """See `TaskRunner.is_retrying`."""
+        return self._calls.is_retrying
 
     def gauges(self) -> dict[str, int]:
         """See `TaskRunner.gauges`."""

@@ -36,7 +36,9 @@ class HandlerPartitionInputs(HandlerInputs):
         dropped: Counter[str],
         number: int,
     ) -> None:
-        super().__init__(context, route, options, state, dropped, reads_outboxes=False)
+        super().__init__(
+            context, route, options, state, dropped, reads_outboxes=False, counts_shared=not number
+        )
         assert context.partitions is not None
         self._totals = ConsumerTotals(str(number), context.counters_of)
         self._reader: PartitionReader | None = context.partitions.open(
@@ -97,10 +99,6 @@ class HandlerPartitionInputs(HandlerInputs):
         """Return events with the taint of a redelivery, which the events of a slice do not have."""
         events = self._intake.events(share.batch, [Taint.DELIVERY_DUPLICATED]).events
         return [events[seq - events[0].seq] for seq in numbers]
-
-    @property
-    def _counts_shared(self) -> bool:
-        return self._totals.is_first
 
     def unseen(self) -> Counter[str]:
         """See `HandlerInputs.unseen`."""

@@ -105,6 +105,10 @@ class GraphRunner(TaskRunner):
         """The task, with its state."""
         return self.state.task
 
+    def is_retrying(self) -> bool:
+        """See `TaskRunner.is_retrying`."""
+        return self.task.is_retrying()
+
     def gauges(self) -> dict[str, int]:
         """See `TaskRunner.gauges`."""
         return self.task.gauges()
@@ -197,7 +201,7 @@ class GraphRunner(TaskRunner):
 
     def discard(self, letters: Sequence[DeadLetterRecord]) -> list[DeadLetterRecord]:
         """See `TaskRunner.discard`."""
-        self.dead.remove(letters)
+        self.dead.remove(letters, "discarded")
         self.state.counters["discarded"] += self.totals.letters(letters)
         return list(letters)
 

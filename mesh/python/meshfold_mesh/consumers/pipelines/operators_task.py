@@ -389,6 +389,10 @@ class OperatorsTask(Task):
             self._hooks.announce_change()
         return None if self._is_held else due_ns
 
+    def is_retrying(self) -> bool:
+        """See `Task.is_retrying`."""
+        return self._attempts.is_retrying
+
     def late_events(self) -> int:
         """Return how many events its operators have dropped as late since it was created."""
         return sum(operator.dropped.get("late", 0) for operator in self._graph.operators())

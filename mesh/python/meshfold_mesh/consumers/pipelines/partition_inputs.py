@@ -77,7 +77,7 @@ class PartitionInputs(TaskInputs):
     async def _poll(self) -> None:
         if (share := await self._partition.poll()) is not None:
             self._current = CurrentBatch(share.batch, share.stream_offset)
-            self._begin(self._current, share.decoded, counts_all=not self._partition.number)
+            self._begin(self._current, share.decoded)
 
     def _item_between_batches(self) -> WorkItem | None:
         if not self._partition.has_times:

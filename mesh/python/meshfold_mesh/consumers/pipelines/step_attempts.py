@@ -127,6 +127,11 @@ class StepAttempts:
         """Run a step that has no events. Return whether it is done."""
         return bool(self._settle(kind, self._attempt(action), 1, 1, "", lambda: None))
 
+    @property
+    def is_retrying(self) -> bool:
+        """Whether a step has failed, and is being retried."""
+        return bool(self._failing)
+
     def forget(self, kind: StepKind) -> None:
         """Record that nothing of this kind is being retried."""
         if self._failing.pop(kind, None) is not None and not self._failing:

@@ -127,6 +127,10 @@ class Task(ABC):
         """Create a dead letter of an event whose value has the described schema."""
         self._context.dead.add(event, description, reason, is_invalid=is_invalid)
 
+    def is_retrying(self) -> bool:
+        """Whether a step has failed, and is being retried."""
+        return False
+
     def late_events(self) -> int:
         """Return how many events its operators have dropped as late since it was created."""
         return 0

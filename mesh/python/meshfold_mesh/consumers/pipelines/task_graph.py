@@ -290,7 +290,7 @@ class TaskGraph:
         """Have the task begin empty after the next commit. It raises the errors of `Task.clear`."""
         self.task.clear(clearing)
         if clearing == "all":
-            self.dead.remove(self.dead.find())
+            self.dead.remove(self.dead.find(), "read_again")
 
     def close(self) -> None:
         """End the task and its graph. It may take long if the task `has_workers`."""

@@ -19,15 +19,15 @@ from typing import Any, Final, NamedTuple
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.model.event import Event
-from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.batch_decoder import DecodedBatch
 from meshfold_mesh.consumers.checkpoints.records import FRAME_BYTES
+from meshfold_mesh.consumers.dead_letter_accounts import DeadLetterAccounts
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.split_batch import without_events
-from meshfold_mesh.consumers.partitions.totals import SKIPPED_BY_TIME
+from meshfold_mesh.consumers.partitions.totals import SKIPPED_BY_TIME, ConsumerTotals
 from meshfold_mesh.consumers.pipelines.live_inputs import LiveInputs
 from meshfold_mesh.consumers.pipelines.recomputed_inputs import RecomputedInputs
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
@@ -104,7 +104,9 @@ class TaskInputs(ABC):
         self._is_new = not graph.head.offset
         #: Whether the replay of a reset has reached an event that the task had not passed.
         self._is_at_new_event = False
-        graph.dead.on_failed = self._account_failure
+        #: Whether it counts the events that no partition can use.
+        self._counts_shared = ConsumerTotals(graph.spec.name.task, context.counters_of).is_first
+        DeadLetterAccounts(graph.dead, self._accounts, counts_shared=self._counts_shared).start()
 
     @property
     @abstractmethod
@@ -274,25 +276,22 @@ class TaskInputs(ABC):
             self.live.on_arrival = int
             self.live.begin_turn()
 
-    def _begin(self, current: CurrentBatch, decoded: DecodedBatch, *, counts_all: bool = True) -> None:
-        """Account for the current batch, and queue its work items.
-
-        :param counts_all: False if another partition counts the events that cannot be used
-        """
+    def _begin(self, current: CurrentBatch, decoded: DecodedBatch) -> None:
+        """Account for the current batch, and queue its work items."""
         batch = current.batch
         graph = self._graph
         decoded = self._selected(batch, decoded)
         usable = sum(item.size for item in decoded.items if not item.unusable)
         events = sum(item.size for item in decoded.items)
+        if not decoded.is_refused:
+            self._account(batch, usable, (events - usable) * self._counts_shared)
+        elif self._counts_shared:
+            graph.counters["refused"] += batch.count
         if decoded.error:
             events = batch.count - batch.seen
-        if not decoded.is_refused:
-            self._account(batch, usable, (events - usable) * counts_all)
-        elif counts_all:
-            graph.counters["refused"] += batch.count
         is_shared = graph.spec.partitioner is not None
         if decoded.error and not graph.dead.add_undecodable(batch, decoded.error, is_shared=is_shared):
-            self.count_skipped(events)
+            self.count_skipped(events, was_delivered=False)
         for item in decoded.items:
             graph.dead.remove_those_of(item.events)
         size_bytes = len(batch.meta) + len(batch.payload or b"") + FRAME_BYTES
@@ -300,12 +299,14 @@ class TaskInputs(ABC):
         current.items = deque(decoded.items)
         self._advance(current, 0)
 
-    def count_skipped(self, count: int) -> None:
+    def count_skipped(self, count: int, *, was_delivered: bool = True) -> None:
         """Count invalid events of the current batch that get no dead letter."""
         self._graph.counters["invalid"] += count
-        if (current := self._current) is not None:
+        if (current := self._current) is not None and self._counts_shared:
             account = self._accounts[self._routes.given(current.batch.route)].of(current.batch)
-            account.drop("schema", -account.drop("dead_letter", -count))
+            if was_delivered:
+                account.withdraw_delivered(count)
+            account.drop("schema", count)
 
     def done(self, count: int) -> None:
         """Record that `count` units of the last work item are done."""
@@ -346,23 +347,10 @@ class TaskInputs(ABC):
         if batch.is_recovered:
             self._graph.counters["recovered"] += batch.count - batch.seen
             account.drop("link_loss", batch.seen - batch.count)
-        account.drop("dead_letter", unusable)
-        account.offered += usable
-        account.delivered += usable
+        # An unusable event leaves `delivered` when it gets its dead letter, or is skipped.
+        account.offered += usable + unusable
+        account.delivered += usable + unusable
         accounts.rate.record(self._clock.mono_ns(), usable, None)
-
-    def _account_failure(self, event: Event[Any]) -> None:
-        """Account for a failed input event, or for its copy in an actor's queue.
-
-        If a later result fails, its input still counts as delivered.
-        """
-        given = self._routes.get(event.route.address)
-        for event_id in event.parents if given is None else [event.id]:
-            producer, incarnation, tag, _ = parse_event_id(event_id)
-            for route, accounts in self._accounts.items():
-                if route.addr.tag == tag or (given is not None and route == self._routes.given(given)):
-                    accounts.count_dead_letter(producer, incarnation)
-                    return
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
         """See `Accounts.ended`."""

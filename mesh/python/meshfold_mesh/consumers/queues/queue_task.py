@@ -517,7 +517,7 @@ class QueueTask(Task):
     def _remove_dead(self, chosen: Callable[[str], bool]) -> set[str]:
         self._dead_letter_exhausted()
         letters = [letter for letter in self._dead.find() if chosen(letter.id)]
-        self._dead.remove(letters)
+        self._dead.remove(letters, "discarded")
         return {letter.id for letter in letters}
 
     def gauges(self) -> dict[str, int]:

@@ -28,6 +28,8 @@ class Account:
 
     offered: int = 0
     delivered: int = 0
+    #: the events that a consumer holds as dead letters
+    dead_letters: int = 0
     pending: int = 0
     dropped: Counter[str] = field(default_factory=Counter[str])
     #: the last number that was delivered, and the highest
@@ -46,6 +48,17 @@ class Account:
         self.dropped[reason] += count
         return count
 
+    def withdraw_delivered(self, count: int) -> None:
+        """Take back the offer of delivered events, unless an earlier run has counted them."""
+        count = min(count, self.delivered)
+        self.offered -= count
+        self.delivered -= count
+
+    @property
+    def unexplained(self) -> int:
+        """The difference between the two sides of the equation."""
+        return self.offered - self.delivered - self.dropped.total() - self.dead_letters - self.pending
+
 
 class Accounts:
     """The accounts of the last incarnations.
@@ -63,30 +76,25 @@ class Accounts:
 
     def of(self, batch: Batch) -> Account:
         """Return the account of a batch's incarnation."""
+        account = self.of_incarnation(batch.producer, batch.incarnation)
+        if batch.last_seq > account.highest_seq and not self._route.addr.placeholders:
+            account.highest_seq = batch.last_seq
+            account.sender = batch.sender
+        return account
+
+    def of_incarnation(self, producer: bytes, incarnation: bytes) -> Account:
+        """Return the account of an incarnation."""
         if self._route.addr.placeholders:
             # The matches of a route with placeholders have one account together, however many there are.
             return self._accounts.setdefault(_NOBODY, Account())
-        ids = batch.producer, batch.incarnation
+        ids = producer, incarnation
         account = self._accounts[ids] = self._accounts.pop(ids) if ids in self._accounts else Account()
-        if batch.last_seq > account.highest_seq:
-            account.highest_seq = batch.last_seq
-            account.sender = batch.sender
         if len(self._accounts) > INCARNATIONS_MAX:
             oldest = next(iter(self._accounts))
             del self._accounts[oldest]
             if self._forgotten is not None:
                 self._forgotten(*oldest)
         return account
-
-    def count_dead_letter(self, producer: bytes, incarnation: bytes) -> None:
-        """Count a delivered event as a dead letter instead.
-
-        Nothing happens if no event of that incarnation was delivered.
-        """
-        account = self._accounts.get(_NOBODY if self._route.addr.placeholders else (producer, incarnation))
-        if account is not None and account.delivered:
-            account.delivered -= 1
-            account.dropped["dead_letter"] += 1
 
     def withdraw_pending(self) -> None:
         """Take back the offer of all pending events, because the reader continues elsewhere."""
@@ -136,7 +144,7 @@ class Accounts:
                 dropped=dict(+account.dropped),
                 refetched=0,
                 pending=account.pending,
-                unexplained=account.offered - account.delivered - account.dropped.total() - account.pending,
+                unexplained=account.unexplained,
                 unknown_tail=account.unknown_tail,
                 stopped_cleanly=account.stopped_cleanly,
                 lag_s=max(0.0, lag.lag_s),

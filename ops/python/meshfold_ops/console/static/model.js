@@ -12,12 +12,6 @@ function entry(map, key, create) {
   return map.get(key);
 }
 
-/** Dead letters are not lost: they can be redriven. */
-function withoutLetters(reading) {
-  const { dead_letter: letters = 0, ...dropped } = reading.dropped;
-  return { ...reading, dropped, lost: reading.lost - letters };
-}
-
 /** What one node reads. The console has added up the rows of each route. */
 function digest(reader, flow) {
   const readings = flow.routes.map((row) => ({
@@ -38,7 +32,7 @@ function digest(reader, flow) {
   }));
   const sources = new Map();
   for (const { route, producers } of readings) producers.forEach((from) => entry(sources, from, () => new Set()).add(route));
-  return { readings, sources, losing: readings.map(withoutLetters).filter((reading) => reading.lost > 0) };
+  return { readings, sources, losing: readings.filter((reading) => reading.lost > 0) };
 }
 
 /** The fields of a node's totals that `backlog` needs. */
