@@ -12,7 +12,7 @@ from core.tests.sample_actors import Complaining, Total, reported, until
 from meshfold.core import Graph, OpenProblem, Problems
 from meshfold.core.actors import Network, Stop, actor
 from meshfold.core.errors import WiringError
-from meshfold_core.model import problem_log
+from meshfold_core.concurrency import problem_log
 from meshfold_core.model.problems import CHARS_MAX, PROBLEMS_MAX
 
 

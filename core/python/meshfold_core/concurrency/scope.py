@@ -34,10 +34,10 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol, Self, TypeVar
 
 from meshfold_core.concurrency.exception_log import ExceptionLog, Redact
+from meshfold_core.concurrency.problem_log import LoggingSink
 from meshfold_core.concurrency.tasks import Backoff, cancel_and_wait, wait_despite_cancellation
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.logs import get_logger
-from meshfold_core.model.problems import Problems
 
 __all__ = ("OnFailure", "ProblemSink", "Scope", "error_text")
 
@@ -112,7 +112,7 @@ class Scope:
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop() if parent is None else parent.loop
         self._path: str = name if parent is None else f"{parent._path}/{name}"
         self._parent = parent
-        self._problems: ProblemSink = Problems(name) if problems is None else problems
+        self._problems: ProblemSink = LoggingSink(name) if problems is None else problems
         self._exceptions = exceptions
         self._on_failure = on_failure
         #: an ordered set

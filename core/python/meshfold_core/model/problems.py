@@ -6,8 +6,8 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import Final, Literal, NamedTuple
 
+from meshfold_core.concurrency.problem_log import ProblemLog
 from meshfold_core.model.arguments import check_choice
-from meshfold_core.model.problem_log import ProblemLog
 
 __all__ = ("OpenProblem", "Problems")
 

@@ -1,4 +1,4 @@
-"""Writes the problems of a `Problems` to the log, when they open and when they clear.
+"""Writes problems to the log, when they open and when they clear.
 
 Invariants:
 - A problem whose opening was logged is also logged when it clears.
@@ -15,7 +15,7 @@ from typing import Final
 
 from meshfold_core.logs import get_logger
 
-__all__ = ("ProblemLog",)
+__all__ = ("LoggingSink", "ProblemLog")
 
 #: In each interval, at most this many openings are logged for one subject, and for all subjects together.
 INTERVAL_S: Final = 60.0
@@ -73,3 +73,20 @@ class ProblemLog:
         """Log lines as warnings, so that the default level shows both the opening and the clearing."""
         for line in lines:
             _log.warning("%s: %s", self._owner, line)
+
+
+class LoggingSink:
+    """Only logs the problems of a scope. Implements `ProblemSink`."""
+
+    def __init__(self, owner: str) -> None:
+        self._log = ProblemLog(owner)
+        self._texts: dict[str, str] = {}
+
+    def report(self, subject: str, text: str, /) -> None:
+        """Set the problem of a subject."""
+        self._texts[subject] = text
+        self._log.write(self._log.reported(subject, subject, text, "error"))
+
+    def clear(self, subject: str, /) -> None:
+        """Clear the problem of a subject."""
+        self._log.write(self._log.cleared(subject, self._texts.pop(subject, "")))
