@@ -223,5 +223,6 @@ def test_only_a_successful_http_response_gives_a_reading(status: int) -> None:
         net.start()
         net.publish("it.in", {"status": status, "headers": {}, "body": {"watt": 0}})
         reading = graph.latest(net.route("it.out"))
-        count, _ = graph.failures()
+        count, failures = graph.failures()
     assert (reading is None, count) == ((False, 0) if status < 300 else (True, 1))
+    assert status < 300 or f"the response has the status {status}" in str(failures)

@@ -14,6 +14,8 @@ const SKIPPED: usize = 1;
 #[serde(deny_unknown_fields)]
 pub(super) struct Decode {
     decoder: Decoder,
+    /// Gives the reason why the event must not be decoded, or None.
+    failure: Expr,
     payload: Expr,
     topic: Expr,
     headers: Expr,
@@ -24,6 +26,10 @@ pub(super) struct Decode {
 
 impl Behavior for Decode {
     fn run(&mut self, tick: &mut Tick) -> Outcome {
+        let failure = self.failure.eval(&tick.item)?;
+        if let Ok(reason) = text(&failure) {
+            return Err(reason.to_owned());
+        }
         let payload = self.payload.eval(&tick.item)?;
         let payload = bytes(&payload)
             .map(<[u8]>::to_vec)

@@ -146,10 +146,10 @@ def decode(
     """
     is_http = "exists(body) and exists(headers)"
     body = "from_base64(body.base64) if exists(body.base64) and length(body) == 1 else body"
-    # An expression cannot raise an error, but a conversion can fail.
-    body = f"to_int(headers) if exists(status) and status >= 300 else ({body})"
+    is_error = f"{is_http} and exists(status) and status >= 300"
     settings = {
         "decoder": MessageFields(fields or {}, "/").settings,
+        "failure": expression(f"'the response has the status ' + to_text(status) if {is_error} else None"),
         "payload": expression(f"({body}) if {is_http} else value"),
         "topic": expression(f"path[1:] if {is_http} and exists(path) else key"),
         "headers": expression(f"headers if {is_http} else {{}}"),
