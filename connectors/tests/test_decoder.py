@@ -258,3 +258,16 @@ def test_the_largest_usual_message_is_within_the_budget() -> None:
     device = Device(each=["devices", "tags"], key=key, value="v", time="message.at", time_unit="s")
     readings = device.send({"at": 1704067200, "devices": devices})
     assert [reading.quality for reading in readings] == ["good"] * 14_400
+
+
+@pytest.mark.parametrize("status", [200, 203, 302, 404, 503])
+def test_only_a_successful_http_response_gives_a_reading(status: int) -> None:
+    with Graph() as graph:
+        net = Network(graph, "poll")
+        net.add("it", template("decode", fields={"value": "watt"}))
+        net.start()
+        net.publish("it.in", {"status": status, "headers": {}, "body": {"watt": 0}})
+        reading = graph.latest(net.route("it.out"))
+        count, failures = graph.failures()
+    assert (reading is None, count) == ((False, 0) if status < 300 else (True, 1))
+    assert status < 300 or f"the response has the status {status}" in str(failures)
