@@ -56,9 +56,10 @@ from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold_mesh.protocol.keys import KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
+from meshfold_mesh.protocol.purge import DURABLE_PURGE, PurgeRequest
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
-from meshfold_mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, DURABLE_TRIM, PurgeRequest, TrimRequest
+from meshfold_mesh.protocol.store import DURABLE_STORE, DURABLE_TRIM, TrimRequest
 from meshfold_mesh.transport.broker import server as embedded
 from meshfold_mesh.voter.store import scrubber, stream_monitor
 from meshfold_ops.cli.store_check import assess_store, inspect_store

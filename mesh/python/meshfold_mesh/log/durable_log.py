@@ -39,7 +39,7 @@ from meshfold_mesh.log.client.store_watch import StoreWatch
 from meshfold_mesh.log.client.vouchers import Vouchers
 from meshfold_mesh.log.disk.local_rows import LocalOutboxes
 from meshfold_mesh.log.disk.resealer import Resealer
-from meshfold_mesh.log.entry import EntryHeader, Origin, Sealable, events_in, fill_entries, pack
+from meshfold_mesh.log.entry import EntryHeader, EntryRows, Origin, Sealable, events_in, fill_entries, pack
 from meshfold_mesh.log.offset import PassedCount, ReaderOffset
 from meshfold_mesh.log.ranges import SeqRange
 from meshfold_mesh.log.reading.broker_batches import BrokerBatches
@@ -323,10 +323,18 @@ class DurableLog:
         )
 
     async def store(
-        self, route: Route[Any], data: bytes, events: int, declared: DeclareResponse, subject: str = ""
+        self,
+        route: Route[Any],
+        data: bytes,
+        events: int,
+        declared: DeclareResponse,
+        subject: str = "",
+        *,
+        rows: EntryRows | None = None,
     ) -> tuple[int, bytes]:
         """Try once to store an entry with the given number of events. Return its number and digest.
 
+        :param rows: the rows of the outbox that are complete with this entry
         :raises GrantDenied: if this node no longer owns the route
         :raises MeshfoldError: the same as for `JetStream.request` and `QuotaTracker.require`
         """
@@ -339,7 +347,7 @@ class DurableLog:
         quota_tracker.begin(size_bytes)
         try:
             seq, digest = await self.jetstream.uplink.send(
-                len(data), partial(self.jetstream.store, subject, data, events, declared)
+                len(data), partial(self.jetstream.store, subject, data, events, declared, rows=rows)
             )
         finally:
             quota_tracker.end(size_bytes, seq)

@@ -28,6 +28,7 @@ __all__ = (
     "SNAPSHOT_SCHEMA",
     "EntryHeader",
     "EntryLabel",
+    "EntryRows",
     "Origin",
     "Sealable",
     "Sections",
@@ -47,6 +48,9 @@ SNAPSHOT_SCHEMA: Final = b"snapshot"
 MAC_BYTES: Final = 16
 TICKETS_CACHED: Final = 256
 _LABEL: Final = struct.Struct(">8sQQI32s8s")
+_ROWS: Final = struct.Struct(">QIIqq")
+#: The limit of the numbers in `EntryRows`, which keeps their sums within 64 bits.
+ROWS_NUMBER_MAX: Final = 2**62
 _ENVELOPE: Final = struct.Struct(">QB")
 #: Added to the length of the origin if a description follows it.
 _DESCRIBED: Final = 128
@@ -208,6 +212,36 @@ def ticket_for(secret: bytes, writer: bytes) -> bytes:
     return hmac.digest(secret, b"MF1 ticket" + writer, "sha256")
 
 
+class EntryRows(NamedTuple):
+    """A range of rows of a writer's outbox, by which the voters recognise events that are stored again."""
+
+    first: int
+    last: int
+    events: int
+    #: the times of the first and the last row, by the writer's clock
+    first_ms: int
+    last_ms: int
+
+    def events_of(self, rows: int) -> int:
+        """Return the share of the events that so many of the rows have."""
+        return self.events * rows // (self.last - self.first + 1)
+
+    def after(self, number: int) -> EntryRows:
+        """Return the rows after a number, which must be below the last one."""
+        first = max(self.first, number + 1)
+        return self._replace(first=first, events=self.events_of(self.last - first + 1))
+
+    def joined(self, other: EntryRows) -> EntryRows:
+        """Return the range that covers both."""
+        return EntryRows(
+            min(self.first, other.first),
+            max(self.last, other.last),
+            min(self.events + other.events, ROWS_NUMBER_MAX),
+            min(self.first_ms, other.first_ms),
+            max(self.last_ms, other.last_ms),
+        )
+
+
 class EntryLabel(NamedTuple):
     """Identifies who stored a message.
 
@@ -222,10 +256,14 @@ class EntryLabel(NamedTuple):
     digest: bytes
     #: The incarnation of the writer's process, so that a rejected copy of the node gets no attestation.
     incarnation: bytes = bytes(8)
+    #: The rows that this entry completes. None if it does not come from an outbox.
+    rows: EntryRows | None = None
 
     def encode(self, ticket: bytes, subject: str, size_bytes: int) -> str:
         """Return the value of the header, for a message with this subject and size."""
-        fields = _LABEL.pack(*self)
+        fields = _LABEL.pack(*self[:-1])
+        if (rows := self.rows) is not None:
+            fields += _ROWS.pack(rows.first, rows.last - rows.first, rows.events, rows.first_ms, rows.last_ms)
         mac = _keyed(ticket).copy()
         mac.update(fields + size_bytes.to_bytes(8) + subject.encode())
         return base64.b64encode(fields + mac.digest()[:MAC_BYTES]).decode()
@@ -234,7 +272,13 @@ class EntryLabel(NamedTuple):
     def check(cls, text: str, secret: bytes, subject: str, size_bytes: int) -> EntryLabel | None:
         """Return the label in a header, or None if no writer of the route created it for such a message."""
         try:
-            label = cls(*_LABEL.unpack(base64.b64decode(text)[:-MAC_BYTES]))
+            fields = base64.b64decode(text)[:-MAC_BYTES]
+            label = cls(*_LABEL.unpack_from(fields))
+            if len(fields) > _LABEL.size:
+                first, more, events, first_ms, last_ms = _ROWS.unpack(fields[_LABEL.size :])
+                if first > ROWS_NUMBER_MAX:
+                    return None
+                label = label._replace(rows=EntryRows(first, first + more, events, first_ms, last_ms))
         except (ValueError, struct.error):
             return None
         expected = label.encode(ticket_for(secret, label.writer), subject, size_bytes)

@@ -95,6 +95,8 @@ class InputCount(Record, frozen=True, array_like=True):
     time_ns: Count = 0
     #: of the stored events: how many are no longer retained
     expired: Count = 0
+    #: see `RouteState.lost_events`
+    lost: Count = 0
 
 
 _Inputs = Annotated[list[InputCount], msgspec.Meta(max_length=INPUTS_MAX)]

@@ -12,7 +12,16 @@ import msgspec
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.field_types import INT64_MAX, TEXT_CHARS_MAX, Name, Text
 
-__all__ = ("FAILED", "Problem", "ProblemKind", "Severity", "lines_of", "shortlist", "without_free_text")
+__all__ = (
+    "FAILED",
+    "ROUTES_LISTED_MAX",
+    "Problem",
+    "ProblemKind",
+    "Severity",
+    "lines_of",
+    "shortlist",
+    "without_free_text",
+)
 
 Severity = Literal["error", "warning"]
 
@@ -60,8 +69,10 @@ class ProblemKind(StrEnum):
     IDLE_TASK = "idle_task"
     VERSIONS = "versions"
 
-    # This kind is derived from the voters' records of consumers.
+    # These kinds are derived from the voters' records of consumers and routes.
     CONSUMERS = "consumers"
+    #: the store has lost events
+    STORE = "store"
 
 
 #: The maximum problems of one kind in a report. Route problems get a lower limit, because they tend to come

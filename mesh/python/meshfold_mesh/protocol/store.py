@@ -27,7 +27,6 @@ __all__ = (
     "DURABLE_GENERATION",
     "DURABLE_PROVE",
     "DURABLE_PULL",
-    "DURABLE_PURGE",
     "DURABLE_QUOTA",
     "DURABLE_RELEASE",
     "DURABLE_RESUME",
@@ -67,8 +66,6 @@ __all__ = (
     "Proof",
     "ProofQuery",
     "PullEntries",
-    "PurgeRequest",
-    "PurgeResponse",
     "Quota",
     "ReleaseConsumer",
     "ResumeAcknowledgements",
@@ -284,6 +281,9 @@ class RouteState(Record, frozen=True):
     #: only on request
     layout: RouteLayout | None = None
     expired_run: ExpiredRun | None = None
+    #: the events that were stored and have not expired, but that the stream no longer has. They count until
+    #: they are stored again, or an administrator accepts their loss
+    lost_events: Count = 0
 
     def declare(self, route: Route[Any]) -> Route[Any]:
         """Return a route with the options that a reader needs. A reader does not use the retention."""
@@ -473,20 +473,6 @@ class TrimResponse(Record, frozen=True):
     """Whether the entries were removed."""
 
     done: bool
-
-
-class PurgeRequest(ChangeRequest, frozen=True):
-    """The query `durable_purge`: remove all data of a route, and free its space."""
-
-    route: str
-
-
-class PurgeResponse(Record, frozen=True):
-    """What the route held in the stream when it was last counted."""
-
-    route: str
-    events: int
-    size_bytes: int
 
 
 class SetRetention(ChangeRequest, frozen=True):
@@ -724,15 +710,6 @@ DURABLE_TRIM: Final = Call(
     answered_by="leader",
     timeout_s=5.0,
     repeatable=True,
-    changes_mesh=True,
-)
-DURABLE_PURGE: Final = Call(
-    "durable_purge",
-    PurgeRequest,
-    PurgeResponse,
-    answered_by="leader",
-    timeout_s=15.0,
-    repeatable=False,
     changes_mesh=True,
 )
 DURABLE_QUOTA: Final = Call(

@@ -70,6 +70,7 @@ def _table(rows: list[ConsumerRow]) -> list[str]:
         state = "running" if row.running else "stopped" if row.reachable else "unreachable"
         state += ", failover" if row.failover else ""
         state += f", {row.pending} pending" if row.pending else ""
+        state += f", {row.lost} input events lost" if row.lost else ""
         lag = "?" if row.lag is None else row.lag
         lines.append(
             f"{label:<{width}}  {row.kind:<8}  {row.node:<{node_width}}  {lag:>8}  {row.dead:>5} "

@@ -46,12 +46,11 @@ from meshfold_mesh.protocol.flow_totals import (
     totals_of,
 )
 from meshfold_mesh.protocol.node_queries import LATEST, LatestQuery, QueriedEvent
+from meshfold_mesh.protocol.purge import DURABLE_PURGE, PurgeRequest
 from meshfold_mesh.protocol.route_rows import RowsQuery
 from meshfold_mesh.protocol.store import (
-    DURABLE_PURGE,
     DURABLE_RETENTION,
     DURABLE_STATE,
-    PurgeRequest,
     Retention,
     RouteStateQuery,
     SetRetention,
@@ -284,20 +283,33 @@ def set_retention(
 @on_mesh
 def purge(
     call: Invocation,
-    route: RouteText,
+    route: RouteText = "",
+    lost: Annotated[
+        bool, typer.Option("--lost", help="delete nothing, and only accept the loss of the missing events")
+    ] = False,
     yes: Yes = False,
 ) -> None:
-    """Delete all stored events of a durable route.
+    """Delete all stored events of a durable route, or accept the loss of some.
 
     This frees the route's space in the store. Stop its producers first.
 
+    With --lost, the stored events are kept, and those that the store has lost are no longer reported. The
+    route may then have placeholders. Without a route, the losses of all routes are accepted.
+
     Example: meshfold route purge edge/line/counts --yes
     """
-    Address.parse(route)
-    confirm(f"this removes every stored event of {route}", yes=yes)
+    if route:
+        Address.parse(route)
+    elif not lost:
+        raise ConfigError("the route is missing", fix="name it; `meshfold route ls` lists all", item="ROUTE")
+    if lost:
+        confirm(f"nothing will report the lost events of {route or 'all routes'} any more", yes=yes)
+    else:
+        confirm(f"this removes every stored event of {route}", yes=yes)
+    done = "accepted the loss of" if lost else "removed about"
     call.emit(
-        call.run(lambda node: node.admin.query(DURABLE_PURGE, PurgeRequest(route))),
-        lambda purged: [f"removed about {purged.events} events of {purged.route}"],
+        call.run(lambda node: node.admin.query(DURABLE_PURGE, PurgeRequest(route, lost))),
+        lambda purged: [f"{done} {purged.events} events of {purged.route}"],
     )
 
 

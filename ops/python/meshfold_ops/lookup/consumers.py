@@ -81,6 +81,8 @@ class ConsumerRow(msgspec.Struct, kw_only=True):
     lag: int | None
     dead: int
     missed: int
+    #: the events of its inputs that the store has lost. The task may have read them before
+    lost: int
     #: the command that it has not applied yet
     pending: SeekAction | None
     #: these are empty unless it runs
@@ -217,6 +219,7 @@ async def consumer_rows(
             lag=task.lag(own),
             dead=own.dead,
             missed=own.missed,
+            lost=sum(count.lost for count in task.stored),
             pending=None if task.command is None else task.command.action,
             counters={} if state is None else state.counters,
             queue=None if state is None else state.queue,

@@ -113,6 +113,18 @@ async def wipe_broker(plant: Plant, dice: Random) -> None:
             plant.mesh.wipe_broker()
 
 
+async def wipe_broker_without_gateway(plant: Plant, dice: Random) -> None:
+    """The readings of a gateway that is stopped stay lost, so `status` must say so until it returns."""
+    name = dice.choice(plant.gateways)
+    async with plant.claim(BROKER, name):
+        with plant.trouble("lost readings", shows="the store has lost", halts=(name,), leaves=(name,)):
+            await plant.mesh.stop(name)
+            plant.history.store_damaged_at.append(plant.mesh.elapsed_s)
+            plant.mesh.wipe_broker()
+            await until_it_shows(plant)
+            plant.mesh.launch(name)
+
+
 async def boot_without_network(plant: Plant, dice: Random) -> None:
     name = dice.choice(plant.gateways)
     with plant.trouble("cut", shows=name), plant.mesh.disconnect(name):

@@ -78,6 +78,7 @@ _TABLE: Final = (
     Action(faults.set_clock, 2),
     Action(faults.restart_broker),
     Action(faults.wipe_broker),
+    Action(faults.wipe_broker_without_gateway, 0.3, alone=True),
     Action(faults.boot_without_network, 0.3, alone=True),
     Action(faults.start_without_broker, 0.3, alone=True),
     Action(outages.gateway_restarts_offline, 3, needs_one_of=AT_GATEWAY),

@@ -220,9 +220,9 @@ class Handover:
                 item="by",
             )
         states = [await self._context.log.state(route) for route in self._first.inputs]
-        is_complete = not any(state and state.expired_events for state in states) and not any(
-            offset.since_ns or offset.missed for offset in offsets
-        )
+        is_complete = not any(
+            state and (state.expired_events or state.lost_events) for state in states
+        ) and not any(offset.since_ns or offset.missed for offset in offsets)
         if not (self._first.resets_state or (self._first.is_replayable and is_complete)):
             raise WiringError(
                 f"{edited}, and the retained events are not enough to rebuild its state",

@@ -74,7 +74,7 @@ class Rewind(msgspec.Struct, array_like=True):
         self.gap_ns = max(self.gap_ns, until_ns)
 
     def check_retention(self, states: Mapping[str, RouteState]) -> None:
-        """Record which routes had lost events to their retention or to a purge when the replay started."""
+        """Record which routes lacked events when the replay started: expired, purged or lost ones."""
         if self.expired is not None or not states:
             return
         self.expired = {}
@@ -86,6 +86,8 @@ class Rewind(msgspec.Struct, array_like=True):
                 and count.seq < state.newest.seq
                 and count.events > state.events
             )
+            if state.lost_events:
+                self.add_gap(self.began_ns)
             if state.expired_events or is_purged:
                 self.expired[address] = min(self.began_ns, state.newest.time_ns or self.began_ns)
 

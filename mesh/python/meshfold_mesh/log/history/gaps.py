@@ -1,11 +1,13 @@
 """Determines which stored events are missing in a span of event time.
 
 The time of a missing event is unknown, so it is assumed to lie between the times of its neighbours in the
-producer's run. This module uses no network and no clock.
+producer's run. Only the voters know of lost events without such neighbours, and those can have any time. This
+module uses no network and no clock.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from operator import attrgetter
 from typing import Any
@@ -131,9 +133,14 @@ class HistoryGaps(msgspec.Struct, array_like=True):
                 yield Gap(route, "no_key", None, None, since_ns)
         for route, unusable in self.unusable.items():
             yield Gap(route, "schema", *unusable)
+        lost = Counter({Address.parse(text).short: state.lost_events for text, state in states.items()})
         for route, runs in self.runs.items():
             for spans in runs.values():
-                yield from _gaps_of_run(route, sorted(spans, key=attrgetter("first_seq", "last_seq")))
+                for gap in _gaps_of_run(route, sorted(spans, key=attrgetter("first_seq", "last_seq"))):
+                    lost[route] -= (gap.events or 0) if gap.reason == "lost" else 0
+                    yield gap
+        for route, events in (+lost).items():
+            yield Gap(route, "lost", events, None, None)
 
 
 def _gaps_of_run(route: str, spans: Sequence[_Span]) -> Iterator[Gap]:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from meshfold_core.errors import FrameRejected
+from meshfold_core.logs import get_logger
 from meshfold_core.model.registry import Action, FrameKind
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
@@ -42,6 +43,8 @@ CAUGHT_UP_ASK_S: Final = 0.25
 #: Further copies are opened, and dropped by their numbers.
 COPIES_MAX: Final = 16_384
 
+_log = get_logger("meshfold.mesh")
+
 
 def _name_of(header: Header) -> tuple[bytes, bytes, int, int]:
     """Return what identifies a frame among those of one node, even after it was re-encrypted."""
@@ -72,6 +75,7 @@ class BrokerBatches:
         self.deduplicator = Deduplicator(offset, refusals.reject, lasting=lasting)
         self.missing = MissingEvents(offset, routes, reads_outboxes=reads_outboxes)
         self._lasting = lasting
+        self._given = routes
         self._routes = RouteFinder(routes)
         #: those without placeholders
         self._singles = [route for route in routes if not route.placeholders]
@@ -205,6 +209,13 @@ class BrokerBatches:
         if self._lasting and following is not self._following and self.entries.is_open:
             self._following = following
             self.missing.begin(following)
+            states = (following.routes.get(route.address) for route in self._given)
+            if lost := sum(state.lost_events for state in states if state is not None):
+                _log.warning(
+                    "the store has lost %d events of %s; they arrive only if it is refilled",
+                    lost,
+                    ", ".join(route.text for route in self._given),
+                )
             for route in self.missing.routes_in(following) if self.caught_up else ():
                 self.missing.reach(route)
 

@@ -26,7 +26,7 @@ from meshfold_mesh.log.disk.outbox import BrokerReceipt, Outbox
 from meshfold_mesh.log.disk.resealer import key_is_late
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.durable_log import DurableLog
-from meshfold_mesh.log.entry import ENTRY_BYTES_MAX, events_in, fill_entries, pack, unpack
+from meshfold_mesh.log.entry import ENTRY_BYTES_MAX, EntryRows, events_in, fill_entries, pack, unpack
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.writing.indexer import RouteIndexer
 from meshfold_mesh.protocol.store import DeclareResponse
@@ -55,6 +55,12 @@ def _entries(rows: list[Row]) -> list[tuple[bytes, int]]:
         return [(rows[0].frames, rows[0].events)]
     entries = fill_entries(frame for row in rows for frame in unpack(row.frames))
     return [(pack(frames), events_in(frames)) for frames in entries]
+
+
+def _range_of(rows: list[Row]) -> EntryRows:
+    """Return the range of rows. A refill omits rows inside it only if the stream has them."""
+    events = sum(row.events for row in rows)
+    return EntryRows(rows[0].number, rows[-1].number, events, rows[0].at_ms, rows[-1].at_ms)
 
 
 class OutboxSender:
@@ -218,7 +224,8 @@ class OutboxSender:
             await self._log.require_room(self._route, [len(data) for data, _ in entries])
 
         async def store() -> list[tuple[int, bytes]]:
-            return [await self._log.store(self._route, *entry, declared) for entry in entries]
+            parts = [await self._log.store(self._route, *entry, declared) for entry in entries[:-1]]
+            return [*parts, await self._log.store(self._route, *entries[-1], declared, rows=_range_of(rows))]
 
         stored = await (store() if self._indexer is None else self._indexer.send(rows, declared, store))
         self.entries += len(stored)

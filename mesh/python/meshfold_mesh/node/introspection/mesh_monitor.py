@@ -92,6 +92,7 @@ class MeshMonitor:
         problems += consumer_findings(
             running, [task for task, row in rows if not row], self._me.clock.now_ms()
         )
+        problems += await store.losses.problems()
         lags = [await self._lag(store, task, row) for task, row in rows]
         store.backlog_times.end_round()
         self._result = MeshHealth(problems, lags)

@@ -230,7 +230,7 @@ class StoreCatalog:
     def usage(self, address: str, generation: str) -> RouteUsage:
         """The usage of a route as it was saved last."""
         usage = self._get(f"usage/{address}", _USAGE) or RouteUsage(generation)
-        return usage if usage.generation == generation else RouteUsage(generation, mark=usage.mark)
+        return usage if usage.generation == generation else usage.continued_in(generation)
 
     def writer(self, address: str, tag: bytes) -> Writer | None:
         """A writer of a route."""

@@ -425,7 +425,11 @@ class ConsumerRecords:
 
 def _count(route: str, state: RouteState) -> InputCount:
     return InputCount(
-        route, state.generation, state.expired_events + state.events, expired=state.expired_events
+        route,
+        state.generation,
+        state.expired_events + state.events,
+        expired=state.expired_events,
+        lost=state.lost_events,
     )
 
 

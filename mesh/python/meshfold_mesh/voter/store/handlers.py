@@ -21,7 +21,7 @@ from meshfold_core.schema.changes import StepBudget
 from meshfold_core.schema.codec import identity_of
 from meshfold_core.schema.descriptor import parse_description
 from meshfold_mesh.live.payloads.server import authorize
-from meshfold_mesh.member.authorization import grants_about, require_action, require_admin
+from meshfold_mesh.member.authorization import EVERYTHING, grants_about, require_action, require_admin
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
 from meshfold_mesh.member.diagnostics import Diagnostics
@@ -31,6 +31,7 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.consumers import ListedTask
 from meshfold_mesh.protocol.lineage import DURABLE_LOCATE, LocatedRoute, LocateRoute
+from meshfold_mesh.protocol.purge import DURABLE_PURGE, PurgeRequest, PurgeResponse
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, account_of, is_mirror
 from meshfold_mesh.protocol.store import (
     DURABLE_CHECK,
@@ -40,7 +41,6 @@ from meshfold_mesh.protocol.store import (
     DURABLE_GENERATION,
     DURABLE_PROVE,
     DURABLE_PULL,
-    DURABLE_PURGE,
     DURABLE_RELEASE,
     DURABLE_ROUTES,
     DURABLE_SCHEMA,
@@ -62,8 +62,6 @@ from meshfold_mesh.protocol.store import (
     Proof,
     ProofQuery,
     PullEntries,
-    PurgeRequest,
-    PurgeResponse,
     ReleaseConsumer,
     Retention,
     RoutePage,
@@ -96,6 +94,7 @@ from meshfold_mesh.voter.store.consumer_records import ConsumerRecords
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.limit_handlers import LimitHandlers
 from meshfold_mesh.voter.store.listing import StoredRoutes
+from meshfold_mesh.voter.store.losses import StoreLosses
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas, account_for
 from meshfold_mesh.voter.store.retention_check import check_retention
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
@@ -156,6 +155,7 @@ class StoreHandlers:
             stream=self._stream,
             revocations=self._revocations,
         )
+        self.losses = StoreLosses(self._catalog, self._monitor, self._usage)
         self._scrubber = Scrubber(me, connection, diagnostics.problems, self._monitor, self._stream)
         self.consumer_check = ConsumerCheck(me.clock, trust.book, log, self._catalog, self._stream)
         self._consumers = ConsumerQuotas(self._stream, trust.directory, me.budgets)
@@ -441,6 +441,10 @@ class StoreHandlers:
         await self._stored.charge(sender, address)
         await self._catalog.lead()
         state = self._stored.state(address.text, layout=query.layout)
+        if query.layout and state is not None and state.lost_events:
+            # A history should not report a gap for entries that have only not been counted again yet.
+            await self._monitor.wait_until_counted()
+            state = self._stored.state(address.text, layout=True)
         gap_after = None if address.placeholders else query.gap_after
         if state is not None and gap_after is not None and gap_after >= state.expired_seq:
             self._scrubber.suspect(address.text)
@@ -576,8 +580,16 @@ class StoreHandlers:
     async def purge(self, sender: Identity, query: PurgeRequest) -> PurgeResponse:
         """Handle `durable_purge`: an administrator removes everything of a route, and frees its space.
 
+        With `lost`, see `StoreLosses.accept`.
+
         :raises WiringError: if the route is not durable
         """
+        if query.lost:
+            route = Address.parse(query.route) if query.route else None
+            require_admin(
+                self._trust.book, sender, "accept a loss", EVERYTHING if route is None else (route.pattern,)
+            )
+            return await self.losses.accept(route)
         address = Address.parse(query.route)
         require_admin(self._trust.book, sender, "purge a durable route", (address.text,))
         await self._catalog.lead()

@@ -117,6 +117,8 @@ class Ledger:
         self.urgent = False
         #: whether the stream has entries that cannot be read
         self.damaged = False
+        #: set when the end of the stream was reached for the first time. Until then, stored rows seem missing
+        self.has_counted = asyncio.Event()
 
     @property
     def saved_seq(self) -> int:
@@ -243,6 +245,8 @@ class Ledger:
         events = label.events if kind == "s" else None
         payer = _attested_writer(message, label) if kind == "sc" else label.writer
         self._usages.add(address, payer, message.stream_offset, _size_of(message) + more_bytes, events)
+        if kind == "s" and label.rows is not None:
+            usage.record_rows(label.writer, label.rows, is_latest=self.routes[address].delivery == "latest")
         self.urgent |= usage.limited_bytes > retention.size_bytes * 9 // 8
         return True
 
@@ -305,6 +309,14 @@ class Ledger:
     async def trim(self, address: str, before_seq: int, mark: int = 0) -> None:
         """See `RouteUsages.trim`."""
         await self._usages.trim(address, before_seq, mark)
+
+    async def accept_losses(self, addresses: list[str]) -> int:
+        """See `RouteUsages.accept_losses`."""
+        return await self._usages.accept_losses(addresses)
+
+    async def save_usages(self) -> None:
+        """Save the usages, so that the next generation knows all rows that this one has counted."""
+        await self._usages.save()
 
     async def remove(self, address: str) -> None:
         """Remove a route whose messages were deleted."""

@@ -38,6 +38,7 @@ def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
         newest=usage.newest,
         generation=usage.generation,
         expired_run=usage.expired_run,
+        lost_events=usage.lost_events,
     )
 
 
@@ -87,6 +88,7 @@ class StoredRoutes:
             size_bytes=sum(usage.size_bytes for usage in usages),
             expired_seq=max(usage.expired_seq for usage in usages),
             expired_events=sum(usage.expired_events for usage in usages),
+            lost_events=min(sum(usage.lost_events for usage in usages), 2**62),
         )
 
     def _state_of_single(self, address: str, layout: bool) -> RouteState | None:

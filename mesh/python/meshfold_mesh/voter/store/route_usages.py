@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import heapq
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import Final
 
@@ -107,6 +107,8 @@ class RouteUsages:
             usage = self.of(address)
             expired = usage.expired_events
             extents = usage.extents
+            if now_ns and usage.expire_rows(self._routes[address].retention, now_ns):
+                self.unsaved.add(address)
             if usage.expire(self._routes[address].retention, now_ns):
                 usage.expired_before_link = {
                     site: usage.expired_before_link.get(site, expired)
@@ -155,6 +157,17 @@ class RouteUsages:
         while some := heapq.nsmallest(AT_ONCE, self.unsaved):
             await all_of(self._catalog.put_usage(address, self.of(address)) for address in some)
             self.unsaved.difference_update(some)
+
+    async def accept_losses(self, addresses: Iterable[str]) -> int:
+        """Stop reporting the events that these routes lack, and save that. Return their number."""
+        events = 0
+        for address in addresses:
+            if lost := self.of(address).lost_events:
+                events += lost
+                self.of(address).recorded.accept()
+                self.unsaved.add(address)
+        await self.save()
+        return events
 
     def forget(self, address: str) -> None:
         """Remove a route whose messages were deleted."""

@@ -1,6 +1,7 @@
 """While this voter leads, reads the headers of all new messages into a ledger, and checks the stream.
 
 If the broker has lost data, a new generation begins: the stream is counted again, and the writers refill it.
+`RecordedRows` determines what is still missing.
 """
 
 from __future__ import annotations
@@ -44,6 +45,8 @@ ROUTES_ROUNDS: Final = 120
 TURN_MESSAGES: Final = 64
 #: Seconds for which messages are collected. Waking up for each one costs more than counting it.
 COLLECT_S: Final = 0.01
+#: Seconds for which a query waits for a new ledger to count the stream.
+COUNT_S: Final = 2.0
 PROBLEM: Final = "durable store"
 
 _log = get_logger("meshfold.mesh")
@@ -96,6 +99,13 @@ class StreamMonitor:
         async with self.checked(None) as opened:
             return opened
 
+    async def wait_until_counted(self) -> bool:
+        """Wait briefly until the ledger has reached the end of the stream. Return whether it has."""
+        if (ledger := self.current) is None:
+            return False
+        await wait_for_event(ledger.has_counted, COUNT_S)
+        return ledger.has_counted.is_set()
+
     async def check(self) -> None:
         """Check the stream now. Concurrent callers share one check. Raises the same errors as `checked`."""
         shares = self._checking.locked()
@@ -124,6 +134,8 @@ class StreamMonitor:
                     ledger = self._open(head, term)
             if ledger is None or ledger.head.stream != name or not await ledger.is_intact(address):
                 self._ledger = None
+                if ledger is not None:
+                    await ledger.save_usages()
                 ledger = self._open(await self._begin(name, head), term)
             self._ledger = ledger
             self._opened.set()
@@ -153,7 +165,7 @@ class StreamMonitor:
             )
         await self._catalog.put_head(head)
         if last is not None:
-            what = "the broker has lost stored events; their producers store them again"
+            what = "the broker has lost stored events; `meshfold status` shows those that are not refilled"
             _log.warning("%s: %s", self._me.name, what)
             self._diagnostics.audit.record(self._me.name, "store", name, False, what)
         return head
@@ -210,6 +222,8 @@ class StreamMonitor:
                         await asyncio.sleep(COLLECT_S)
                     elif not message.seq % TURN_MESSAGES:
                         await asyncio.sleep(0)
+                if reader.caught_up:
+                    ledger.has_counted.set()
                 if ledger.urgent or loop.time() - settled >= SETTLE_S:
                     check = loop.time() - checked >= CHECK_S
                     await self._settle(ledger, check=check)

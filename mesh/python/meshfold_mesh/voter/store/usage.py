@@ -10,9 +10,11 @@ from typing import Final
 
 import msgspec
 
+from meshfold_mesh.log.entry import EntryRows
 from meshfold_mesh.log.ranges import SeqRange, coalesce, difference, union
 from meshfold_mesh.protocol.expired_run import ExpiredRun
 from meshfold_mesh.protocol.store import Retention, StreamOffset
+from meshfold_mesh.voter.store.recorded_rows import RecordedRows
 
 __all__ = ("RouteUsage",)
 
@@ -66,6 +68,30 @@ class RouteUsage(msgspec.Struct):
     #: when the newest message that only the size limit has removed was stored, and that limit
     evicted: tuple[int, int] = (0, 0)
     expired_run: ExpiredRun | None = None
+    #: the next generation begins with it
+    recorded: RecordedRows = msgspec.field(default_factory=RecordedRows)
+
+    def continued_in(self, generation: str) -> RouteUsage:
+        """Return the usage with which a later generation begins. This one must not be used afterwards."""
+        self.recorded.begin_generation()
+        return RouteUsage(generation, mark=self.mark, recorded=self.recorded)
+
+    @property
+    def lost_events(self) -> int:
+        """See `RouteState.lost_events`."""
+        return min(sum(self.recorded.lost_events().values()), 2**62)
+
+    def record_rows(self, writer: bytes, rows: EntryRows, *, is_latest: bool) -> None:
+        """Record the rows of the entry that was counted last."""
+        span_seq = self.spans[-2].last_seq if len(self.spans) > 1 else self.floor_seq - 1
+        self.recorded.add(writer, rows, self.newest, span_seq=span_seq)
+        if is_latest:
+            self.recorded.keep_newest()
+
+    def expire_rows(self, retention: Retention, now_ns: int) -> bool:
+        """Forget the recorded rows that no outbox has to keep any more. Return whether there were any."""
+        before_ns = 0 if retention.age_s is None else now_ns - int(retention.age_s * 1e9)
+        return self.recorded.expire(before_ns, retention.events)
 
     def known_extents(self) -> dict[bytes, list[SeqRange]]:
         """Return the extents. Entries that were counted without them belong to an unknown writer."""
@@ -148,6 +174,8 @@ class RouteUsage(msgspec.Struct):
                     break
                 self.evicted = oldest.last_ns, retention.size_bytes
             self._drop_oldest()
+        if self.floor_seq != before:
+            self.recorded.remove_below(self.floor_seq)
         return self.floor_seq != before
 
     def shortened_to_s(self, retention: Retention, now_ns: int) -> float | None:

@@ -1,0 +1,217 @@
+"""Records which rows of each writer's outbox were stored, and which of them the stream no longer has.
+
+The record outlasts the generations of the stream. A new generation begins with all rows missing, and each
+entry that is counted then, whether it has survived or is stored again, removes its rows from the missing
+ones. New events therefore never hide lost ones, and a row that was stored twice is missed once. This module
+uses no network and no clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import pairwise
+from typing import Final
+
+import msgspec
+
+from meshfold_mesh.log.entry import EntryRows
+from meshfold_mesh.log.ranges import SeqRange, coalesce, difference, union
+from meshfold_mesh.protocol.store import StreamOffset
+
+__all__ = ("RecordedRows",)
+
+#: The groups that the writers of a route share. Each writer has at least one.
+GROUPS_MAX: Final = 256
+#: The ranges of missing rows in one group. Beyond that, the rows between them count as missing, too.
+HOLES_MAX: Final = 8
+
+
+def _size(ranges: Iterable[SeqRange]) -> int:
+    return sum(last - first + 1 for first, last in ranges)
+
+
+class _Group(msgspec.Struct, array_like=True):
+    """Consecutive rows of one writer, which expire together."""
+
+    rows: EntryRows
+    #: the first and the last entry that has any of them
+    first_seq: int
+    last_seq: int
+    #: when they were stored for the first time, by the broker's clock
+    first_ns: int
+    last_ns: int
+    #: whether its first rows may have expired, so that neither the stream nor an outbox need have them
+    is_expiring: bool = False
+    missing: list[SeqRange] = []
+    missing_events: int = 0
+    #: the missing rows that are not reported
+    accepted: list[SeqRange] = []
+
+    @property
+    def is_absent(self) -> bool:
+        """Whether all its rows are missing."""
+        return self.missing == [(self.rows.first, self.rows.last)]
+
+    @property
+    def lost_events(self) -> int:
+        """The events to report. Every row counts as at least one."""
+        has_expired_rows = self.is_expiring and self.missing and self.missing[0][0] == self.rows.first
+        missing = self.missing[1:] if has_expired_rows and not self.is_absent else self.missing
+        rows = _size(difference(missing, self.accepted))
+        return rows and max(rows, self.missing_events * rows // _size(self.missing))
+
+    def shorten(self, count: int) -> None:
+        """Limit each list of ranges to this many."""
+        self.missing = coalesce(self.missing, count)
+        self.accepted = coalesce(self.accepted, count)
+
+    def find(self, rows: EntryRows, seq: int) -> None:
+        """Record that an entry has these rows."""
+        # An outbox in memory uses its numbers again after a restart, but with later times.
+        if rows.first_ms > self.rows.last_ms or rows.last_ms < self.rows.first_ms:
+            return
+        missing = difference(self.missing, [(rows.first, rows.last)])
+        if found_rows := _size(self.missing) - _size(missing):
+            self.first_seq = self.first_seq or seq
+            self.last_seq = seq
+            self.missing = missing
+            self.missing_events = max(0, self.missing_events - rows.events_of(found_rows)) if missing else 0
+            self.accepted = difference(self.accepted, [(rows.first, rows.last)])
+
+    def absorb(self, later: _Group) -> None:
+        """Add the rows of the next group."""
+        never_stored = self.rows.last + 1, later.rows.first - 1
+        self.accepted = union([*self.accepted, never_stored, *later.accepted])
+        self.missing = union([*self.missing, *later.missing])
+        self.missing_events += later.missing_events
+        self.rows = self.rows.joined(later.rows)
+        self.first_seq = self.first_seq or later.first_seq
+        self.last_seq = max(self.last_seq, later.last_seq)
+        self.last_ns = max(self.last_ns, later.last_ns)
+
+
+class RecordedRows(msgspec.Struct, array_like=True):
+    """The rows of one route that were stored, and have not expired."""
+
+    #: by the tag of the writer, oldest first
+    writers: dict[bytes, list[_Group]] = {}
+
+    def _groups(self) -> list[_Group]:
+        return [group for groups in self.writers.values() for group in groups]
+
+    @property
+    def _holes_max(self) -> int:
+        """It falls with the number of writers, so that the record fits into the control log."""
+        return max(1, HOLES_MAX * GROUPS_MAX // max(GROUPS_MAX, len(self.writers)))
+
+    def lost_events(self) -> dict[bytes, int]:
+        """Return the events that are missing and not accepted, by writer.
+
+        The number is an estimate if an entry has repeated only some of the rows of an earlier one.
+        """
+        counts = (
+            (writer, sum(group.lost_events for group in groups if group.missing))
+            for writer, groups in self.writers.items()
+        )
+        return {writer: events for writer, events in counts if events}
+
+    def begin_generation(self) -> None:
+        """Mark all rows as missing."""
+        for group in self._groups():
+            group.first_seq = group.last_seq = 0
+            group.missing = [(group.rows.first, group.rows.last)]
+            group.missing_events = group.rows.events
+
+    def accept(self) -> None:
+        """Stop reporting the rows that are missing now. If they return, their next loss is reported."""
+        for group in self._groups():
+            group.accepted = union([*group.accepted, *group.missing])
+            group.shorten(self._holes_max)
+
+    def add(self, writer: bytes, rows: EntryRows, at: StreamOffset, *, span_seq: int) -> None:
+        """Record an entry.
+
+        :param span_seq: the messages after this one expire together with the entry
+        """
+        if writer not in self.writers:
+            self.writers[writer] = []
+            for groups in self.writers.values():
+                self._merge(groups)
+        groups = self.writers[writer]
+        if groups and rows.first_ms <= (newest := groups[-1].rows).last_ms:
+            for group in groups:
+                if group.missing:
+                    group.find(rows, at.seq)
+                    group.shorten(self._holes_max)
+            if rows.last <= newest.last or rows.last_ms < newest.last_ms:
+                return
+            rows = rows.after(newest.last)
+        group = _Group(rows, at.seq, at.seq, at.time_ns, at.time_ns)
+        last = groups[-1] if groups else None
+        if last and last.first_seq > span_seq and not last.missing and last.rows.last + 1 == rows.first:
+            last.rows = last.rows.joined(rows)
+            last.last_seq = at.seq
+            last.last_ns = at.time_ns
+            return
+        groups.append(group)
+        self._merge(groups)
+
+    def _merge(self, groups: list[_Group]) -> None:
+        """Reduce the groups of a writer to its share."""
+        while len(groups) > max(1, GROUPS_MAX // len(self.writers)):
+            durations = [later.last_ns - earlier.first_ns for earlier, later in pairwise(groups)]
+            index = durations.index(min(durations))
+            groups[index].absorb(groups.pop(index + 1))
+            groups[index].shorten(self._holes_max)
+
+    def keep_newest(self) -> None:
+        """Forget all rows but the one that was recorded last. For a route whose new rows replace old ones."""
+        writer = max(self.writers, key=lambda tag: self.writers[tag][-1].last_ns)
+        group = self.writers[writer][-1]
+        rows = group.rows.after(group.rows.last - 1)
+        earlier = [(0, rows.first - 1)]
+        group.rows = rows
+        group.missing = difference(group.missing, earlier)
+        group.accepted = difference(group.accepted, earlier)
+        self.writers = {writer: [group]}
+
+    def remove_below(self, floor_seq: int) -> None:
+        """Forget the rows in the messages before a number, and the missing rows that are older than those."""
+        groups = self._groups()
+        removed_ns = max((group.last_ns for group in groups if 0 < group.last_seq < floor_seq), default=0)
+        for group in groups:
+            group.is_expiring |= 0 < group.first_seq < floor_seq
+        self._remove(
+            group
+            for group in groups
+            if (group.last_seq < floor_seq if group.last_seq else group.last_ns <= removed_ns)
+        )
+
+    def expire(self, before_ns: int, events_max: int | None) -> bool:
+        """Forget the rows that were first stored before a time, and missing ones beyond a number of events.
+
+        Return whether there were any.
+        """
+        expired: list[_Group] = []
+        for groups in self.writers.values():
+            for group in groups:
+                if group.first_ns >= before_ns:
+                    break
+                group.is_expiring = True
+                expired += [group] if group.last_ns < before_ns else []
+        if events_max is not None and any(group.missing for group in self._groups()):
+            newer_events = 0
+            for group in sorted(self._groups(), key=lambda group: -group.last_ns):
+                expired += [group] if group.is_absent and newer_events >= events_max else []
+                newer_events += group.rows.events - group.missing_events
+                group.is_expiring |= newer_events >= events_max
+        self._remove(expired)
+        return bool(expired)
+
+    def _remove(self, groups: Iterable[_Group]) -> None:
+        if removed := set(map(id, groups)):
+            kept = (
+                (writer, [group for group in own if id(group) not in removed])
+                for writer, own in self.writers.items()
+            )
+            self.writers = {writer: own for writer, own in kept if own}

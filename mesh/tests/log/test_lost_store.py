@@ -1,0 +1,151 @@
+"""Events that the voters have recorded and the store has lost are reported until they return."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+
+import meshfold as mf
+from meshfold.testing import SimulatedMesh
+
+pytestmark = pytest.mark.slow
+
+ENERGY = mf.route("meter/power/energy", int, retention="7d")
+
+
+async def publish(node: mf.Node, numbers: Iterable[int], route: mf.Route[int] = ENERGY) -> None:
+    for number in numbers:
+        await node.publish(route, number, until="broker")
+
+
+async def losses(mesh: SimulatedMesh) -> list[str]:
+    return [line for line in (await mesh.status()).problems if "the store has lost" in line]
+
+
+async def gaps(node: mf.Node, route: mf.Route[Any] = ENERGY) -> list[tuple[str, int | None]]:
+    return [(gap.route, gap.events) for gap in (await node.history(route)).gaps if gap.reason == "lost"]
+
+
+async def lose_twenty_events(mesh: SimulatedMesh) -> mf.Node:
+    """Wipe the store while the producer is stopped, and return a reader."""
+    mesh.allow_failures()
+    meter, office = await mesh.start("meter", "office")
+    await publish(meter, range(20))
+    await mesh.stop(meter)
+    mesh.wipe_broker()
+    await mesh.advance("10s")
+    return office
+
+
+async def test_a_loss_is_reported_until_the_producer_refills_the_store(
+    simulated_mesh: SimulatedMesh, caplog: pytest.LogCaptureFixture
+) -> None:
+    mesh = simulated_mesh
+    office = await lose_twenty_events(mesh)
+    assert await gaps(office) == [(ENERGY.text, 20)]
+    assert (await office.history(ENERGY, since=0, until=1)).gaps, "their event times are unknown"
+    (problem,) = await losses(mesh)
+    assert f"20 events of {ENERGY.text}" in problem
+    assert "(written by meter)" in problem
+
+    office.on(ENERGY, name="billing")(lambda _: None)
+    await mesh.advance("10s")
+    assert f"the store has lost 20 events of {ENERGY.text}; they arrive only" in caplog.text
+    assert "running, 20 input events lost" in (await mesh.command("consumer ls")).out
+
+    await publish(await mesh.start("meter"), [20])
+    past = await office.history(ENERGY)
+    assert (len(past), past.gaps) == (21, ())
+    assert not await losses(mesh)
+    assert "lost" not in (await mesh.command("consumer ls")).out
+
+
+async def test_a_loss_survives_restarts_and_further_losses_until_it_is_accepted(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    office = await lose_twenty_events(mesh)
+
+    async def restart_voter_and_wipe() -> None:
+        mesh.kill("hub")
+        mesh.wipe_broker()
+        await mesh.start("hub")
+        await mesh.advance("10s")
+
+    await restart_voter_and_wipe()
+    assert await gaps(office) == [(ENERGY.text, 20)]
+    (problem,) = await losses(mesh)
+    accepted = await mesh.command(problem.split("`meshfold ")[1].rstrip("`"))
+    assert "20 events" in accepted.out
+    await restart_voter_and_wipe()
+    assert not await gaps(office)
+    assert not await losses(mesh)
+
+    # Events that return after all are protected again.
+    meter = await mesh.start("meter")
+    await publish(meter, [20])
+    await mesh.command("route purge --lost --yes")
+    assert len(await office.history(ENERGY)) == 21
+    await mesh.stop(meter)
+    await restart_voter_and_wipe()
+    assert await gaps(office) == [(ENERGY.text, 21)]
+
+
+async def test_a_partial_loss_concerns_only_the_routes_that_lack_events(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures()
+    fleet = mf.route("{meter}/power/energy", int, retention="7d")
+    intact, other = (mf.route(f"{name}/power/energy", int, retention="7d") for name in ("one", "two"))
+    one, two, office = await mesh.start("one", "two", "office")
+    await publish(one, range(5), intact)
+    await publish(two, range(5), other)
+    await mesh.advance("60s")
+    await publish(two, range(5, 8), other)
+    await mesh.advance("10s")
+    await mesh.stop(one)
+    await mesh.stop(two)
+    mesh.cut_power("broker", unsynced="30s")
+    await mesh.restart("broker")
+    await mesh.advance("10s")
+    assert await gaps(office, fleet) == [(other.text, 3)]
+    assert len(await losses(mesh)) == 1
+    await mesh.command(f"route purge {fleet.text} --lost --yes")
+    past = await office.history(fleet)
+    assert (len(past), past.gaps) == (10, ())
+
+
+@pytest.mark.parametrize("options", [{"retention": "100s"}, {"retention": "7d", "retention_events": 70}])
+async def test_expired_events_are_not_lost(simulated_mesh: SimulatedMesh, options: dict[str, Any]) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures()
+    route = mf.route("meter/power/energy", int, **options)
+    meter, office = await mesh.start("meter", "office")
+    for number in range(121):
+        await publish(meter, [number], route)
+        await mesh.advance("1s")
+    mesh.wipe_broker()
+    await mesh.advance("15s")
+    assert not await losses(mesh)
+    assert not await gaps(office)
+
+
+async def test_lost_values_of_a_latest_route_are_reported(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures()
+    route = mf.route("meter/power/limit", int, latest=True)
+    for number in range(2):
+        meter = await mesh.start("meter")
+        await publish(meter, [number], route)
+        await mesh.advance("15s")
+        await mesh.stop(meter)
+    mesh.wipe_broker()
+    await mesh.advance("10s")
+    (problem,) = await losses(mesh)
+    assert f"latest values of {route.text}" in problem
+    (await mesh.start("meter")).share(route)
+    await mesh.advance("10s")
+    assert not await losses(mesh)
