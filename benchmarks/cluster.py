@@ -14,8 +14,11 @@ __all__ = ("clustered",)
 
 
 @contextlib.contextmanager
-def clustered(mesh: LocalMesh) -> Generator[dict[str, EmbeddedServer]]:
-    """Run the servers, and yield them by name. Nodes that start afterwards use them."""
+def clustered(mesh: LocalMesh, *, keeps_folder: bool = False) -> Generator[dict[str, EmbeddedServer]]:
+    """Run the servers, and yield them by name. Nodes that start afterwards use them.
+
+    :param keeps_folder: whether the single server stops, and one of the three continues with its data
+    """
     assert mesh.context is not None and mesh.context.authority_dir is not None
     accounts = AuthorityFolder.open(mesh.context.authority_dir).accounts
     with contextlib.ExitStack() as stack:
@@ -29,7 +32,12 @@ def clustered(mesh: LocalMesh) -> Generator[dict[str, EmbeddedServer]]:
                 f' {{ name: local, listen: "127.0.0.1:{listener.getsockname()[1]}", routes: [{routes}] }}\n'
             )
             listener.close()
-            servers[name] = EmbeddedServer.start(mesh.state_dir / f"server-{name}", accounts, extra=extra)
+            folder = mesh.state_dir / f"server-{name}"
+            if keeps_folder and not servers:
+                assert mesh.server is not None
+                mesh.server.stop()
+                folder = mesh.state_dir / "server"
+            servers[name] = EmbeddedServer.start(folder, accounts, extra=extra)
             stack.callback(servers[name].stop)
         mesh.announce(",".join(server.url for server in servers.values()))
         yield servers

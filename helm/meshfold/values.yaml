@@ -93,6 +93,8 @@ nats:
   storageSize: 8Gi
   # -- How often a server syncs durable routes to disk: a duration, or `always`, which syncs before each acknowledgement. Empty: `always` for a single server, and `1s` for three, which replicate each event.
   syncInterval: ""
+  # -- Confirms that you have a backup of the store, which a single server deletes when it becomes a cluster. Set it only for the upgrade from one voter to more.
+  storeBackedUp: false
   # -- Resource requests and limits of each server.
   resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 1Gi}}
   # -- Additional lines of the servers' configuration.

@@ -52,9 +52,12 @@ def parse_objects(files: dict[str, str]) -> Objects:
 class Chart:
     """Lints and renders the chart."""
 
+    def __init__(self, folder: Path = CHART) -> None:
+        self._folder = folder
+
     def lint(self, values: dict[str, Any]) -> list[str]:
         """Return the messages of `helm lint --strict`, without hints."""
-        found = helm_python.lint(str(CHART), values, strict=True)
+        found = helm_python.lint(str(self._folder), values, strict=True)
         return [*found["errors"], *(m["error"] for m in found["messages"] if m["severity"] > 1)]
 
     def files(self, values: dict[str, Any]) -> dict[str, str]:
@@ -62,7 +65,7 @@ class Chart:
 
         Raises the errors of Helm; the schema is checked first.
         """
-        with helm_python.Chart.load(str(CHART)) as chart:
+        with helm_python.Chart.load(str(self._folder)) as chart:
             chart.validate_schema(values)
             return chart.render(values, name=RELEASE, namespace="plant")
 

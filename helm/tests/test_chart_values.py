@@ -5,6 +5,8 @@ and every documented value changes the rendered objects.
 from __future__ import annotations
 
 import json
+import re
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +14,7 @@ import helm_python
 import pytest
 import yaml
 
-from helm.tests.chart_under_test import BASE, BUNDLED, CHART, RELEASE, Chart, merged, pods
+from helm.tests.chart_under_test import BASE, BUNDLED, CHART, RELEASE, Chart, Objects, merged, pods
 
 VOTERS = f"{RELEASE}-meshfold-voters"
 DEV = {"dev": {"enabled": True}}
@@ -233,6 +235,34 @@ OTHERS: dict[str, Any] = {
     "networkPolicy.ingressFrom": [{"podSelector": {"matchLabels": {"a": "b"}}}],
     "networkPolicy.egressTo": [{"ports": [{"port": 4222, "protocol": "TCP"}]}],
 }
+
+
+def installed_over(objects: Objects, folder: Path) -> Chart:
+    """Return a copy of the chart whose `lookup` finds these objects, as in an upgrade."""
+    shutil.copytree(CHART, folder)
+    by_name = {f"{kind}/{name}": found for (kind, name), found in objects.items()}
+    (folder / "installed.json").write_text(json.dumps(by_name))
+    template = folder / "templates/validate.yaml"
+    lookup = r'get (.Files.Get "installed.json" | fromJson) (print \1 "/" \2) -}}'
+    template.write_text(
+        re.sub(r'lookup "\S+" ("\w+") .Release.Namespace (.*) -}}', lookup, template.read_text())
+    )
+    return Chart(folder)
+
+
+def test_one_server_becomes_three_only_after_a_backup_of_its_store(chart: Chart, tmp_path: Path) -> None:
+    three = merged(BUNDLED, {"voters": {"replicas": 3}})
+    over_one = installed_over(chart.render(BUNDLED), tmp_path / "one")
+    for text in (refused(over_one, three), chart.notes(BUNDLED)):
+        assert "exec demo-meshfold-voters-0 -- meshfold store backup - > store.backup" in text
+        assert "--set voters.replicas=3 --set nats.storeBackedUp=true" in text
+        assert "meshfold store restore - --yes < store.backup" in text
+    assert "meshfold store restore" in over_one.notes(merged(three, {"nats": {"storeBackedUp": True}}))
+    assert over_one.render(BUNDLED)
+    assert installed_over(chart.render(three), tmp_path / "three").render(
+        merged(three, {"voters": {"replicas": 5}})
+    )
+    assert installed_over(chart.render(), tmp_path / "own").render({"voters": {"replicas": 3}})
 
 
 def described() -> dict[str, Any]:

@@ -153,3 +153,21 @@ cluster {
 {{- end }}
 {{ .Values.nats.extraConfig }}
 {{- end -}}
+
+{{/* The commands that carry the store of a single NATS server over into a cluster. */}}
+{{- define "meshfold.backUpStore" -}}
+kubectl --namespace {{ .Release.Namespace }} exec {{ include "meshfold.votersName" . }}-0 -- meshfold store backup - > store.backup
+{{- end -}}
+
+{{- define "meshfold.restoreStore" -}}
+kubectl --namespace {{ .Release.Namespace }} rollout status statefulset/{{ include "meshfold.fullname" . }}-nats
+  kubectl --namespace {{ .Release.Namespace }} rollout status statefulset/{{ include "meshfold.votersName" . }}
+  kubectl --namespace {{ .Release.Namespace }} exec --stdin {{ include "meshfold.votersName" . }}-0 -- meshfold store restore - --yes < store.backup
+{{- end -}}
+
+{{- define "meshfold.growStore" -}}
+A single NATS server deletes its stored events when it becomes a cluster. To keep them, first run:
+  {{ include "meshfold.backUpStore" . }}
+Then upgrade with --set voters.replicas={{ max 3 .Values.voters.replicas }} --set nats.storeBackedUp=true, and run:
+  {{ include "meshfold.restoreStore" . }}
+{{- end -}}

@@ -47,6 +47,13 @@
 {{- fail (printf "voters.replicas: the remaining voters must be a majority of the present %v: reduce them by two at a time, and keep three" .spec.replicas) -}}
 {{- end -}}
 {{- end -}}
+{{- if and (not .Values.broker.url) (gt (int .Values.voters.replicas) 1) (not .Values.nats.storeBackedUp) -}}
+{{- with lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-nats" (include "meshfold.fullname" .)) -}}
+{{- if not (contains "\ncluster {" (get .data "nats-server.conf")) -}}
+{{- fail (printf "voters.replicas: %s" (include "meshfold.growStore" $)) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
 {{- $taken := list "voters" "nats" "nats-peers" "metrics" "test" -}}
 {{- range $workers -}}
 {{- if or (has .name $taken) (hasPrefix "voter-" .name) -}}

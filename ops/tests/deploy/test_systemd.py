@@ -77,6 +77,21 @@ def test_each_unit_has_a_user_and_a_folder_of_its_own(
     assert "meshfold.service also runs as meshfold" in capsys.readouterr().err
 
 
+def test_a_single_server_joins_a_cluster_only_after_a_backup_of_its_store(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    config = tmp_path / "new.conf"
+    install = ["service", "install", f"--out={tmp_path}", f"--nats-config={config}"]
+    config.write_text("port: 4222\n")
+    assert run_command(install) == 0
+    config.write_text("port: 4222\ncluster { port: 6222 }\n")
+    assert run_command(install) == 2
+    assert "meshfold store backup" in capsys.readouterr().err
+    assert "cluster" not in (tmp_path / "meshfold-nats.conf").read_text()
+    assert run_command([*install, "--store-backed-up"]) == 0
+    assert run_command(install) == 0
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 def test_a_folder_of_root_is_handed_over_without_following_links(tmp_path: Path) -> None:
     voter = pwd.struct_passwd(("voter", "", 61001, 61001, "", "", ""))

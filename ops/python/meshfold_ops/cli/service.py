@@ -59,6 +59,12 @@ def install(
         Path | None,
         typer.Option("--out", help="only write the files to this directory, without starting anything"),
     ] = None,
+    store_backed_up: Annotated[
+        bool,
+        typer.Option(
+            "--store-backed-up", help="let a single NATS server join a cluster, which deletes its store"
+        ),
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Install and start systemd units for a node and, optionally, a NATS server.
@@ -83,6 +89,8 @@ def install(
         units = [systemd.node_unit(name, user, folder, options or (), token, health)]
         if nats_config is not None:
             config = read_named_text(nats_config, FILE_BYTES_MAX, "--nats-config")
+            if not store_backed_up:
+                systemd.check_store_is_kept(config, out or systemd.FILES)
             units.append(systemd.nats_unit(config, nats_name or systemd.server_name(config, units_dir)))
         for other in systemd.units_of_user(units_dir, user):
             if other != units[0].file_name:

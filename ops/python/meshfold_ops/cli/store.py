@@ -1,23 +1,32 @@
-"""`meshfold store`: show the storage usage of nodes, and set their quotas."""
+"""`meshfold store`: show the storage usage of nodes, set their quotas, and copy the store."""
 
 from __future__ import annotations
 
+import contextlib
+import os
+import sys
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from meshfold_core.errors import ConfigError
+from meshfold_mesh.base.files import as_config_error
 from meshfold_mesh.base.sizes import parse_size
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.store import DURABLE_SET_QUOTA, DURABLE_USAGE, NodeUsage, SetQuota, StoreUsage
+from meshfold_ops.cli.confirmation import Yes, confirm
 from meshfold_ops.cli.options import Invocation, on_mesh
+from meshfold_ops.cli.support import say
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
 __all__ = ("app",)
 
-app = typer.Typer(no_args_is_help=True, help="Show the storage usage of durable routes, and set quotas.")
+app = typer.Typer(
+    no_args_is_help=True, help="Show the storage usage of durable routes, set quotas, and copy the store."
+)
 
 
 def _mib(size_bytes: int) -> str:
@@ -68,3 +77,61 @@ def quota(
         return await node.admin.query(DURABLE_SET_QUOTA, SetQuota(name, size_bytes))
 
     call.emit(call.run(set_quota), lambda changed: [_node_line(changed)])
+
+
+@app.command()
+@on_mesh
+def backup(
+    call: Invocation, file: Annotated[Path, typer.Argument(help="new file; `-` is the standard output")]
+) -> None:
+    """Copy the stored events and checkpoints of the mesh to a file.
+
+    Run it on a voter. The mesh keeps running. The events in the file are encrypted as they are in the store.
+
+    Example: meshfold store backup store.backup
+    """
+    from meshfold_ops.deploy.store_backup import back_up_store
+
+    with as_config_error("write the backup"):
+        if str(file) == "-":
+            messages = call.run(lambda node: back_up_store(node.admin.context, sys.stdout.buffer))
+            sys.stdout.buffer.flush()
+            say(f"saved {messages} messages")
+            return
+        with file.open("xb") as out:
+            try:
+                os.fchmod(out.fileno(), 0o600)
+                messages = call.run(lambda node: back_up_store(node.admin.context, out))
+                out.flush()
+                os.fsync(out.fileno())
+            except BaseException:
+                file.unlink()
+                raise
+    call.emit({"messages": messages}, lambda _: [f"saved {messages} messages in {file}"])
+
+
+@app.command()
+@on_mesh
+def restore(
+    call: Invocation,
+    file: Annotated[
+        Path, typer.Argument(help="file from `meshfold store backup`; `-` is the standard input")
+    ],
+    yes: Yes = False,
+) -> None:
+    """Replace the store with a backup, after its servers have lost it or have become a cluster.
+
+    Run it on a voter. The mesh keeps running, and the producers store again what is newer than the backup.
+    `meshfold status` reports the events that are still missing.
+
+    Example: meshfold store restore store.backup --yes
+    """
+    from meshfold_ops.deploy.store_backup import restore_store
+
+    confirm("this deletes the events that are newer than the backup, unless an outbox has them", yes=yes)
+    with (
+        as_config_error("read the backup"),
+        contextlib.nullcontext(sys.stdin.buffer) if str(file) == "-" else file.open("rb") as source,
+    ):
+        messages = call.run(lambda node: restore_store(node.admin.context, source))
+    call.emit({"messages": messages}, lambda _: [f"restored {messages} messages"])

@@ -28,6 +28,7 @@ __all__ = (
     "NATS_UNIT",
     "UNITS",
     "Unit",
+    "check_store_is_kept",
     "cluster_config",
     "folder_of",
     "health_address",
@@ -246,6 +247,28 @@ def server_name(config: str, units: Path) -> str:
             item="--nats-config",
         )
     return own[0]
+
+
+def check_store_is_kept(config: str, folder: Path) -> None:
+    """Check that a configuration does not turn the single server that is installed into part of a cluster.
+
+    :param folder: where the installed configuration is
+    :raises ConfigError: if it does
+    :raises OSError: if that cannot be read
+    """
+    installed = folder / f"{NATS_UNIT}.conf"
+    cluster = re.compile(r"(?m)^\s*cluster\b")
+    if (
+        cluster.search(config)
+        and installed.exists()
+        and not cluster.search(installed.read_text(errors="replace"))
+    ):
+        raise ConfigError(
+            "the NATS server of this host deletes its stored events when it joins a cluster",
+            fix="run `meshfold store backup FILE` on a voter, repeat this command with --store-backed-up, and"
+            " run `meshfold store restore FILE --yes` when all three servers are running",
+            item="--nats-config",
+        )
 
 
 def nats_unit(config: str, name: str) -> Unit:

@@ -63,6 +63,8 @@ SECRET_BYTES: Final = 4 * 32
 #: The maximum lifetime of a login, except for narrow logins.
 LOGIN_S_MAX: Final = 86_400
 SYSTEM_LOGIN_S: Final = 60
+#: The time that a backup of the store, or its restore, may take.
+STORE_LOGIN_S: Final = 6 * 3600
 #: How long after a rebuild its voter can update a server that accepts none of the keys in its folder.
 RECOVERY_LOGIN_S: Final = 7 * 86_400
 #: Files in `issuer/`. The operator's signing key signs accounts, which only a system login can install.
@@ -431,6 +433,14 @@ class AuthorityFolder:
         """Return a one-minute login that may update the accounts on a server, or send to `subject`."""
         signer = (generation or self.broker_keys().current).system
         return _login(self._system_user(signer, inbox, subject, SYSTEM_LOGIN_S))
+
+    def store_login(self, inbox: str) -> Login:
+        """Return a login that may copy and replace the stream of the mesh."""
+        key = os.urandom(32)
+        permissions = Permissions(("$JS.API.STREAM.>", "$JS.SNAPSHOT.>"), (f"{inbox}.>",))
+        expires_s = int(time.time()) + STORE_LOGIN_S
+        jwt = self.mint_login(public_key(key), name="store", permissions=permissions, expires_s=expires_s)
+        return _login(key + jwt.encode())
 
     def _system_user(self, signer: bytes, inbox: str, subject: str, valid_s: int) -> bytes:
         """Return a new private key, followed by its JWT."""

@@ -1,0 +1,233 @@
+"""Copies the stream of a mesh to a file and back, with the snapshot API of JetStream.
+
+A single NATS server deletes its stream when it joins a cluster, so a backup is how the events get there. The
+file has one line of JSON with the configuration and the state of the stream, and then the server's snapshot.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncGenerator
+from typing import IO, Any, Final
+
+import msgspec
+
+from meshfold_core.errors import ConfigError, StoreUnavailable, TransportTimeout
+from meshfold_core.ports.transport import Message
+from meshfold_mesh.member.context import Context
+from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.protocol.subjects import Subjects
+from meshfold_mesh.transport import NatsTransport
+from meshfold_mesh.voter.store.stream import REPLICAS
+
+__all__ = ("back_up_store", "restore_store")
+
+#: Seconds for which the server may be silent.
+CALL_S: Final = 60.0
+#: Seconds for which it may check a snapshot that it has received.
+RESTORE_S: Final = 3600.0
+#: Seconds for which a restore waits for a working store, for one query about it, and between two queries.
+STREAM_S: Final = 120.0
+PROBE_S: Final = 3.0
+POLL_S: Final = 0.5
+CHUNK_BYTES: Final = 128 * 1024
+HEAD_BYTES_MAX: Final = 1024 * 1024
+#: Attempts to replace the current stream, which the voters create again as soon as they miss it.
+REPLACE_ATTEMPTS: Final = 20
+#: JetStream's `err_code` if another stream has the subjects.
+SUBJECTS_OVERLAP: Final = 10065
+
+
+class _Head(msgspec.Struct):
+    """The first line of a backup."""
+
+    config: dict[str, Any]
+    state: dict[str, Any]
+
+
+class _Refusal(msgspec.Struct):
+    description: str = ""
+    err_code: int = 0
+
+
+class _Response(msgspec.Struct):
+    """The fields that are used of all responses."""
+
+    error: _Refusal | None = None
+    streams: list[str] | None = None
+    config: dict[str, Any] = {}
+    state: dict[str, Any] = {}
+    cluster: dict[str, Any] = {}
+    deliver_subject: str = ""
+
+
+def _failed(why: str, err_code: int = 0) -> StoreUnavailable:
+    return StoreUnavailable(
+        f"JetStream refused: {why}",
+        fix="check the NATS servers with `meshfold doctor`, and run this command again",
+        path="jetstream",
+        because="unsure",
+        err_code=err_code,
+    )
+
+
+class _Client:
+    """A connection that may use the stream API."""
+
+    def __init__(self, context: Context) -> None:
+        self.inbox = f"_INBOX.{os.urandom(8).hex()}"
+        self.subject = Subjects(context.cluster).every("s")
+        if context.login is not None:
+            login = context.login
+        elif context.authority_dir is not None:
+            login = AuthorityFolder.open(context.authority_dir).store_login(self.inbox)
+        else:
+            raise ConfigError("only a voter may copy the store", fix="run this command on a voter")
+        self.transport = NatsTransport(
+            context.url,
+            name="store",
+            login=login if context.tls is None else login.over(context.tls),
+            inbox_prefix=self.inbox,
+        )
+
+    async def send(self, subject: str, data: bytes, timeout_s: float = CALL_S) -> _Response:
+        message = await self.transport.request(subject, data, timeout_s=timeout_s)
+        try:
+            response = msgspec.json.decode(message.data or b"{}", type=_Response)
+        except ValueError:
+            raise _failed(message.data[:200].decode(errors="replace")) from None
+        if response.error is not None:
+            raise _failed(response.error.description, response.error.err_code)
+        return response
+
+    async def call(self, what: str, **body: object) -> _Response:
+        return await self.send(f"$JS.API.STREAM.{what}", msgspec.json.encode(body) if body else b"")
+
+    async def streams(self, subject: str) -> list[str]:
+        return (await self.call("NAMES", subject=subject)).streams or []
+
+
+@contextlib.asynccontextmanager
+async def _connected(context: Context) -> AsyncGenerator[_Client]:
+    client = _Client(context)
+    try:
+        await client.transport.connect()
+        yield client
+    finally:
+        await client.transport.close()
+
+
+async def back_up_store(context: Context, file: IO[bytes]) -> int:
+    """Write the stream to a file, and return the number of its messages. The mesh can keep running.
+
+    :raises ConfigError: if this machine is not a voter, or the mesh has no stream
+    :raises StoreUnavailable, TransportTimeout: if the server fails; the file is then incomplete
+    :raises OSError: if the file cannot be written
+    """
+    async with _connected(context) as client:
+        if not (names := await client.streams(client.subject)):
+            raise ConfigError("the store is empty, so there is nothing to back up")
+        # The server limits the chunks that have no reply yet.
+        chunks = asyncio.Queue[Message]()
+        inbox = f"{client.inbox}.snapshot.chunks"
+        await client.transport.subscribe(inbox, chunks.put_nowait)
+        started = await client.call(
+            f"SNAPSHOT.{names[0]}", deliver_subject=inbox, no_consumers=True, chunk_size=CHUNK_BYTES
+        )
+        file.write(msgspec.json.encode(_Head(started.config, started.state)) + b"\n")
+        while True:
+            try:
+                async with asyncio.timeout(CALL_S):
+                    chunk = await chunks.get()
+            except TimeoutError:
+                raise TransportTimeout(
+                    "the server has stopped sending the store", subject=inbox, timeout_s=CALL_S
+                ) from None
+            if not chunk.data:
+                break
+            file.write(chunk.data)
+            if chunk.reply:
+                await client.transport.publish(chunk.reply, b"")
+        if (status := chunk.headers.get("Status", "204")) != "204":
+            raise _failed(f"the snapshot has ended with the status {status}")
+        return int(started.state["messages"])
+
+
+def _read_head(file: IO[bytes], subject: str) -> _Head:
+    with contextlib.suppress(ValueError):
+        head = msgspec.json.decode(file.readline(HEAD_BYTES_MAX), type=_Head)
+        if subject in head.config.get("subjects", ()):
+            return head
+    raise ConfigError(
+        "this is not a backup of the store of this mesh", fix="pass a file from `meshfold store backup`"
+    )
+
+
+async def restore_store(context: Context, file: IO[bytes]) -> int:
+    """Replace the stream with that of a backup, and return the number of its messages.
+
+    The current stream is deleted only after the server has accepted the whole backup. The voters then begin a
+    new generation, and the producers store again what the backup does not have.
+
+    :raises ConfigError: if this machine is not a voter, the file is no backup of this mesh, or the mesh still
+        uses the stream that the backup was made of
+    :raises StoreUnavailable, TransportTimeout: if the server fails, or rejects the backup
+    :raises OSError: if the file cannot be read
+    """
+    async with _connected(context) as client:
+        head = _read_head(file, client.subject)
+        name = head.config["name"]
+        if await _working_stream(client) == name:
+            raise ConfigError(
+                "the store still has the stream that this backup was made of, so nothing was restored",
+                fix="if the servers are being replaced, wait until all of them have restarted",
+            )
+        config = head.config | {"num_replicas": REPLICAS if client.transport.server.get("cluster") else 1}
+        # Under another subject, the mesh does not see the stream before it is complete.
+        hidden = f"RESTORING_{name}"
+        for unfinished in await client.streams(hidden):
+            await client.call(f"DELETE.{unfinished}")
+        upload = await client.call(
+            f"RESTORE.{name}", config=config | {"subjects": [hidden]}, state=head.state
+        )
+        while chunk := file.read(CHUNK_BYTES):
+            await client.send(upload.deliver_subject, chunk)
+        restored = await client.send(upload.deliver_subject, b"", RESTORE_S)
+        await _replace(client, config)
+        return int(restored.state["messages"])
+
+
+async def _working_stream(client: _Client) -> str:
+    """Wait until the voters have created a stream, and return its name.
+
+    A server that has joined a cluster keeps its old stream for half a minute. Until it has deleted it,
+    neither the voters nor a restore can create one.
+    """
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(STREAM_S):
+            while True:
+                with contextlib.suppress(TimeoutError, StoreUnavailable, TransportTimeout):
+                    async with asyncio.timeout(PROBE_S):
+                        for name in await client.streams(client.subject):
+                            cluster = (await client.call(f"INFO.{name}")).cluster
+                            if not cluster or cluster.get("leader"):
+                                return name
+                await asyncio.sleep(POLL_S)
+    raise _failed("the voters have not created a stream")
+
+
+async def _replace(client: _Client, config: dict[str, Any]) -> None:
+    """Delete the current stream, and give its subjects to the restored one."""
+    for _ in range(REPLACE_ATTEMPTS):
+        for current in await client.streams(client.subject):
+            await client.call(f"DELETE.{current}")
+        try:
+            await client.call(f"UPDATE.{config['name']}", **config)
+        except StoreUnavailable as error:
+            if error.fields.get("err_code") != SUBJECTS_OVERLAP:
+                raise
+        else:
+            return
+    raise _failed("the voters keep creating a new stream")
