@@ -149,3 +149,31 @@ async def test_lost_values_of_a_latest_route_are_reported(simulated_mesh: Simula
     (await mesh.start("meter")).share(route)
     await mesh.advance("10s")
     assert not await losses(mesh)
+
+
+@pytest.mark.mesh(voters=("hub-1", "hub-2", "hub-3"))
+async def test_the_next_leader_reports_the_loss(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    office = await lose_twenty_events(mesh)
+    for voter in ("hub-1", "hub-2", "hub-3"):
+        mesh.kill(voter)
+        await mesh.advance("10s")
+        assert await gaps(office) == [(ENERGY.text, 20)]
+        assert len(await losses(mesh)) == 1
+        await mesh.start(voter)
+
+
+async def test_state_that_is_built_from_a_store_with_lost_events_is_tainted(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    office = await lose_twenty_events(mesh)
+    await mesh.command(f"grant issue office {ENERGY.text} --action publishes")
+    await mesh.advance("2s")
+    totals = mf.route("office/power/totals", int, retention="7d")
+    await publish(office, [1])
+    since = (await office.history(ENERGY))[0].time
+    office.pipe(ENERGY).scan(max, 0).into(totals, name="totals", since=since)
+    await mesh.advance("10s")
+    (total,) = await office.history(totals)
+    assert "STATE_PARTIAL" in total.taints

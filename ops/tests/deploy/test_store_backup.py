@@ -10,12 +10,16 @@ import pytest
 
 from benchmarks.cluster import clustered
 from mesh.tests.support.store_faults import MIB, api, confirmed, state_of
-from mesh.tests.support.storing import BLOBS, COUNTS, POLL_S, store, values
+from mesh.tests.support.storing import BLOBS, COUNTS, POLL_S, restart_server, store, values
 from mesh.tests.support.waiting import WAIT_S
 from meshfold.mesh import LocalMesh, Node
 from meshfold_ops.cli.app import run_command
 
 pytestmark = pytest.mark.slow
+
+
+async def store_command(mesh: LocalMesh, *words: str) -> int:
+    return await asyncio.to_thread(run_command, ["store", *words, f"--context={mesh.state_dir}/context.json"])
 
 
 async def has_counts(hub: Node, *, stored: int, lost: int) -> None:
@@ -30,11 +34,6 @@ async def has_counts(hub: Node, *, stored: int, lost: int) -> None:
 async def test_a_backup_carries_the_events_of_a_stopped_producer_into_a_cluster(
     mesh: LocalMesh, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async def command(*words: str) -> int:
-        return await asyncio.to_thread(
-            run_command, ["store", *words, f"--context={mesh.state_dir}/context.json"]
-        )
-
     file = tmp_path / "store.backup"
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = edge.share(COUNTS)
@@ -42,16 +41,16 @@ async def test_a_backup_carries_the_events_of_a_stopped_producer_into_a_cluster(
         # More than the server sends without a reply.
         await store(edge, edge.share(BLOBS), [os.urandom(MIB // 2) for _ in range(20)])
         await confirmed(shared)
-        assert await command("backup", str(file)) == 0
-        assert await command("restore", str(file), "--yes") == 2
+        assert await store_command(mesh, "backup", str(file)) == 0
+        assert await store_command(mesh, "restore", str(file), "--yes") == 2
         assert "still has the stream" in capsys.readouterr().err
 
     with clustered(mesh, keeps_folder=True):
         async with mesh.node("hub") as hub:
             (cut_off := tmp_path / "cut-off").write_bytes(file.read_bytes()[:-300])
-            assert await command("restore", str(cut_off), "--yes") != 0
+            assert await store_command(mesh, "restore", str(cut_off), "--yes") != 0
             await has_counts(hub, stored=0, lost=20)
-            assert await command("restore", str(file), "--yes") == 0, capsys.readouterr().err
+            assert await store_command(mesh, "restore", str(file), "--yes") == 0, capsys.readouterr().err
             await has_counts(hub, stored=20, lost=0)
             assert (await api(hub, "INFO"))["config"]["num_replicas"] == 3
             async with mesh.node("edge") as edge:
@@ -59,3 +58,16 @@ async def test_a_backup_carries_the_events_of_a_stopped_producer_into_a_cluster(
             past = await hub.history(COUNTS)
             assert (values(past), past.gaps) == (list(range(21)), ())
             assert len(await hub.history(BLOBS)) == 20
+
+
+async def test_the_voters_know_of_a_restore_when_the_command_returns(mesh: LocalMesh, tmp_path: Path) -> None:
+    file = str(tmp_path / "store.backup")
+    async with mesh.node("hub") as hub:
+        async with mesh.node("edge") as edge:
+            await store(edge, edge.share(COUNTS), range(20))
+        assert await store_command(mesh, "backup", file) == 0
+        restart_server(mesh)
+        await has_counts(hub, stored=0, lost=20)
+        assert await store_command(mesh, "restore", file, "--yes") == 0
+        past = await hub.history(COUNTS)
+        assert (len(past), past.gaps) == (20, ())

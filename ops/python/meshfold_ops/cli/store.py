@@ -5,16 +5,25 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import IO, TYPE_CHECKING, Annotated
 
 import typer
 
-from meshfold_core.errors import ConfigError
+from meshfold_core.errors import ConfigError, MeshfoldError
 from meshfold_mesh.base.files import as_config_error
 from meshfold_mesh.base.sizes import parse_size
 from meshfold_mesh.protocol.call import NOTHING
-from meshfold_mesh.protocol.store import DURABLE_SET_QUOTA, DURABLE_USAGE, NodeUsage, SetQuota, StoreUsage
+from meshfold_mesh.protocol.store import (
+    DURABLE_CHECK,
+    DURABLE_SET_QUOTA,
+    DURABLE_USAGE,
+    CheckStream,
+    NodeUsage,
+    SetQuota,
+    StoreUsage,
+)
 from meshfold_ops.cli.confirmation import Yes, confirm
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.cli.support import say
@@ -128,10 +137,15 @@ def restore(
     """
     from meshfold_ops.deploy.store_backup import restore_store
 
+    async def replace_store(source: IO[bytes], node: Node) -> int:
+        messages = await restore_store(node.admin.context, source)
+        # Otherwise the voters notice the new stream by themselves, some seconds later.
+        with contextlib.suppress(MeshfoldError):
+            await node.admin.query(DURABLE_CHECK, CheckStream([]))
+        return messages
+
     confirm("this deletes the events that are newer than the backup, unless an outbox has them", yes=yes)
-    with (
-        as_config_error("read the backup"),
-        contextlib.nullcontext(sys.stdin.buffer) if str(file) == "-" else file.open("rb") as source,
-    ):
-        messages = call.run(lambda node: restore_store(node.admin.context, source))
+    with as_config_error("read the backup"), contextlib.ExitStack() as stack:
+        source: IO[bytes] = sys.stdin.buffer if str(file) == "-" else stack.enter_context(file.open("rb"))
+        messages = call.run(partial(replace_store, source))
     call.emit({"messages": messages}, lambda _: [f"restored {messages} messages"])

@@ -333,7 +333,7 @@ class StoreHandlers:
         addresses = {self._require(sender, Action.META_READ, route) for route in query.routes}
         head = self._catalog.head()
         name = await self._stream.find_promptly(None if head is None else head.stream)
-        if name is None:
+        if name is None or (head is not None and name != head.stream):
             async with self._monitor.checked(None) as ledger:
                 name = ledger.head.stream
         if query.replaces:

@@ -65,8 +65,8 @@ class StoreLosses:
             "",
             route,
             f"the store has lost {what} of {route} (written by {names})",
-            "a producer that runs stores again what its outbox still has;"
-            f" to accept the loss of the rest, run `meshfold route purge {route} --lost --yes`",
+            "start the producers, which refill it from their outboxes;"
+            f" if that is not possible, accept the loss with `meshfold route purge {route} --lost --yes`",
         )
 
     async def accept(self, route: Address | None) -> PurgeResponse:
