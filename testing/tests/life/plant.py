@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -362,10 +363,19 @@ class Plant:
         while not await self.look_at_status():
             if self.history.statuses[-1].asked_at > self.history.calm_since + CLEAR_S:
                 raise Stuck("status is not clean")
+            await self._accept_losses()
             await self.mesh.advance(
                 min(pause_s, max(LOOK_S, self.history.calm_since + CLEAR_S - self.mesh.elapsed_s))
             )
             pause_s *= 2
+
+    async def _accept_losses(self) -> None:
+        """Accept the losses in the last status whose producer may be gone. Other readings must return."""
+        history = self.history
+        for line in history.statuses[-1].problems if history.store_damaged_at else ():
+            advice = re.search(r"`meshfold (route purge (\S+) --lost --yes)`", line)
+            if advice and (advice[2] != READINGS["first"].text or history.outbox_lost_at):
+                await self.mesh.command(advice[1], check=False)
 
     def _behind(self) -> list[str]:
         self.history.now = self.mesh.elapsed_s
