@@ -241,7 +241,8 @@ LONG = "x" * 16_000
 def test_a_message_that_exceeds_its_budget_is_refused_as_a_whole(
     schema: str, fields: dict[str, Any], message: dict[str, Any], limit: str
 ) -> None:
-    (reading,) = Device(schema, **{"each": "all"} | fields).send({"all": ITEMS} | message)
+    fields = {"each": "all"} | fields
+    (reading,) = Device(schema, **fields).send({"all": ITEMS} | message)
     assert (reading.quality, reading.key) == ("refused", TOPIC) and limit in reading.reason
 
 

@@ -200,7 +200,7 @@ def test_large_and_recursive_types_of_applications_are_accepted() -> None:
     machine = make_dataclass("Machine", [(f"sensor_{number}", float | None) for number in range(50)])
     plant = make_dataclass("Plant", [(f"machine_{number}", machine) for number in range(50)])
     for kind in (plant, Tree):
-        schema = mf.Schema.of(kind)
+        schema: mf.Schema[Any] = mf.Schema.of(kind)
         assert schema_from(schema.descriptor()).id == schema.id
 
 

@@ -64,7 +64,8 @@ def is_passive(kind: Any) -> bool:
     if issubclass(kind, msgspec.Struct):
         return not hasattr(kind, "__post_init__")
     if hasattr(kind, "model_construct"):
-        return inspect.unwrap(kind.model_post_init).__module__.partition(".")[0] == "pydantic"
+        module: str = inspect.unwrap(kind.model_post_init).__module__
+        return module.partition(".")[0] == "pydantic"
     return not dataclasses.is_dataclass(kind) or kind.__new__ is object.__new__
 
 

@@ -158,8 +158,8 @@ def _parts(value: Any, own: type) -> Any:
             f"{kind.__qualname__} is not defined at the top level of a module, so it cannot be restored"
         )
     is_complete = not dataclasses.is_dataclass(value) or has_only_fields(value, fields)
-    if not (is_complete and is_passive(kind)) and not is_declared(kind, own):
-        raise TypeError(_undeclared(kind))
+    if not (is_complete and is_passive(kind)) and not is_declared(type(value), own):
+        raise TypeError(_undeclared(type(value)))
     return ["record", name, *(part for field, item in fields.items() for part in (field, _parts(item, own)))]
 
 
