@@ -3,7 +3,7 @@
 #   docker build --build-arg BASE=registry.example/python:3.11 --build-arg BUILDER=registry.example/rust -t meshfold .
 #
 # BASE is the base of the final image. It needs Python 3.11 or newer with venv, GNU coreutils and find, and glibc 2.34 or newer (Debian 12, RHEL 9).
-# BUILDER compiles the wheels. It needs Rust 1.90 or newer and a C linker. If it has no Python, Python is installed with apt.
+# BUILDER compiles the wheel. It needs Rust 1.90 or newer and a C linker. If it has no Python, Python is installed with apt.
 # NATS is the official image from which /nats-server is copied. A node starts it for `meshfold up`, and for a link with `listen`.
 # All must have the same architecture. BuildKit is not needed, so older Docker engines can build the image too.
 ARG BASE=python:3.11-slim
@@ -16,10 +16,10 @@ FROM ${NATS} AS nats
 FROM ${BUILDER} AS engine-sources
 COPY . /all
 WORKDIR /all
-RUN mkdir /src && cp -a --parents Cargo.* LICENSE native \
+RUN mkdir /src && cp -a --parents Cargo.* native \
     core/Cargo.toml core/src core/stores security/Cargo.toml security/src consensus/Cargo.toml consensus/src /src
 
-FROM ${BUILDER} AS wheels
+FROM ${BUILDER} AS wheel
 WORKDIR /src
 RUN command -v python3 >/dev/null && python3 -m venv --help >/dev/null \
     || { apt-get update && apt-get install --yes --no-install-recommends python3 python3-venv; }
@@ -27,9 +27,9 @@ COPY tools/requirements/build.txt tools/requirements/
 RUN python3 -m venv .venv \
     && .venv/bin/pip install --no-cache-dir --disable-pip-version-check --require-hashes -r tools/requirements/build.txt
 COPY --from=engine-sources /src .
-RUN .venv/bin/maturin build --release --compatibility linux --manifest-path native/Cargo.toml --out /dist && rm -r target
+RUN .venv/bin/maturin build --release --locked --strip --compatibility linux --manifest-path native/Cargo.toml --out /engine && rm -r target
 COPY . .
-RUN .venv/bin/hatchling build --target wheel --directory /dist
+RUN MESHFOLD_ENGINE_WHEEL=$(echo /engine/*.whl) .venv/bin/hatchling build --target wheel --directory /dist
 
 # Create the virtual environment on BASE, because it refers to the Python interpreter there.
 FROM ${BASE} AS environment
@@ -37,7 +37,7 @@ RUN python3 -m venv /opt/meshfold
 COPY tools/requirements/run.txt /tmp/run.txt
 RUN /opt/meshfold/bin/pip install --no-cache-dir --disable-pip-version-check --no-compile --require-hashes -r /tmp/run.txt
 COPY --from=nats /nats-server /opt/meshfold/bin/
-COPY --from=wheels /dist /src/Cargo.lock /src/tools/sbom.py /tmp/dist/
+COPY --from=wheel /dist /src/Cargo.lock /src/tools/sbom.py /tmp/dist/
 # To keep the image small, bytecode has lines but no columns, and large packages that a node does not import get none.
 # Type stubs and the sources of compiled modules are removed, and so is the part of zstandard for PyPy.
 RUN /opt/meshfold/bin/pip install --no-cache-dir --disable-pip-version-check --no-compile --no-deps /tmp/dist/*.whl \

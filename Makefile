@@ -1,7 +1,7 @@
 # Shortcuts for uv, pytest and Cargo. Every target works in a new clone, and installs uv into target/uv if you have none.
 .DEFAULT_GOAL := help
-.PHONY: help uv bootstrap up test test-slow coverage soak rehearse test-deploy test-connectors test-clients test-library test-wheels advisories lint check imports clippy mypy pyright \
-	build-rust-tests test-rust collect fix hooks docs lock wheels ci
+.PHONY: help uv bootstrap up test test-slow coverage soak rehearse test-deploy test-connectors test-clients test-library test-install advisories lint check imports clippy mypy pyright \
+	build-rust-tests test-rust collect fix hooks docs lock wheel ci
 
 # Do not print the commands: `make up ARGS="--for 15s --json"` must print only a JSON document.
 .SILENT:
@@ -28,7 +28,7 @@ help:
 	echo 'make test-connectors  test every connector against its real server, and a gateway through 50 kills'
 	echo 'make test-clients     test the HTTP API with generated clients in TypeScript and Go, and with schemathesis'
 	echo 'make test-library     test all families of the standard library, and its examples on real recordings'
-	echo 'make test-wheels      install both wheels into an empty environment, and use them there'
+	echo 'make test-install     install Meshfold into empty environments with pip and uv, and use it there'
 	echo 'make advisories       look for published vulnerabilities in the Rust and Python dependencies; needs cargo-deny and the internet'
 	echo 'make lint             check format, lints and generated lists; takes seconds, and builds nothing'
 	echo 'make check            the same, and Clippy, types and layers'
@@ -36,7 +36,7 @@ help:
 	echo 'make hooks            let Git check format and lints before each commit'
 	echo 'make docs             build the manual into target/site, and run the code in it'
 	echo 'make lock             update the hashed dependency lists of the image in tools/requirements/'
-	echo 'make wheels           build both release wheels into dist/'
+	echo 'make wheel            build the release wheel into dist/'
 	echo 'make ci               run everything that CI runs'
 
 uv:
@@ -45,10 +45,15 @@ $(CURDIR)/target/uv/bin/uv:
 	python3 -m venv target/uv
 	target/uv/bin/pip install --quiet --disable-pip-version-check uv >&2
 
+# uv shows no output while it builds, so say why the first time takes long.
+ANNOUNCE_BUILD = test -d $(or $(CARGO_TARGET_DIR),target)/editable || echo 'Compiling the Rust engine. This happens once, and takes about three minutes on two cores.' >&2
+
 bootstrap: $(UV)
+	$(ANNOUNCE_BUILD)
 	$(UV) sync --inexact
 
 up: $(UV)
+	$(ANNOUNCE_BUILD)
 	$(UV) sync --inexact --no-dev --group image --extra server
 	exec $(BIN)/meshfold up $(ARGS)
 
@@ -109,8 +114,9 @@ test-library: $(UV)
 	$(UV) pip install --editable 'library/media[audio,draw,model,scene]' --group library/media/pyproject.toml:test
 	tools/library_test.sh $(ARGS)
 
-test-wheels: bootstrap
-	tools/check_wheels.sh
+INSTALL_PROFILE ?= release
+test-install: bootstrap
+	MESHFOLD_BUILD_PROFILE=$(INSTALL_PROFILE) tools/check_install.sh
 
 lint: $(UV)
 	$(UV) sync --inexact --only-group lint
@@ -129,9 +135,9 @@ imports: bootstrap
 	$(BIN)/python -m tools.chart_values --check
 	$(BIN)/python -m mypy.stubtest meshfold_native --concise --ignore-disjoint-bases --allowlist tools/stubtest-allow.txt --ignore-unused-allowlist
 
-CLIPPY_PROFILE ?= dev
+# With the engine's profile, Clippy shares the build of aws-lc's C code and of the macros.
 clippy:
-	cargo clippy --profile $(CLIPPY_PROFILE) --locked --workspace --all-targets -- -D warnings
+	cargo clippy --profile editable --locked --workspace --all-targets -- -D warnings
 
 mypy: bootstrap
 	$(BIN)/mypy
@@ -160,7 +166,7 @@ docs: bootstrap
 	$(BIN)/zensical build --clean
 	$(PYTEST) tools/tests/test_docs.py
 
-EXPORT := $(UV) export --quiet --no-header --no-annotate --no-emit-workspace --no-dev
+EXPORT := $(UV) export --quiet --no-header --no-annotate --no-emit-project --no-dev
 lock: $(UV)
 	$(EXPORT) --group image --output-file tools/requirements/run.txt
 	$(EXPORT) --only-group build --output-file tools/requirements/build.txt
@@ -174,8 +180,8 @@ advisories: $(UV)
 	$(AUDIT) target/extras.txt
 
 DIST ?= dist
-wheels: $(UV)
-	$(UV) build --all-packages --wheel --clear --out-dir $(DIST)
+wheel: $(UV)
+	$(UV) build --wheel --clear --out-dir $(DIST)
 
 ci:
 	.ci/run

@@ -22,6 +22,8 @@ __all__ = (
 os.environ.pop("PYTHONUNBUFFERED", None)
 # Without cached bytecode, every process that a test starts would compile the whole package.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+# The tests run the benchmarks, but ignore their figures.
+os.environ["MESHFOLD_TEST_ANY_BUILD"] = "1"
 # A shell that starts us in its background lets Ctrl-C be ignored,
 # and with us every process that a test starts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

@@ -7,6 +7,7 @@ import json
 import sys
 from collections.abc import Callable, Iterable
 
+from benchmarks.release_build import require_release_build
 from benchmarks import actors, durable, failover, fleet, growth, latency, local, operators, seal, sites, wire
 from benchmarks.peers import with_peers
 from benchmarks.reference import Case, Result, run_cases, run_measurements
@@ -98,6 +99,7 @@ def main() -> None:
     )
     parser.add_argument("--json", action="store_true", help="print one JSON document")
     options = parser.parse_args()
+    require_release_build()
 
     run = Run(quick=options.quick, peers=options.peers)
     for name in SUITES if options.suite == "all" else [options.suite]:

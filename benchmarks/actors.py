@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable
 from time import process_time
 
+from benchmarks.release_build import require_release_build
 from benchmarks.growth import apart, resident
 from benchmarks.reference import Case, Measurement
 from meshfold.core import Graph
@@ -136,4 +137,5 @@ ACTOR_MEASUREMENTS = (
 
 
 if __name__ == "__main__":
+    require_release_build()
     sys.stdout.write(f"{ {'each': _each, 'growth': _growth}[sys.argv[1]](int(sys.argv[2])):.3f}\n")

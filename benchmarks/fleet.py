@@ -21,6 +21,7 @@ from typing import NamedTuple
 import psutil
 
 import meshfold as mf
+from benchmarks.release_build import require_release_build
 from benchmarks.reference import ROOT, SYNC_INTERVAL, Result
 from meshfold.core import SystemClock
 from meshfold_core.concurrency.scope import Scope
@@ -184,6 +185,7 @@ def run_fleet(*, quick: bool, edges: int = 50) -> list[Result]:
 
 
 if __name__ == "__main__":
+    require_release_build()
     match sys.argv[1:]:
         case [count, folder]:
             asyncio.run(_run_edges(Path(folder), int(count)))

@@ -26,6 +26,7 @@ import psutil
 from paho.mqtt import client as paho
 from paho.mqtt.enums import CallbackAPIVersion
 
+from benchmarks.release_build import require_release_build
 from benchmarks.reference import SYNC_INTERVAL
 from meshfold.mesh import LocalMesh
 
@@ -189,6 +190,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--script", help=argparse.SUPPRESS)
     options = parser.parse_args()
+    require_release_build()
     if options.script:
         port, url = options.script.split()
         return asyncio.run(_script(int(port), url))

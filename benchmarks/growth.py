@@ -16,6 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from time import perf_counter_ns
 
+from benchmarks.release_build import require_release_build
 from benchmarks.reference import ROOT, Measurement
 from meshfold.core import Event, Graph, Route, Schema, route
 
@@ -212,4 +213,5 @@ GROWTH_MEASUREMENTS = (
 
 
 if __name__ == "__main__":
+    require_release_build()
     sys.stdout.write(f"{ {'rest': rest, 'flat': flat}[sys.argv[1]](int(sys.argv[2])):.3f}\n")

@@ -27,6 +27,7 @@ from PIL import Image as Pillow
 from scipy import signal as dsp
 from scipy.spatial.transform import Rotation
 
+from benchmarks.release_build import require_release_build
 from meshfold.core import Graph, route
 from meshfold.core.actors import Network, template
 from meshfold.library import Image, Signal, Spectrum
@@ -251,6 +252,7 @@ def main() -> None:
     parser.add_argument("names", nargs="*")
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args()
+    require_release_build()
     cv2.setNumThreads(1)
     for case in (*_signal_cases(), *_vision_cases(), *_inference_cases()):
         if case.name in (arguments.names or [case.name]):

@@ -21,6 +21,7 @@ from time import monotonic
 from typing import NamedTuple
 
 import meshfold as mf
+from benchmarks.release_build import require_release_build
 from benchmarks.reference import ROOT, SYNC_INTERVAL, Result
 from benchmarks.shaped_link import Direction, Shape, ip, open_tun
 from meshfold.mesh import Node
@@ -216,4 +217,5 @@ def _main() -> None:
 
 
 if __name__ == "__main__":
+    require_release_build()
     _main()

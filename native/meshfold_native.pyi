@@ -20,6 +20,8 @@ _T_co = TypeVar("_T_co", covariant=True)
 _T = TypeVar("_T")
 _Key: TypeAlias = tuple[str | int | bytes, ...]
 VERSION: Final[str]
+#: the optimization level of Cargo with which the engine was built; "3" for a release
+OPT_LEVEL: Final[str]
 NAMELESS: Final[bytes]
 
 def crc32c(data: bytes) -> int: ...

@@ -20,10 +20,11 @@ rust=$(sed -n 's/^rust-version = "\(.*\)"/\1.0/p' Cargo.toml)
 [[ -x $cache/rust-$rust/bin/cargo ]] || create "$cache/rust-$rust" "rust=$rust" "rust-std-$target=$rust"
 [[ -x $cache/python/bin/python3.11 ]] || create "$cache/python" --platform linux-aarch64 python=3.11 libstdcxx
 
-"$uv" build --wheel --clear --out-dir "$cache/dist"
+rm -rf "$cache/engine"
 PATH=$cache/rust-$rust/bin:$PATH CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
-    "$uv" tool run 'maturin<2' build --release --manifest-path native/Cargo.toml --compatibility linux \
-    --target "$target" --target-dir "$cache/target" --out "$cache/dist"
+    "$uv" tool run 'maturin<2' build --release --locked --strip --manifest-path native/Cargo.toml --compatibility linux \
+    --target "$target" --target-dir "$cache/target" --out "$cache/engine"
+MESHFOLD_ENGINE_WHEEL=$(echo "$cache"/engine/*.whl) "$uv" build --wheel --clear --out-dir "$cache/dist"
 "$uv" pip install --reinstall --no-sources --compile-bytecode --python-version 3.11 --python-platform aarch64-manylinux_2_36 \
     --target "$cache/python/lib/python3.11/site-packages" "$cache"/dist/*.whl 'meshfold[arrow,modbus]'
 

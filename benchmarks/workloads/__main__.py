@@ -12,6 +12,7 @@ from pathlib import Path
 from statistics import median
 from typing import Final, Protocol
 
+from benchmarks.release_build import require_release_build
 from benchmarks.workloads import (
     calls,
     camera,
@@ -84,6 +85,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true", help="print one JSON document")
     parser.add_argument("--chart", type=Path, metavar="FILE", help="also draw the ratios, as SVG")
     options = parser.parse_args()
+    require_release_build()
     if unknown := [name for name in options.names if name not in WORKLOADS]:
         parser.error(f"there is no workload {unknown[0]}")
 

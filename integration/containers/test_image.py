@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
+import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,7 +18,7 @@ pytestmark = [
 ]
 
 
-def shell(engine: Any, script: str) -> str:
+def shell(engine: Any, script: str, image: str | None = IMAGE) -> str:
     """Run a script in the image, as a user whom the image does not know."""
     options = {
         "user": "4711:4712",
@@ -24,7 +27,7 @@ def shell(engine: Any, script: str) -> str:
         "detach": True,
         "tmpfs": {"/tmp": ""},
     }
-    container = engine.containers.run(IMAGE, ["-ec", script], entrypoint="sh", **options)
+    container = engine.containers.run(image, ["-ec", script], entrypoint="sh", **options)
     try:
         # Read the log after the end: following it can miss the output of a container that ends at once.
         assert container.wait()["StatusCode"] == 0, container.logs().decode()
@@ -52,3 +55,20 @@ def test_it_has_a_bill_of_materials(engine: Any) -> None:
 def test_any_user_can_create_a_mesh_and_start_a_server(engine: Any) -> None:
     script = "meshfold init --dir node --key-file root.key; nats-server -t -c node/nats-server.conf 2>&1"
     assert "is valid" in shell(engine, script)
+
+
+@pytest.mark.parametrize("kind", ["app", "gateway"])
+def test_a_new_project_builds_an_image_with_another_dependency(
+    engine: Any, tmp_path: Path, kind: str
+) -> None:
+    subprocess.run([sys.executable, "-m", "meshfold", "new", kind, tmp_path], check=True)
+    project = tmp_path / "pyproject.toml"
+    project.write_text(project.read_text().replace("dependencies = [\n", 'dependencies = [\n  "tomli-w",\n'))
+    image, _ = engine.images.build(
+        path=str(tmp_path), buildargs={"BASE": IMAGE}, network_mode="host", forcerm=True
+    )
+    uses = {"app": "python -c 'import monitor, sensor'", "gateway": "meshfold network check $MESHFOLD_APP"}
+    try:
+        shell(engine, f"python -c 'import tomli_w'; {uses[kind]}", image.id)
+    finally:
+        engine.images.remove(image.id, force=True)

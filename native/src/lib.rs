@@ -182,6 +182,8 @@ mod meshfold_native {
     const NAMELESS: &[u8] = &meshfold_core::event::NAMELESS;
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");
+    #[pymodule_export]
+    const OPT_LEVEL: &str = env!("MESHFOLD_OPT_LEVEL");
 
     #[pymodule_init]
     fn init(module: &pyo3::Bound<'_, pyo3::types::PyModule>) -> pyo3::PyResult<()> {

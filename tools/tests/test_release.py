@@ -1,4 +1,4 @@
-"""The wheels, the workflows and the manual agree about the versions of Python,
+"""The wheel, the workflows and the manual agree about the versions of Python,
 and the workflows are valid.
 """
 
@@ -27,9 +27,8 @@ def versions_of(file: str) -> list[str]:
     return versions
 
 
-def test_the_oldest_and_the_newest_python_of_the_wheels_are_tested_and_named_in_the_manual() -> None:
+def test_the_oldest_and_the_newest_python_of_the_wheel_are_tested_and_named_in_the_manual() -> None:
     versions = versions_of("pyproject.toml")
-    assert versions_of("native/pyproject.toml") == versions
     oldest, *_, newest = versions
     workflow = (ROOT / ".github/workflows/tests.yml").read_text("utf-8")
     assert re.findall(r'python-version: "(.*)"', workflow) == [oldest, newest]
@@ -37,11 +36,12 @@ def test_the_oldest_and_the_newest_python_of_the_wheels_are_tested_and_named_in_
     assert f"Python {oldest} to {newest}" in (ROOT / "docs/reference/platforms.md").read_text("utf-8")
 
 
-def test_both_wheels_have_one_version() -> None:
+def test_the_package_has_the_version_of_its_engine_and_needs_no_other_package_of_ours() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     workspace = tomllib.loads((ROOT / "Cargo.toml").read_text("utf-8"))["workspace"]
     assert project["version"] == workspace["package"]["version"]
-    assert f"meshfold-native=={project['version']}" in project["dependencies"]
+    extras = [line for lines in project["optional-dependencies"].values() for line in lines]
+    assert not [line for line in (*project["dependencies"], *extras) if line.startswith("meshfold")]
 
 
 def test_the_image_has_every_dependency_that_is_declared_for_it() -> None:
@@ -51,7 +51,7 @@ def test_the_image_has_every_dependency_that_is_declared_for_it() -> None:
     optional = [line for extra in extras for line in project["optional-dependencies"][extra]]
     locked = (ROOT / "tools/requirements/run.txt").read_text("utf-8")
     assert "://" not in locked
-    versions = {"meshfold-native": project["version"]} | dict(re.findall(r"(?m)^(\S+)==(\S+)", locked))
+    versions = dict(re.findall(r"(?m)^(\S+)==(\S+)", locked))
     for requirement in map(Requirement, [*project["dependencies"], *optional]):
         assert versions.get(requirement.name, "0") in requirement.specifier, f"{requirement}: run `make lock`"
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import re
 import shlex
+from importlib.metadata import distribution
 from pathlib import Path
 from typing import Annotated
 
@@ -22,11 +25,12 @@ def new_app(
     folder: Annotated[Path, typer.Argument(help="new or empty directory")] = Path("app"),
     as_json: AsJson = False,
 ) -> None:
-    """Create a small application with two nodes, a schema, a window, rules and tests.
+    """Create a small application with two nodes, a schema, a window, rules, tests and a Dockerfile.
 
     Example: meshfold new app kilns
     """
     steps = [
+        "uv sync && . .venv/bin/activate",
         "pytest                # needs no running mesh",
         "python sensor.py      # while `meshfold up` runs",
         "python monitor.py     # in another terminal",
@@ -41,11 +45,14 @@ def new_gateway(
 ) -> None:
     """Create a gateway that needs no Python code.
 
-    It polls a simulated press over Modbus, and shows the mean values on a web page.
+    It polls a simulated press over Modbus, and shows the mean values on a web page. The project also has
+    rules, tests and a Dockerfile.
 
     Example: meshfold new gateway line-7
     """
     steps = [
+        "uv sync && . .venv/bin/activate",
+        "pytest                                    # needs no running mesh",
         "meshfold network check gateway.toml       # lists the extras that it needs",
         "python -m meshfold.ops.demo.modbus_press  # in another terminal",
         "meshfold network probe gateway.toml --config meshfold.toml",
@@ -53,6 +60,26 @@ def new_gateway(
         "# then open http://127.0.0.1:8090",
     ]
     _create("gateway", folder, steps, as_json)
+
+
+def _project_name(folder: Path) -> str:
+    """Return the name of the folder as the name of a Python project (PEP 508)."""
+    name = re.sub("[^a-z0-9]+", "-", folder.resolve().name.lower()).strip("-")
+    return "app" if name in ("", "meshfold") else name
+
+
+def _source() -> str:
+    """Return the end of a requirement that installs the running Meshfold from where it came (PEP 610).
+
+    A requirement without an address would fetch whichever package has that name on the index.
+    """
+    installed = distribution("meshfold")
+    if (text := installed.read_text("direct_url.json")) is None:
+        return f"=={installed.version}"
+    origin = json.loads(text)
+    if vcs := origin.get("vcs_info"):
+        return f" @ {vcs['vcs']}+{origin['url']}@{vcs['commit_id']}"
+    return f" @ {origin['url']}"
 
 
 def _create(kind: str, folder: Path, steps: list[str], as_json: bool) -> None:
@@ -72,7 +99,9 @@ def _create(kind: str, folder: Path, steps: list[str], as_json: bool) -> None:
     names = [source.relative_to(template).with_suffix("") for source in sorted(template.rglob("*.txt"))]
     for name in names:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes((template / f"{name}.txt").read_bytes())
+        text = (template / f"{name}.txt").read_text(encoding="utf-8")
+        text = text.replace("@NAME@", _project_name(folder)).replace("@SOURCE@", _source())
+        (folder / name).write_text(text, encoding="utf-8")
     emit(
         {"folder": str(folder), "files": list(map(str, names))},
         as_json=as_json,
