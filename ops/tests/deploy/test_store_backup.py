@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 from pathlib import Path
 
@@ -60,14 +61,18 @@ async def test_a_backup_carries_the_events_of_a_stopped_producer_into_a_cluster(
             assert len(await hub.history(BLOBS)) == 20
 
 
-async def test_the_voters_know_of_a_restore_when_the_command_returns(mesh: LocalMesh, tmp_path: Path) -> None:
+async def test_the_voters_know_of_a_restore_when_the_command_returns(
+    mesh: LocalMesh, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     file = str(tmp_path / "store.backup")
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
             await store(edge, edge.share(COUNTS), range(20))
-        assert await store_command(mesh, "backup", file) == 0
+        assert await store_command(mesh, "backup", file, "--json") == 0
+        saved = json.loads(capsys.readouterr().out)
         restart_server(mesh)
         await has_counts(hub, stored=0, lost=20)
-        assert await store_command(mesh, "restore", file, "--yes") == 0
+        assert await store_command(mesh, "restore", file, "--yes", "--json") == 0
+        assert json.loads(capsys.readouterr().out) == saved != {"messages": 0}
         past = await hub.history(COUNTS)
         assert (len(past), past.gaps) == (20, ())
