@@ -119,7 +119,9 @@ class Partitioner:
         self.routes = RouteFinder(inputs)
         self.timed_inputs = frozenset(route for route in timed_inputs if route in keys)
         self._keys = {route.address: key for route, key in keys.items()}
-        self._keyless = {route.address: policy for route, policy in (keyless or {}).items()}
+        self._keyless: dict[str, Keyless] = {
+            route.address: policy for route, policy in (keyless or {}).items()
+        }
         #: by the address of each input
         self.rules = {
             route.address: _rule_of(keys[route], options.name) if route in keys else SIDE_INPUT
