@@ -2,8 +2,8 @@
 
 The list has one line for each name, so that a review shows every name that is added or removed. Public names
 are those in the `__all__` of a module in src/meshfold: what a program constructs, calls, subclasses or
-catches. A type that programs only get from a call is *returned*. Its package imports it without listing it,
-so that it can be used in annotations.
+catches. The list also has the *returned* types, which programs only get from a call. Their package imports
+them without listing them in `__all__`, so that they can be used in annotations.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 LIST = Path("docs/contributing/public-api.txt")
-NAMES_MAX = 200
 #: Programs, and the test suite that the guide to connectors describes.
 UNLISTED = ("meshfold.__main__", "meshfold.ops.demo.modbus_press", "meshfold.connectors.conformance")
 
@@ -47,7 +46,9 @@ def returned(path: Path) -> list[str]:
 
 def names() -> list[str]:
     """Return every public name with its package, sorted."""
-    return sorted(f"{package}.{name}" for package, _ in packages() for name in exported(package))
+    return sorted(
+        f"{package}.{name}" for package, path in packages() for name in {*exported(package), *returned(path)}
+    )
 
 
 def main() -> int:

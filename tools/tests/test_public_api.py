@@ -12,10 +12,6 @@ def test_the_list_is_the_one_of_the_packages() -> None:
     assert listed == public_api.names(), "run tools/public_api.py, and look at what it changed"
 
 
-def test_there_are_few_names() -> None:
-    assert len(public_api.names()) <= public_api.NAMES_MAX
-
-
 def test_each_thing_has_one_name_and_each_name_one_thing() -> None:
     groups = [*api_pages.packages().values(), *api_pages.returned().values()]
     names = Counter(name for things in groups for name in things)

@@ -151,31 +151,31 @@ def at_least(lowest: int, **options: Any) -> Callable[[Any], object]:
 
 
 @pytest.mark.slow
-async def test_a_changed_variable_of_by_rebuilds_the_state(plant: Plant) -> None:
+async def test_another_version_of_by_rebuilds_the_state(plant: Plant) -> None:
     await plant.workers(at_least(0))
     await plant.store(range(30))
     await plant.has([1] * 30)
-    await plant.deploy(at_least(8))
+    await plant.deploy(at_least(8, by_version=2))
     await plant.store(range(8))
     await plant.has([1] * 30 + [2] * 8)
 
 
 @pytest.mark.slow
-async def test_an_edit_of_by_needs_same_keys_if_the_state_cannot_be_rebuilt(plant: Plant) -> None:
+async def test_an_edit_of_by_keeps_the_state_unless_its_version_or_a_recent_key_changes(plant: Plant) -> None:
+    """The state cannot be rebuilt, because the pipeline has skipped an event."""
     plant.mesh.allow_failures("cannot continue")
     await plant.store([98])
     await plant.store([99])
     await plant.workers(by_key(lambda number: number, since="last"))
     await plant.has([1])
-    await plant.deploy(at_least(0))
+    await plant.deploy(at_least(0, by_version=2))
     await plant.mesh.advance(3)
-    assert "same_keys=True" in " ".join((await plant.mesh.status()).problems)
-    # The last version is a rollback, which does not have the option.
-    for count, declare in enumerate((at_least(0, same_keys=True), by_key(lambda number: number)), 2):
+    assert "not enough to rebuild its state" in " ".join((await plant.mesh.status()).problems)
+    for count, declare in enumerate((at_least(0), by_key(lambda number: number)), 2):
         await plant.deploy(declare)
         await plant.store([99])
         await plant.has(list(range(1, count + 1)))
-    await plant.deploy(at_least(100, same_keys=True))
+    await plant.deploy(at_least(100))
     await plant.mesh.advance(3)
     assert "`by` gives different keys" in " ".join((await plant.mesh.status()).problems)
 

@@ -31,10 +31,10 @@ class ConsumerArguments(TypedDict, total=False):
         | Mapping[Route[Any], Expr | Callable[[Any], str | int] | None]
         | None
     )
+    by_version: int
     lease: Duration
     state_bytes: int | None
     reset_state: bool
-    same_keys: bool
 
 
 @dataclass(frozen=True, slots=True)

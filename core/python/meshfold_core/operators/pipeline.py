@@ -1180,7 +1180,7 @@ class Pipeline(Generic[T, End]):
         :param name: the display name, which on a node is also the consumer's name. The default is derived
             from the routes
         :param options: only on a node, with a durable input: `retry`, `since`, `failover`, `partitions`,
-            `by`, `lease`, `state_bytes`, `reset_state` and `same_keys`, as for `Node.pipeline`
+            `by`, `by_version`, `lease`, `state_bytes` and `reset_state`, as for `Node.pipeline`
         :raises WiringError: if it would create a cycle, a stage has invalid settings, an option does not
             apply, or named aggregates do not match the fields of `sink`
         """

@@ -46,7 +46,7 @@ class ConsumerOptions:
     partitions: int | None
     lease_s: float
     state_bytes: int
-    same_keys: bool = False
+    by_version: int = 1
 
     @classmethod
     def of(
@@ -59,7 +59,7 @@ class ConsumerOptions:
         partitions: int | None = None,
         lease: Duration = LEASE_S,
         state_bytes: int | None = None,
-        same_keys: bool = False,
+        by_version: int = 1,
     ) -> ConsumerOptions:
         """Return the options. `partitions` implies `failover`.
 
@@ -79,6 +79,10 @@ class ConsumerOptions:
                 fix=f"use 1 to {PARTITIONS_MAX}",
                 item="partitions",
             )
+        if type(by_version) is not int:
+            raise WiringError(
+                f"by_version cannot be {by_version!r:.80}", fix="pass an integer", item="by_version"
+            )
         state_bytes = STATE_BYTES if state_bytes is None else state_bytes
         if not STATE_BYTES_MIN <= state_bytes <= STATE_BYTES_MAX:
             raise WiringError(
@@ -86,7 +90,7 @@ class ConsumerOptions:
             )
         has_failover = failover or partitions is not None
         options = cls(
-            name, retry, since, has_failover, partitions, to_seconds(lease, "lease"), state_bytes, same_keys
+            name, retry, since, has_failover, partitions, to_seconds(lease, "lease"), state_bytes, by_version
         )
         options.reading()
         return options

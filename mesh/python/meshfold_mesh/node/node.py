@@ -462,6 +462,7 @@ class Node:
         failover: bool = False,
         partitions: int | None = None,
         by: Key = None,
+        by_version: int = 1,
         lease: Duration = LEASE_S,
     ) -> OnDecorator[Any, Any]:
         """Register a function as the handler of a route's events: `@node.on(orders)`.
@@ -504,6 +505,7 @@ class Node:
             declare this name. Implies `failover`. Each partition has its own offset, dead letters and
             `concurrency`. A changed number takes effect once all nodes declare it
         :param by: the key that determines partitioning and ordering, as for `pipeline`
+        :param by_version: the version of a function in `by`, as for `pipeline`
         :param lease: the failover timeout, as for `pipeline`
         :raises WiringError: if an option is invalid; if `since`, `failover` or `partitions` is passed for a
             route without `retention`; if the function is a generator or does not take exactly one argument;
@@ -541,6 +543,7 @@ class Node:
                     failover=failover,
                     partitions=partitions,
                     lease=lease,
+                    by_version=by_version,
                 )
             return Handler(function, spec.name, self._consumers.handler(r, spec, options), self._reply)
 
@@ -611,11 +614,11 @@ class Node:
         failover: bool = False,
         partitions: int | None = None,
         by: PartitionBy = None,
+        by_version: int = 1,
         outputs: Iterable[Route[Any]] | None = None,
         lease: Duration = LEASE_S,
         state_bytes: int | None = None,
         reset_state: bool = False,
-        same_keys: bool = False,
     ) -> Callable[[Build], Consumer]:
         """Run several pipelines or actors as one consumer with one checkpoint: `@node.pipeline("alarms")`.
 
@@ -651,6 +654,8 @@ class Node:
             except those of a table or a trigger, which all partitions get. With several inputs, pass a
             mapping from each partitioned input to its key. The remaining inputs are broadcast to all
             partitions
+        :param by_version: the version of the functions in `by`. Change it if an edit gives some events
+            another key. The partitions are then reassigned, and the state is rebuilt
         :param outputs: the routes to publish to the mesh. Defaults to all routes that the operators write,
             except those in the layer `internal`
         :param lease: with failover, the time after which another node takes over from a failed one, from 0.2
@@ -661,9 +666,6 @@ class Node:
             rebuild it from the retained input without publishing. Results that depend on expired input are
             tainted STATE_PARTIAL.
             Without it, the consumer fails with an error that names those operators
-        :param same_keys: declare that an edited `by` gives every event the same key as before, so that the
-            state is kept. Without it, the state is rebuilt, or the consumer fails if that would lose state.
-            Remove it after the deploy
         :raises GrantDenied: if no role of this node `reads` the inputs and `publishes` the outputs or, with
             failover, `runs` the name
         :raises WiringError: if an option is invalid; if the name is already in use on this node; if the
@@ -683,7 +685,7 @@ class Node:
             partitions=partitions,
             lease=lease,
             state_bytes=state_bytes,
-            same_keys=same_keys,
+            by_version=by_version,
         )
 
         def declare(build: Build) -> Consumer:
@@ -705,7 +707,6 @@ class Node:
         lease: Duration = LEASE_S,
         state_bytes: int | None = None,
         reset_state: bool = False,
-        same_keys: bool = False,
     ) -> MeshJoinPlan:
         """Choose a strategy for joining two durable routes, as `graph.shapes.plan_join` does for local ones.
 
@@ -723,7 +724,6 @@ class Node:
             partitions=partitions,
             lease=lease,
             state_bytes=state_bytes,
-            same_keys=same_keys,
         )
         start = partial(self._consumers.pipeline, options)
         return MeshJoinPlan(options, left, right, within, start, reset_state=reset_state)

@@ -49,8 +49,6 @@ _log = get_logger("meshfold.mesh")
 
 #: The name of the pending part.
 PENDING: Final = "next assignment"
-#: The length of `Assignment.equivalent`.
-EQUIVALENT_MAX: Final = 8
 
 
 class AssignmentChange(NamedTuple):
@@ -173,12 +171,12 @@ class Handover:
         saved = max((Assignment.of(task.saved) for task in used), key=lambda assignment: assignment.epoch)
         change = await find_change(self._context, saved, [task.saved for task in used])
         change.require_permission(self._first)
-        if change.rewritten and not self._has_same_keys(saved, change):
+        if change.rewritten:
             # The samples cannot prove that all keys are the same.
             if self._first.has_state and not change.moves_keys:
                 await self._require_rebuildable(saved)
             change = change._replace(moved={**change.rewritten, **change.moved})
-        plan = await (self._plan_move(saved, change) if change.moves_keys else self._plan_same(saved, change))
+        plan = await (self._plan_move(saved, change) if change.moves_keys else self._plan_same(saved))
         try:
             await all_of(
                 self._tasks[name].write({PENDING: _PENDING_PARTS.encode(pending)}, keeps_rest=True)
@@ -197,26 +195,15 @@ class Handover:
         await announce(self._declared, self._epoch)
         await self._apply({name: plan[name] for name in self._declared})
 
-    def _has_same_keys(self, saved: Assignment, change: AssignmentChange) -> bool:
-        """Return whether this or an earlier version has declared that the edits of `by` change no key."""
-        return not change.moved and (
-            self._options.same_keys
-            or all((address, self._rules[address]) in saved.equivalent for address in change.rewritten)
-        )
-
     async def _require_rebuildable(self, saved: Assignment) -> None:
         """Raise `WiringError` unless the state can be rebuilt completely, or `reset_state` allows a loss."""
-        edited = (
-            f"{self._options.name} cannot continue: `by`, code or data that it uses, or Python has changed"
-        )
-        otherwise = "if all keys are unchanged, declare the pipeline with same_keys=True. Otherwise"
+        edited = f"{self._options.name} cannot continue: `by` or `by_version` has changed"
         old = [self._tasks[task] for task in task_names(saved.partitions)]
         offsets = [task.definition.offset(task.checkpoints.state.joined()) or ReaderOffset() for task in old]
         if any(event_numbers(offset) != event_numbers(offsets[0]) for offset in offsets):
             raise WiringError(
                 f"{edited}, and its partitions are at different offsets",
-                fix=f"{otherwise} run the earlier version until its lag is 0, stop it cleanly,"
-                " and deploy again",
+                fix="run the earlier version until its lag is 0, stop it cleanly, and deploy again",
                 item="by",
             )
         states = [await self._context.log.state(route) for route in self._first.inputs]
@@ -226,7 +213,7 @@ class Handover:
         if not (self._first.resets_state or (self._first.is_replayable and is_complete)):
             raise WiringError(
                 f"{edited}, and the retained events are not enough to rebuild its state",
-                fix=f"{otherwise} roll back, or accept the loss of state with reset_state=True",
+                fix="roll back, or accept the loss of state with reset_state=True",
                 item="by",
             )
 
@@ -252,14 +239,13 @@ class Handover:
             {name: part if part.epoch in applied else unchanged for name, part in pending.items()}
         )
 
-    async def _plan_same(self, saved: Assignment, change: AssignmentChange) -> dict[str, _PendingParts]:
+    async def _plan_same(self, saved: Assignment) -> dict[str, _PendingParts]:
         """Plan a handover in which no key moves, so that offsets and state are preserved."""
-        equivalent = [*saved.equivalent, *change.rewritten.items()][-EQUIVALENT_MAX:]
         rules = saved.rules | self._rules
         plan: dict[str, _PendingParts] = {}
         for name, task in self._tasks.items():
             earlier = Assignment.of(task.saved).earlier
-            parts = Assignment(self._epoch, saved.partitions, rules, earlier, equivalent).parts
+            parts = Assignment(self._epoch, saved.partitions, rules, earlier).parts
             if has_run(task.saved):
                 parts |= await task.definition.hand_over(self._context, task.checkpoints)
             plan[name] = _PendingParts(self._epoch, parts, keeps_rest=True)

@@ -162,8 +162,6 @@ class Assignment(msgspec.Struct, array_like=True):
     rules: dict[str, str] = {}
     #: The earlier assignments whose offsets this partition has not passed yet.
     earlier: list[EarlierAssignment] = []
-    #: The (address, rule) that `same_keys` has replaced, oldest first. A rollback to them keeps the state.
-    equivalent: list[tuple[str, str]] = []
 
     @classmethod
     def of(cls, saved: Mapping[str, bytes]) -> Assignment:

@@ -21,7 +21,6 @@ from meshfold_core.operators.expressions import Expr
 from meshfold_mesh.base.partition_key import Key
 from meshfold_mesh.consumers.fair_scheduler import STEP_S
 from meshfold_mesh.consumers.options import ConsumerOptions
-from meshfold_mesh.consumers.partitions.fingerprint import fingerprint
 from meshfold_mesh.consumers.partitions.keyless import Keyless
 from meshfold_native import expression_keys, plain_scalar, split_by_key
 
@@ -30,8 +29,8 @@ __all__ = ("SIDE_INPUT", "KeyedEvents", "PartitionBy", "Partitioner", "is_functi
 #: How events are assigned to partitions: for the only input, or for each input that is partitioned.
 PartitionBy: TypeAlias = Key | Mapping[Route[Any], Key]
 
-#: A **rule** is a `Key` as a string: one of these constants, `_FUNCTION` with a digest, or an expression as
-#: JSON.
+#: A **rule** is a `Key` as a string: one of these constants, `_FUNCTION` with `by_version`, or an expression
+#: as JSON.
 SIDE_INPUT: Final = "side input"
 _EVENT_KEY: Final = "event key"
 _FUNCTION: Final = "function "
@@ -124,7 +123,7 @@ class Partitioner:
         }
         #: by the address of each input
         self.rules = {
-            route.address: _rule_of(keys[route], options.name) if route in keys else SIDE_INPUT
+            route.address: _rule_of(keys[route], options) if route in keys else SIDE_INPUT
             for route in inputs
         }
 
@@ -211,15 +210,15 @@ def _call(
     return keys
 
 
-def _rule_of(key: Key, name: str) -> str:
+def _rule_of(key: Key, options: ConsumerOptions) -> str:
     if key is None:
         return _EVENT_KEY
     if isinstance(key, Expr):
         return json.dumps(key.form)
     if not callable(key):
         raise WiringError(
-            f"{name} cannot be partitioned by {key!r:.80}",
+            f"{options.name} cannot be partitioned by {key!r:.80}",
             fix='pass an expression such as mf.field("id"), or a function of the value',
             item="by",
         )
-    return _FUNCTION + fingerprint(key)
+    return f"{_FUNCTION}{options.by_version}"

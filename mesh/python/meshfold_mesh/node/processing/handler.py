@@ -138,6 +138,7 @@ class OnOptions(TypedDict, total=False):
     failover: bool
     partitions: int | None
     by: Key
+    by_version: int
     lease: Duration
 
 
