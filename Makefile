@@ -55,7 +55,7 @@ bootstrap: $(UV)
 up: $(UV)
 	$(ANNOUNCE_BUILD)
 	$(UV) sync --inexact --no-dev --group image --extra server
-	exec $(BIN)/meshfold up $(ARGS)
+	exec $(BIN)/meshfold up $(if $(filter --empty,$(ARGS)),,--tour) $(ARGS)
 
 # At the lowest priority, it uses only the cores that other targets leave idle.
 build-rust-tests:

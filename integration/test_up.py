@@ -6,10 +6,12 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -306,3 +308,18 @@ def test_bad_input_is_one_line_and_exit_code_two(
     assert answer.returncode == 2, answer.stderr
     assert names in answer.stderr
     assert len(answer.stderr.strip().splitlines()) == 1
+
+
+@pytest.mark.slow
+def test_the_tour_explains_encryption_a_denial_a_takeover_and_the_causes_of_a_value(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "meshfold", "up", "--tour", "--for", "1s"]
+    environment = os.environ | {"MESHFOLD_CONTEXTS": str(tmp_path)}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    text = " ".join(done.stdout.split())
+    assert "could not read any encrypted value" in text
+    assert "The node outsider tried to read edge/host/cpu" in text
+    takeover = re.search(r"elected (\S+) as their leader.* (\S+) took over after [\d.]+ s", text)
+    assert takeover and set(takeover.groups()) == {"worker-1", "worker-2"}
+    assert re.search("hub/host/pressure = .* edge/host/cpu = ", text)
+    assert "meshfold ui" in text and "meshfold up --otlp" in text

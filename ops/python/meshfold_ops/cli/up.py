@@ -16,6 +16,7 @@ from meshfold_ops.cli.api_app import api_of
 from meshfold_ops.cli.interrupts import exit_on_interrupt
 from meshfold_ops.cli.options import AsJson, HealthListen, LogFormat, LogLevel
 from meshfold_ops.cli.support import configure_logs, emit, parse_duration, say
+from meshfold_ops.cli.up_tour import encryption_text, tour_lines
 from meshfold_ops.console.listener import listen_on
 from meshfold_ops.lookup.problems import problem_lines
 
@@ -60,6 +61,9 @@ def up(
     empty: Annotated[
         bool, typer.Option("--empty", help="run only the server and the voters, for your own programs")
     ] = False,
+    tour: Annotated[
+        bool, typer.Option("--tour", help="also kill a leader, and explain what the demo has done")
+    ] = False,
     sync_interval: Annotated[
         str,
         typer.Option(
@@ -85,7 +89,9 @@ def up(
     configure_logs(log_level, log_format)
     if empty and nodes is not None:
         raise ConfigError("an empty mesh has only voters", fix="omit --nodes or --empty", item="--nodes")
-    members = empty_members(voters) if empty else demo_members(nodes or 2, voters)
+    if empty and tour:
+        raise ConfigError("an empty mesh has no demo to explain", fix="omit --tour or --empty", item="--tour")
+    members = empty_members(voters) if empty else demo_members(nodes or 2, voters, has_workers=tour)
     for_s = None if for_ is None else parse_duration(for_, "--for")
     live: Live | None = None
     if not as_json and sys.stdout.isatty():
@@ -97,6 +103,10 @@ def up(
         if live is not None:
             live.update(render(summary), refresh=True)
 
+    def explain(summary: Summary) -> None:
+        if not as_json:
+            emit(summary, as_json=False, lines=tour_lines)
+
     async def run() -> tuple[int, Summary | None]:
         supervisor = Supervisor(
             members,
@@ -105,6 +115,7 @@ def up(
             sync_interval=sync_interval,
             say=say,
             show=show if live else None,
+            tour=explain if tour else None,
             otlp=otlp,
             health_listen=health_listen,
             beside=[
@@ -124,20 +135,11 @@ def up(
 
 
 def _lines(summary: Summary) -> list[str]:
-    broker = summary.broker
     delivered = sum(row.delivered for row in summary.routes)
+    routes = len({row.route for row in summary.routes})
     lines = [
-        f"{len(summary.routes)} routes, {delivered} events delivered, {summary.unexplained} unexplained",
+        f"{delivered} events were delivered on {routes} routes, and {summary.unexplained} are unexplained."
     ]
-    if broker is not None:
-        lines += [
-            (
-                f"{len(summary.refused)} denied actions; leader {summary.leader.node} in term"
-                f" {summary.leader.term}"
-            ),
-            (
-                f"{broker.frames_seen} frames seen by the tap, plaintext found {broker.plaintext_found},"
-                f" control found {broker.control_found}"
-            ),
-        ]
+    if summary.broker is not None:
+        lines.append(encryption_text(summary.broker))
     return lines + problem_lines(summary.problems, summary.warnings)

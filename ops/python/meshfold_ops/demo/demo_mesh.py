@@ -27,7 +27,7 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_ops.demo.members import OUTSIDER, UpMembers
 from meshfold_ops.demo.node_process import NodeProcess
 from meshfold_ops.demo.stale_state import PREFIX, remove_stale
-from meshfold_ops.demo.summary import DeniedAction
+from meshfold_ops.demo.summary import DeniedAction, Takeover
 from meshfold_ops.demo.wire_tap import WireTap
 
 __all__ = ("DemoMesh", "Stopped")
@@ -74,6 +74,9 @@ class DemoMesh:
         self.children: dict[str, NodeProcess] = {}
         #: the actions of the outsider that were denied
         self.refused: list[DeniedAction] = []
+        #: the worker that has most recently become the leader
+        self._leader = ""
+        self._leader_changed = asyncio.Event()
         self._died: set[str] = set()
         #: whether a process has died twice
         self.failed = False
@@ -124,6 +127,23 @@ class DemoMesh:
     def _on_message(self, message: dict[str, Any]) -> None:
         if message["event"] == "refused":
             self.refused.append(msgspec.convert(message, DeniedAction))
+        elif message["event"] == "leading":
+            self._leader = message["node"]
+            self._leader_changed.set()
+
+    async def kill_leader(self) -> Takeover:
+        """Kill the leader of the workers, wait until the other one leads, and start the first again."""
+        await self._leader_changed.wait()
+        killed = self.children[self._leader]
+        begin = time.monotonic()
+        await killed.kill()
+        while self._leader == killed.name:
+            self._leader_changed.clear()
+            await self._leader_changed.wait()
+        takeover = Takeover(killed.name, self._leader, round(time.monotonic() - begin, 2))
+        await killed.start()
+        await killed.wait_ready()
+        return takeover
 
     async def repair(self) -> None:
         """Restart processes that have exited, at most once each."""

@@ -6,10 +6,12 @@ from typing import Final, NamedTuple
 
 from meshfold_core.errors import ConfigError
 
-__all__ = ("OUTSIDER", "UpMembers", "demo_members", "empty_members")
+__all__ = ("OUTSIDER", "WORKERS", "UpMembers", "demo_members", "empty_members")
 
 #: The node of the demo that has no grant.
 OUTSIDER: Final = "outsider"
+#: The nodes of the tour, which elect one of them as their leader.
+WORKERS: Final = ("worker-1", "worker-2")
 
 
 class UpMembers(NamedTuple):
@@ -21,7 +23,7 @@ class UpMembers(NamedTuple):
     is_demo: bool
 
 
-def demo_members(nodes: int, voters: int | None) -> UpMembers:
+def demo_members(nodes: int, voters: int | None, *, has_workers: bool = False) -> UpMembers:
     """Return the nodes of the demo.
 
     By default there are three voters, or one if there are only two nodes. The hub becomes a voter first, and
@@ -37,7 +39,8 @@ def demo_members(nodes: int, voters: int | None) -> UpMembers:
             item="--voters",
         )
     readers = [f"node-{number}" for number in range(3, nodes + 1)]
-    return UpMembers(("hub", "edge", *readers, OUTSIDER), ("hub", *readers, "edge")[:count], is_demo=True)
+    names = ("hub", "edge", *readers, *(WORKERS if has_workers else ()), OUTSIDER)
+    return UpMembers(names, ("hub", *readers, "edge")[:count], is_demo=True)
 
 
 def empty_members(voters: int | None) -> UpMembers:

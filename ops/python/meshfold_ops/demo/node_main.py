@@ -26,6 +26,7 @@ from meshfold_mesh.node.apps.host_sampler import SCHEMA, Sample, Sampler, routes
 from meshfold_mesh.protocol.credentials import KEYS, FetchKeys
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.telemetry import TelemetrySettings
+from meshfold_ops.demo.members import WORKERS
 
 __all__ = ("PRESSURE", "main")
 
@@ -115,7 +116,21 @@ async def outsider(node: Node, marks: dict[str, str], stop: asyncio.Event) -> No
     await stop.wait()
 
 
-ROLES = {"edge": edge, "hub": hub, "outsider": outsider}
+async def worker(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
+    """Take part in the election of the workers, and report when this node leads."""
+
+    async def lead() -> None:
+        while True:
+            with contextlib.suppress(NotLeader):
+                async with node.election("workers").lead():
+                    notify_parent("leading", node=node.name)
+                    await asyncio.Event().wait()
+
+    notify_parent("ready")
+    await first_of(lead(), stop.wait())
+
+
+ROLES = {"edge": edge, "hub": hub, "outsider": outsider} | dict.fromkeys(WORKERS, worker)
 
 
 async def run(name: str, context: Path, marks: dict[str, str] | None) -> None:

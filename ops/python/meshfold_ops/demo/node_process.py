@@ -102,6 +102,13 @@ class NodeProcess:
         last = self._log_path.read_text(errors="replace").strip().splitlines()[-1:]
         raise ConfigError(": ".join([f"node {self.name} {what}", *last]), item=self.name)
 
+    async def kill(self) -> None:
+        """Send SIGKILL. Return when the process has exited."""
+        assert self._process is not None
+        with contextlib.suppress(ProcessLookupError):
+            self._process.kill()
+        await self._process.wait()
+
     async def stop(self) -> None:
         """Send SIGTERM, and SIGKILL after 10 s. Return when the process has exited. Idempotent."""
         process = self._process

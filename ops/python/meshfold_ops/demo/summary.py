@@ -7,7 +7,7 @@ from meshfold_mesh.protocol.lineage import Cause
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.traces import NO_TRACE, Trace
 
-__all__ = ("BrokerView", "ControlLeader", "DeniedAction", "NoCause", "ProcessSummary", "Summary")
+__all__ = ("BrokerView", "ControlLeader", "DeniedAction", "NoCause", "ProcessSummary", "Summary", "Takeover")
 
 
 class ProcessSummary(Record, frozen=True):
@@ -50,6 +50,14 @@ class BrokerView(Record, frozen=True):
     control_found: int
 
 
+class Takeover(Record, frozen=True):
+    """The leader of the workers was killed, and the other worker took over after this many seconds."""
+
+    killed: str
+    successor: str
+    seconds: float
+
+
 class NoCause(Record, frozen=True, kw_only=True):
     """A placeholder for a tree of causes that could not be fetched."""
 
@@ -73,6 +81,8 @@ class Summary(Record, frozen=True, kw_only=True):
     warnings: list[str]
     why: Cause | NoCause = NoCause()
     trace: Trace = NO_TRACE
+    #: None without `--tour`
+    takeover: Takeover | None = None
 
     @property
     def holds(self) -> bool:

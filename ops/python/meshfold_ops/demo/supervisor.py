@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 
+from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.node import Node
@@ -35,7 +36,7 @@ from meshfold_mesh.transport.broker import server_version
 from meshfold_ops.demo.demo_mesh import DemoMesh, Stopped
 from meshfold_ops.demo.members import OUTSIDER, UpMembers
 from meshfold_ops.demo.node_main import PRESSURE
-from meshfold_ops.demo.summary import BrokerView, ControlLeader, NoCause, ProcessSummary, Summary
+from meshfold_ops.demo.summary import BrokerView, ControlLeader, NoCause, ProcessSummary, Summary, Takeover
 from meshfold_ops.lookup.problems import PROBLEMS_S, mesh_problems
 
 __all__ = ("Supervisor",)
@@ -47,6 +48,8 @@ SETTLE_S = 0.5
 #: Seconds that the summary waits for the last span of its trace.
 TRACE_S = 2.0
 REPORT_S = 2.0
+#: Seconds after which the tour continues without a takeover.
+TAKEOVER_S = 120.0
 
 
 def exporting_to(otlp: str) -> dict[str, str]:
@@ -70,6 +73,7 @@ class Supervisor:
 
     :param say: prints a message
     :param show: updates the live view
+    :param tour: gets a summary after the leader of the workers has been killed. None if there are no workers
     :param beside: create the services that run while the mesh is ready
     """
 
@@ -82,6 +86,7 @@ class Supervisor:
         say: Callable[[str], None],
         show: Callable[[Summary], None] | None,
         sync_interval: str,
+        tour: Callable[[Summary], None] | None = None,
         otlp: str | None = None,
         health_listen: str | None = None,
         beside: Sequence[Callable[[Context], contextlib.AbstractAsyncContextManager[None]]] = (),
@@ -95,6 +100,8 @@ class Supervisor:
         self._for_s = for_s
         self._say = say
         self._show = show
+        self._tour = tour
+        self._takeover: Takeover | None = None
         self._stop = asyncio.Event()
         self._demo = DemoMesh(members, folder, sync_interval, environment, say, self._stop)
         #: The node that queries the others, once they are ready.
@@ -134,6 +141,8 @@ class Supervisor:
                 async with contextlib.AsyncExitStack() as services:
                     for service in self._beside:
                         await services.enter_async_context(service(self._demo.context))
+                    if self._tour is not None:
+                        await first_of(self._stop.wait(), self._give_tour(operator, self._tour))
                     await self._watch(operator)
                 summary = await (self._finish if self._members.is_demo else self._summary)(operator)
                 self._operator = None
@@ -156,6 +165,12 @@ class Supervisor:
             for name in self._members.names
             if name != OUTSIDER
         }
+
+    async def _give_tour(self, operator: Node, tour: Callable[[Summary], None]) -> None:
+        with contextlib.suppress(TimeoutError):
+            self._takeover = await asyncio.wait_for(self._demo.kill_leader(), TAKEOVER_S)
+        why, _ = await self._causes(operator)
+        tour(msgspec.structs.replace(await self._summary(operator, PROBLEMS_S), why=why))
 
     async def _watch(self, operator: Node) -> None:
         end = None if self._for_s is None else time.monotonic() + self._for_s
@@ -243,6 +258,7 @@ class Supervisor:
                 *(f"no response from {node}" for node in responses.silent),
             ],
             warnings=lines_of(problems, "warning"),
+            takeover=self._takeover,
         )
 
     async def _close(self) -> None:

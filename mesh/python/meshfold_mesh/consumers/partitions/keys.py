@@ -123,8 +123,7 @@ class Partitioner:
         }
         #: by the address of each input
         self.rules = {
-            route.address: _rule_of(keys[route], options) if route in keys else SIDE_INPUT
-            for route in inputs
+            route.address: _rule_of(keys[route], options) if route in keys else SIDE_INPUT for route in inputs
         }
 
     def rule(self, route: Route[Any]) -> str:
