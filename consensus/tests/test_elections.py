@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from meshfold.consensus import RaftLog, Token
-from meshfold.core.errors import ConfigError, Fenced, NoQuorum, QueueFull
+from meshfold.core.errors import ConfigError, Fenced, NoQuorum, QueueFull, TransportTimeout
 from meshfold_consensus import Busy, LeaseHolder
+from meshfold_consensus.candidate import Candidate, ElectionClient, Granted
 from meshfold_consensus.elections import Elections
 from meshfold_consensus.timing import LeaseTiming, check_lease
 
@@ -53,6 +56,33 @@ async def test_a_lease_is_busy_until_it_ran_out_and_the_next_token_is_higher(tmp
     with pytest.raises(Fenced):
         await elections.keep_alive("x", "aa", first.number)
     await log.close()
+
+
+async def test_a_slow_response_does_not_extend_a_lease_beyond_that_at_the_voters(tmp_path: Path) -> None:
+    clock = Hands()
+    log = RaftLog.alone(tmp_path)
+    elections = Elections(log, clock)
+    token = await elections.campaign("x", A)
+    assert isinstance(token, Token)
+    responded = asyncio.Event()
+
+    async def keep_alive(token: Token, timeout_s: float) -> None:
+        if responded.is_set():
+            raise TransportTimeout("no voter responds")
+        await elections.keep_alive("x", "aa", token.number)
+        clock.forward(200)
+        responded.set()
+
+    client = AsyncMock(ElectionClient, keep_alive=keep_alive)
+    client.campaign.return_value = Granted(token, LeaseTiming())
+    lease = await Candidate("x", client, clock).campaign()
+    await responded.wait()
+    while isinstance(await elections.campaign("x", B), Busy):
+        clock.forward(10)
+    has_two_leaders = lease.valid
+    await lease.resign()
+    await log.close()
+    assert not has_two_leaders
 
 
 @pytest.mark.parametrize("jump_s", [-3600, 3600])

@@ -19,7 +19,7 @@ from meshfold.core.errors import FrameRejected, GrantDenied, GrantExpired, Grant
 from meshfold.core.ports import Reason
 from meshfold.security import Capability, Grant
 from meshfold_core.model.registry import Action
-from meshfold_security import Challenges, GrantStore, Policy, prove_possession
+from meshfold_security import Challenges, GrantStore, Issuer, Policy, prove_possession
 from meshfold_security.capability import check_pattern
 from meshfold_security.caveat import Caveat, CaveatKind, decode_caveats, encode_caveats
 from meshfold_security.grant import KeySigner
@@ -489,6 +489,21 @@ def test_what_a_node_shows_costs_no_more_than_its_allowance(bench: Bench) -> Non
     book.show(edge.identity.tag, edge.grant, NOW_MS)
     clock.ms += 1000
     assert refused_as(lambda: book.show(edge.identity.tag, forged(), NOW_MS)) == "sig"
+
+
+def test_a_cached_decision_ends_when_the_issuer_expires_before_its_grant() -> None:
+    mesh = Mesh()
+    issuer = Issuer.generate(mesh.authority, not_before_ms=0, not_after_ms=NOW_MS + LIFE_MS)
+    keys = mesh.outsider.keys
+    grant = issuer.issue_grant(keys.node_pub, (Capability(Action.OWN, ">"),), not_after_ms=NOW_MS + LIFE_MS)
+    issuer_end_ms = NOW_MS + LIFE_MS // 2
+    mesh.book.set_issuer_expiries({grant.links[0].subject_pub: issuer_end_ms})
+    mesh.book.add(grant, NOW_MS)
+    mesh.clock.ms = issuer_end_ms + SKEW_MS
+    mesh.book.require(keys.tag, Action.OWN, SECRET)
+    mesh.clock.ms += 1
+    with pytest.raises(GrantExpired):
+        mesh.book.require(keys.tag, Action.OWN, SECRET)
 
 
 def test_an_expired_grant_that_is_shown_again_and_again_uses_up_nothing(bench: Bench) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import shutil
 import time
 from collections.abc import Mapping, Sequence
@@ -52,6 +53,36 @@ async def test_readers_get_the_results_of_a_restored_backup(
     await feed.publish(NUMBERS, 3)
     await simulated_mesh.restart("worker")
     await simulated_mesh.until(lambda: 123 in sums)
+
+
+@pytest.mark.parametrize("transactions", range(3))
+async def test_a_crash_after_any_transaction_repeats_no_result(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, transactions: int
+) -> None:
+    mesh = simulated_mesh
+    feed, sums = await start(mesh)
+    await feed.publish(NUMBERS, 100)
+    await mesh.until(lambda: sums)
+    await mesh.advance(5)
+    folder = mesh.folder("worker")
+    write = LocalStore.write
+    started = itertools.count()
+
+    def hanging_write(store: LocalStore, rows: Sequence[Row], values: Mapping[str, bytes]) -> Any:
+        if rows and store._path.is_relative_to(folder) and next(started) >= transactions:
+            return asyncio.get_running_loop().create_future()
+        return write(store, rows, values)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(LocalStore, "write", hanging_write)
+        for number in (20, 3):
+            await feed.publish(NUMBERS, number)
+            await mesh.advance(1)
+        mesh.kill("worker")
+    await mesh.restart("worker")
+    await feed.publish(NUMBERS, 1000)
+    await mesh.until(lambda: 1123 in sums)
+    assert sums == [100, 120, 123, 1123]
 
 
 async def test_consumers_share_their_transactions(

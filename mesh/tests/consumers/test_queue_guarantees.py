@@ -16,6 +16,7 @@ from meshfold.core.errors import EncodeError, LeaseExpired, WiringError
 from meshfold.mesh import Job, Node, QueueConsumer, not_before
 from meshfold.testing import SimulatedMesh
 from meshfold_core.flow.mailbox import MailboxConfig
+from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
 from meshfold_mesh.consumers.queues.settings import QueueSettings
 
 pytestmark = pytest.mark.slow
@@ -120,6 +121,34 @@ async def test_a_living_worker_keeps_its_lease_and_shares_what_it_has_prefetched
     await simulated_mesh.advance(8)
     await slow.ack()
     assert (await queue.snapshot()).dead == 0
+
+
+async def test_an_acknowledgement_that_arrives_during_a_checkpoint_waits_for_the_next_one(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh = simulated_mesh
+    host, *workers = await start(mesh, "host", "a", "b")
+    await store(host, JOBS, range(2))
+    host.queue("mail", JOBS)
+    consumers = [worker.queue("mail", JOBS, host=False).consumer() for worker in workers]
+    first, second = [await receive(consumer) for consumer in consumers]
+    await mesh.advance(1)
+    commit = BrokerCheckpoints.commit
+    is_committing = asyncio.Event()
+
+    async def slow_commit(*arguments: Any) -> None:
+        is_committing.set()
+        await asyncio.sleep(0.5)
+        await commit(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(BrokerCheckpoints, "commit", slow_commit)
+        first.ack()
+        await is_committing.wait()
+        await second.ack()
+        mesh.kill("host")
+    successor = await mesh.restart("host")
+    assert (await successor.queue("mail", JOBS).snapshot()).depth == 0
 
 
 async def test_a_dropped_job_and_one_that_runs_too_long_are_failed_attempts(

@@ -199,6 +199,28 @@ async def test_a_torn_write_damages_no_earlier_row(tmp_path: Path) -> None:
     await store.close()
 
 
+@pytest.mark.skipif(sys.platform == "darwin", reason="macOS syncs with fcntl")
+async def test_a_written_row_survives_the_loss_of_all_that_was_not_synced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (folder := tmp_path / "node").mkdir()
+    log = folder / "db-rows"
+    synced = [b""]
+
+    def sync(file: int) -> None:
+        if os.path.samestat(os.fstat(file), log.stat()):
+            synced.append(log.read_bytes())
+
+    monkeypatch.setattr(os, "fdatasync", sync)
+    store = LocalStore(folder / "db")
+    rows = [Row("r", n, 0, 1, b"frames") for n in (1, 2, 3)]
+    for row in rows:
+        await store.write([row], {})
+        log.write_bytes(synced[-1])
+        assert await after_a_crash(folder) == rows[: row.number]
+    await store.close()
+
+
 async def test_calls_of_a_local_store_keep_their_order_behind_a_cancelled_write(tmp_path: Path) -> None:
     (folder := tmp_path / "node").mkdir()
     store = LocalStore(folder / "db")

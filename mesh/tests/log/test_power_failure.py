@@ -88,6 +88,30 @@ async def test_a_route_on_which_only_an_earlier_run_has_published_is_refilled(
     assert await stored(mesh) == [1]
 
 
+async def test_an_outbox_that_needs_room_keeps_the_rows_that_no_voter_has_confirmed(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    photos = mf.route("meter/line/photos", bytes, retention="1d")
+    meter = await mesh.start("meter")
+    shared = await meter.share(photos, outbox_bytes=2**20).ready()
+    await mesh.advance(5)
+    mesh.kill("hub")
+    # They fill the outbox beyond the level at which it evicts rows.
+    published = [mesh.random.randbytes(100_000) for _ in range(9)]
+    for photo in published:
+        await meter.publish(photos, photo, until="broker")
+    await mesh.advance(40)
+    assert (shared.counters["unsent"], shared.counters["unconfirmed"]) == (0, len(published))
+    mesh.wipe_broker()
+    await mesh.start("hub")
+    seen: list[bytes] = []
+    office = await mesh.start("office")
+    office.on(photos, name="save")(seen.append)
+    await mesh.until(lambda: published[-1] in seen)
+    assert len(seen) == len(published) and seen == published
+
+
 async def test_a_restart_stores_nothing_twice(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     meter = await mesh.start("meter")

@@ -263,6 +263,17 @@ async def test_a_right_that_is_taken_away_ends_with_its_keys_and_the_others_are_
     assert len(await grants_by_rules(mesh, "ctl-2")) == 1
 
 
+async def test_a_right_that_has_no_keys_is_taken_away_too(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    panel = await mesh.start("panel")
+    lease = await panel.election("desk").campaign()
+    applied = await mesh.apply(RULES.replace('leads = ["desk"]', ""))
+    assert "new keys" not in applied.out
+    await mesh.until(lambda: not lease.valid, within=10)
+    with pytest.raises(GrantDenied):
+        await panel.election("desk").campaign()
+
+
 async def test_apply_fails_if_the_mesh_has_changed_since_the_plan(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     await mesh.start("ctl-1")
