@@ -537,3 +537,11 @@ def test_a_producer_without_a_name_that_speaks_again_counts_again() -> None:
     assert seen == []
     send(0, 7, 33)
     assert seen == [6, 1, 1]
+
+
+@pytest.mark.parametrize("every", ["6h", "15m", "30s", "500ms"])
+def test_a_calendar_window_of_less_than_a_day_is_rejected_in_favour_of_width(every: str) -> None:
+    with Graph() as graph:
+        with pytest.raises(WiringError, match=f'width="{every}"'):
+            graph.pipe(IN).window(every=every, aggregate=count()).into(OUT)
+        graph.pipe(IN).window(width=every, aggregate=count()).into(OUT)

@@ -7,6 +7,7 @@ processing-time duration may also be a number of seconds.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, Unpack, cast, overload
 
@@ -861,6 +862,12 @@ class Pipeline(Generic[T, End]):
         if bounds and size is not None:
             raise WiringError(
                 "a window of `size` has no bounds", fix="use width, every or gap", item="bounds"
+            )
+        if every is not None and re.fullmatch(r"[\d.]+ ?(h|m|s|ms|us|ns)", str(every)):
+            raise WiringError(
+                f"`every` takes days, weeks, months, quarters or years, and not {every!r}",
+                fix=f'for hours and less, pass width="{every}"',
+                item="every",
             )
         stages = [] if partition_by is None else [computed("key", partition_by, "key")]
         forms, function = split_aggregate(aggregate)
