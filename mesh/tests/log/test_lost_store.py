@@ -49,6 +49,7 @@ async def test_a_loss_is_reported_until_the_producer_refills_the_store(
     (problem,) = await losses(mesh)
     assert f"20 events of {ENERGY.text}" in problem
     assert "(written by meter)" in problem
+    assert "keep them running" in problem
 
     office.on(ENERGY, name="billing")(lambda _: None)
     await mesh.advance("10s")
@@ -177,3 +178,15 @@ async def test_state_that_is_built_from_a_store_with_lost_events_is_tainted(
     await mesh.advance("10s")
     (total,) = await office.history(totals)
     assert "STATE_PARTIAL" in total.taints
+
+
+async def test_confirmations_say_how_a_loss_affects_a_rewind(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    office = await lose_twenty_events(mesh)
+    totals = mf.route("office/power/totals", int, retention="7d")
+    office.pipe(ENERGY).scan(max, 0).into(totals, name="totals")
+    await mesh.advance("10s")
+    seek = await mesh.command("consumer seek totals --to first", check=False)
+    assert f"were lost (20 of {ENERGY.text})" in seek.err and "STATE_PARTIAL" in seek.err
+    accept = await mesh.command("route purge --lost", check=False)
+    assert "can lack the taint STATE_PARTIAL" in accept.err

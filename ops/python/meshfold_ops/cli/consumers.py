@@ -223,12 +223,15 @@ def _retention_warning(task: ListedTask) -> str:
     expired = [
         f"{count.expired} of {Address.parse(count.route).short}" for count in task.stored if count.expired
     ]
-    if not expired:
+    lost = [f"{count.lost} of {Address.parse(count.route).short}" for count in task.stored if count.lost]
+    fates = {"have expired": expired, "were lost": lost}
+    what = " or ".join(f"{fate} ({', '.join(counts)})" for fate, counts in fates.items() if counts)
+    if not what:
         return ""
     effect = "they cannot be replayed"
     if task.kind == "pipeline":
         effect = "the rebuilt state can be partial, and results that depend on it are tainted STATE_PARTIAL"
-    return f"events have expired ({', '.join(expired)}), so {effect}"
+    return f"events {what}, so {effect}"
 
 
 async def _replay_warning(client: Node, tasks: list[ListedTask]) -> str:

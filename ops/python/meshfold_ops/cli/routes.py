@@ -294,7 +294,8 @@ def purge(
     This frees the route's space in the store. Stop its producers first.
 
     With --lost, the stored events are kept, and those that the store has lost are no longer reported. The
-    route may then have placeholders. Without a route, the losses of all routes are accepted.
+    route may then have placeholders. Without a route, the losses of all routes are accepted. Results that a
+    pipeline later recomputes without these events can lack the taint STATE_PARTIAL.
 
     Example: meshfold route purge edge/line/counts --yes
     """
@@ -303,7 +304,11 @@ def purge(
     elif not lost:
         raise ConfigError("the route is missing", fix="name it; `meshfold route ls` lists all", item="ROUTE")
     if lost:
-        confirm(f"nothing will report the lost events of {route or 'all routes'} any more", yes=yes)
+        confirm(
+            f"the lost events of {route or 'all routes'} will no longer be reported, and results that a"
+            " pipeline recomputes without them can lack the taint STATE_PARTIAL",
+            yes=yes,
+        )
     else:
         confirm(f"this removes every stored event of {route}", yes=yes)
     done = "accepted the loss of" if lost else "removed about"

@@ -43,7 +43,10 @@ class StoreLosses:
         problems = list(map(self._problem, addresses[:ROUTES_LISTED_MAX]))
         if (more := len(addresses) - ROUTES_LISTED_MAX) > 0:
             text = f"the store has lost events of {more} more routes"
-            fix = "start their producers, or accept all losses with `meshfold route purge --lost --yes`"
+            fix = (
+                "start their producers and keep them running until this problem clears,"
+                " or accept all losses with `meshfold route purge --lost --yes`"
+            )
             problems.append(Problem(ProblemKind.STORE, "", "", text, fix, count=more))
         return problems
 
@@ -65,7 +68,8 @@ class StoreLosses:
             "",
             route,
             f"the store has lost {what} of {route} (written by {names})",
-            "start the producers, which refill it from their outboxes;"
+            "start the producers, which refill it from their outboxes,"
+            " and keep them running until this problem clears;"
             f" if that is not possible, accept the loss with `meshfold route purge {route} --lost --yes`",
         )
 
