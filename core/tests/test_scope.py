@@ -32,7 +32,7 @@ class Watcher:
     def report(self, subject: str, text: str) -> None:
         self.problems[subject] = text
 
-    def clear(self, subject: str) -> None:
+    def clear(self, subject: str, *, stopped: bool = False) -> None:
         del self.problems[subject]
 
     def failed(self, name: str, error: BaseException) -> None:

@@ -208,6 +208,22 @@ async def test_what_cannot_be_used_is_refused_and_closes_no_window(mesh: LocalMe
         assert "records rejected since it started: 6; the latest: no JSON" in await problems(node)
 
 
+async def test_a_failing_source_is_logged_once_and_so_is_its_recovery(
+    mesh: LocalMesh, caplog: pytest.LogCaptureFixture
+) -> None:
+    log = Log(Reading(1.0))
+    log.error = OSError("the cable is cut")
+    async with mesh.node("hub"), mesh.node("gateway") as node:
+        node.source("log", log, into=NUMBERS)
+        await asyncio.sleep(10)
+        (opened,) = (line for line in caplog.messages if "the cable is cut" in line)
+        assert "the source log" in opened
+        log.error = None
+        await until(lambda: log.acknowledged and not node.graph.problems.open())
+        _, cleared = (line for line in caplog.messages if "the cable is cut" in line)
+        assert "cleared" in cleared and "has stopped" not in cleared
+
+
 async def test_silence_outages_and_restarts_show_as_bad_quality(mesh: LocalMesh) -> None:
     log = Log(Reading(1.0, "a"), replays=False)
     async with mesh.node("hub") as hub:

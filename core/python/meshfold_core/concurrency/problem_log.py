@@ -59,11 +59,15 @@ class ProblemLog:
         self._logged[key] = now_s if since_s is None else since_s, severity
         return [line]
 
-    def cleared(self, key: Hashable, text: str) -> list[str]:
-        """Return the lines for a problem that is no longer open."""
+    def cleared(self, key: Hashable, text: str, *, stopped: bool = False) -> list[str]:
+        """Return the lines for a problem that is no longer open.
+
+        :param stopped: it was not resolved, but its component has stopped
+        """
         if (logged := self._logged.pop(key, None)) is None:
             return []
-        return [f"cleared after {time.monotonic() - logged[0]:.1f} s: {text}"]
+        why = ", only because its component has stopped" if stopped else ""
+        return [f"cleared after {time.monotonic() - logged[0]:.1f} s{why}: {text}"]
 
     def forget(self, key: Hashable) -> None:
         """Forget a problem that was evicted. It is not known whether it still applies."""
@@ -87,6 +91,6 @@ class LoggingSink:
         self._texts[subject] = text
         self._log.write(self._log.reported(subject, subject, text, "error"))
 
-    def clear(self, subject: str, /) -> None:
+    def clear(self, subject: str, /, *, stopped: bool = False) -> None:
         """Clear the problem of a subject."""
-        self._log.write(self._log.cleared(subject, self._texts.pop(subject, "")))
+        self._log.write(self._log.cleared(subject, self._texts.pop(subject, ""), stopped=stopped))

@@ -63,8 +63,8 @@ class ProblemSink(Protocol):
         """Set the problem of a subject."""
         ...
 
-    def clear(self, subject: str, /) -> None:
-        """Clear the problem of a subject."""
+    def clear(self, subject: str, /, *, stopped: bool = False) -> None:
+        """Clear the problem of a subject. With `stopped`, it was not resolved, but its scope has closed."""
         ...
 
 
@@ -405,7 +405,8 @@ class Scope:
             except Exception as error:  # noqa: BLE001 - `close` raises it
                 self._error = self._error or error
         for name in sorted(self._reported):
-            self.clear(name)
+            self._problems.clear(f"{self._path}: {name}", stopped=True)
+        self._reported.clear()
         self.closed = True
         if self._parent is not None:
             self._parent._held.pop(self, None)

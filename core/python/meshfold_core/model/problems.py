@@ -53,7 +53,7 @@ class _Shared:
             self.log.forget(key)
         self.evicted[severity] = self.evicted.get(severity, 0) + 1
 
-    def remove(self, keys: Iterable[tuple[object, str]]) -> None:
+    def remove(self, keys: Iterable[tuple[object, str]], *, stopped: bool) -> None:
         """Clear the problems that have these keys."""
         lines: list[str] = []
         with self.lock:
@@ -65,7 +65,7 @@ class _Shared:
                 if not self.open:
                     self.evicted.clear()
                 if self.log is not None:
-                    lines += self.log.cleared(key, problem.text)
+                    lines += self.log.cleared(key, problem.text, stopped=stopped)
         if self.log is not None:
             self.log.write(lines)
 
@@ -136,10 +136,13 @@ class Problems:
             lines = shared.log.reported(key, problem.subject, _line(problem), severity)
         shared.log.write(lines)
 
-    def clear(self, subject: str) -> None:
-        """Clear the problem of a subject. Does nothing if there is none."""
+    def clear(self, subject: str, *, stopped: bool = False) -> None:
+        """Clear the problem of a subject. Does nothing if there is none.
+
+        :param stopped: the problem was not resolved, but its component has stopped. The log then says so
+        """
         if self._shared.open:
-            self._shared.remove([(self._key, subject[:CHARS_MAX])])
+            self._shared.remove([(self._key, subject[:CHARS_MAX])], stopped=stopped)
 
     def open(self) -> list[OpenProblem]:
         """Return the open problems of the whole graph, the oldest report first."""
@@ -181,7 +184,7 @@ class Problems:
         with self._shared.lock:
             self._closed = True
             keys = [key for key in self._shared.open if key[0] is self._key]
-        self._shared.remove(keys)
+        self._shared.remove(keys, stopped=True)
 
 
 def _line(problem: OpenProblem) -> str:

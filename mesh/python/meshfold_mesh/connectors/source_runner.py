@@ -74,7 +74,7 @@ class SourceRunner(ConnectorRunner):
             while error := await scope.attempt("state", begin, problem=f"{self._what} cannot start"):
                 self._fail(error)
                 await self._back_off()
-            scope.defer(partial(self._problems.clear, "tags"))
+            scope.defer(partial(self._problems.clear, "tags", stopped=True))
             if store.read_ns:
                 await self._mark_gap("the source did not run")
             setpoints = None

@@ -17,6 +17,7 @@ from meshfold_mesh.consumers.options import ConsumerOptions, name_in_use
 from meshfold_mesh.consumers.recent_losses import recent_losses
 from meshfold_mesh.consumers.runner import TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.report import TaskRow
 from meshfold_mesh.rpc.responder import Responder
 
@@ -102,6 +103,16 @@ class ConsumerRegistry:
             _row(runner, self._host.me.clock.now_ms(), with_progress=with_progress)
             for runner in self.runners()
         ]
+
+    def dead_letter_rows(self) -> dict[TaskName, TaskRow | None]:
+        """Return the running tasks, each with its row if it has dead letters."""
+        now_ms = self._host.me.clock.now_ms()
+        return {
+            runner.definition.name: _row(runner, now_ms, with_progress=False)
+            if runner.dead_events()
+            else None
+            for runner in self.runners()
+        }
 
     async def close_handlers(self) -> None:
         """Close the handlers and the sinks. Their last calls may still use the other parts of the node."""

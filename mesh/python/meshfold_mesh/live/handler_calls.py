@@ -236,6 +236,7 @@ class HandlerCalls(Generic[T]):
     def _failed(self, taken: list[WaitingEvent[T]], error: BaseException) -> None:
         reason = error_text(error)
         is_rejected = isinstance(error, Rejected)
+        was_retried = bool(taken[0].attempts and self._retry.times)
         if not is_rejected:
             self._counters["failed"] += 1
             if self.is_observed:
@@ -257,6 +258,10 @@ class HandlerCalls(Generic[T]):
         elif len(taken) > 1:
             self._requeue(taken)
         else:
+            if was_retried:
+                # The log repeats the last text when the problem clears, which must not read as a success.
+                what = f"{self._what} has given up on the event {first.event.id}"
+                self._scope.report("failing", f"{what}: {reason}")
             self._end(taken)
             self._source.on_dead_letter(first, reason)
 

@@ -5,6 +5,7 @@ The graph itself only counts them and continues.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from meshfold_core.concurrency.scope import Scope
@@ -21,9 +22,12 @@ _log = get_logger("meshfold.mesh")
 class FailureLog:
     """Logs the newest failure each time the count doubles, so that a failing function cannot flood the
     log.
+
+    :param on_check: is called with each check, so that an idle node needs no further timer for it
     """
 
-    def __init__(self, node: str, graph: Graph) -> None:
+    def __init__(self, node: str, graph: Graph, on_check: Callable[[], None] = lambda: None) -> None:
+        self._on_check = on_check
         self._node = node
         self._graph = graph
         self._logged = 0
@@ -36,5 +40,6 @@ class FailureLog:
     def _check(self) -> None:
         count, last = self._graph.failures()
         if last and count >= 2 * self._logged:
-            _log.warning("%s, failure %d: %s: %s", self._node, count, *last[-1])
+            _log.warning("%s, failure %d: %s", self._node, count, ": ".join(filter(None, last[-1])))
             self._logged = count
+        self._on_check()

@@ -43,6 +43,7 @@ from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.node.dead_letter_log import DeadLetterLog
 from meshfold_mesh.node.durability_check import DurabilityCheck
 from meshfold_mesh.node.failure_log import FailureLog
 from meshfold_mesh.node.hints import Hints
@@ -622,7 +623,10 @@ class Session:
             diagnostics.audit.start(stages.state.child("audit log"))
         diagnostics.recorder.start()
         if not me.quiet:
-            FailureLog(me.name, me.graph).start(stages.services)
+            dead_letters = DeadLetterLog(me.name, self.consumer_runtime.dead_letter_rows)
+            # The last check needs the tasks, which close before the services.
+            stages.handlers.defer(dead_letters.check)
+            FailureLog(me.name, me.graph, dead_letters.check).start(stages.services)
         if not is_command and self._can_start_alone():
             await start_in_background(me.name, stages.arrival, self._steps(0.0, needs_keys))
         else:

@@ -18,11 +18,11 @@ from meshfold_mesh.protocol.flow_totals import backlogs_of, lag_text, reader_of
 from meshfold_mesh.protocol.leaders import control_of, groups_of, responding_voters
 from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
-from meshfold_mesh.protocol.report import Report, SavedTask
+from meshfold_mesh.protocol.report import Report, SavedTask, TaskRow
 from meshfold_mesh.protocol.route_rows import Rows
 from meshfold_mesh.protocol.subjects import GROUP
 
-__all__ = ("DISK_BYTES_MIN", "backlog_problems", "bridge_problem", "findings")
+__all__ = ("DISK_BYTES_MIN", "backlog_problems", "bridge_problem", "dead_letter_problem", "findings")
 
 DISK_BYTES_MIN: Final = 256 * 1024 * 1024
 #: An idle node sends a heartbeat every 4 s, so this allows for a delay of 3 s.
@@ -94,7 +94,7 @@ def findings(
         problems += _of_machine(report)
         problems += _of_credentials(report)
         problems += _of_losses(report)
-        problems += _of_dead_letters(report)
+        problems += filter(None, (dead_letter_problem(report.name, row) for row in report.tasks))
         for link in report.links:
             problems += _of_link(name, link)
     if voters is not None:
@@ -212,19 +212,20 @@ def _of_link(name: str, link: LinkSummary) -> Iterator[Problem]:
         yield Problem(ProblemKind.LINK, name, f"{link.site} missed", text, fix, "warning")
 
 
-def _of_dead_letters(report: Report) -> Iterator[Problem]:
-    for row in report.tasks:
-        if count := row.gauges.get("dead_letters"):
-            label = task_label(row.consumer, row.task)
-            text = f"{report.name}: the consumer {label} has dead letters: {count}"
-            node = "" if row.failover else f" --node {report.name}"
-            fix = (
-                f"see `meshfold consumer show {row.consumer}{node}`, then use `consumer redrive` or"
-                " `consumer discard`"
-            )
-            if row.gauges.get("dead_letters_full"):
-                text += "; its dead-letter store is full, so it waits until some are redriven or discarded"
-            yield Problem(ProblemKind.DEAD_LETTERS, report.name, label, text, fix)
+def dead_letter_problem(node: str, row: TaskRow) -> Problem | None:
+    """Return the problem of a task that has dead letters, if it has any."""
+    if not (count := row.gauges.get("dead_letters")):
+        return None
+    label = task_label(row.consumer, row.task)
+    text = f"{node}: the consumer {label} has dead letters: {count}"
+    option = "" if row.failover else f" --node {node}"
+    fix = (
+        f"see `meshfold consumer show {row.consumer}{option}`, then use `consumer redrive` or"
+        " `consumer discard`"
+    )
+    if row.gauges.get("dead_letters_full"):
+        text += "; its dead-letter store is full, so it waits until some are redriven or discarded"
+    return Problem(ProblemKind.DEAD_LETTERS, node, label, text, fix)
 
 
 def _of_losses(report: Report) -> Iterator[Problem]:

@@ -59,8 +59,8 @@ class _ChildProblems(Problems):
         super().report(subject, text, fix=fix, severity=severity)
         self._set_problem(subject, OpenProblem(subject, text, fix, severity))
 
-    def clear(self, subject: str) -> None:
-        super().clear(subject)
+    def clear(self, subject: str, *, stopped: bool = False) -> None:
+        super().clear(subject, stopped=stopped)
         self._set_problem(subject, None)
 
     def _set_problem(self, subject: str, problem: OpenProblem | None) -> None:

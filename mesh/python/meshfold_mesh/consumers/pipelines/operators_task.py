@@ -454,7 +454,7 @@ class OperatorsTask(Task):
         count, last = self._graph.failures()
         if count > self._failures:
             if count.bit_length() > self._failures.bit_length():
-                _log.warning("%s, failure %d: %s: %s", self._graph.name, count, *last[-1])
+                _log.warning("%s, failure %d: %s", self._graph.name, count, ": ".join(filter(None, last[-1])))
             self._counters["failed"] += count - self._failures
             self._failures = count
         late = sum(info.dropped["late"] for info in self._graph.operators() if _discards_late(info))

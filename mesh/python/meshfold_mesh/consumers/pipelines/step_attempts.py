@@ -181,6 +181,11 @@ class StepAttempts:
             self._context.graph.problems.report(_RETRYING, f"{text}: {retried.why}")
             self._context.clock.pause(self._policy(retried).delay(failing.attempts))
             return 0
+        if failing.attempts > 1:
+            # The log repeats the last text when the problem clears, which must not read as a success.
+            last = (blamed or failures)[0]
+            text = f"{last.name} has given up on {subject if blamed else _result_text(last)}"
+            self._context.graph.problems.report(_RETRYING, f"{text}: {last.why}")
         self.forget(kind)
         if not blamed:
             self._savepoints.keep()

@@ -184,3 +184,7 @@ class ConsumerRuntime:
     def task_rows(self, *, with_progress: bool) -> list[TaskRow]:
         """Return a row for each task that this node runs."""
         return [] if self._consumers is None else self._consumers.task_rows(with_progress=with_progress)
+
+    def dead_letter_rows(self) -> dict[TaskName, TaskRow | None]:
+        """Return the tasks that this node runs, each with its row if it has dead letters."""
+        return {} if self._consumers is None else self._consumers.dead_letter_rows()
