@@ -46,7 +46,7 @@ RUN /opt/meshfold/bin/pip install --no-cache-dir --disable-pip-version-check --n
     && rm -f zstandard/*cffi* \
     && find . \( -name '*.py[ix]' -o -name '*.px[di]' -o -name '*.h' -o -name '*.cc' -o -path './meshfold_*/*.md' \) -delete \
     && /opt/meshfold/bin/python -X no_debug_ranges -m compileall -q \
-        -x '/(cffi|markdown_it|meshfold_library|meshfold_testing|pycparser|pydantic/v1|pygments/(formatters|lexers|styles)|pymodbus/server|rich/_unicode_data|semconv/_incubating|serial/tools|actors/reflow|meshfold_connectors/conformance)/|/_backends/_trio|/uts46data|/psutil/_ps(aix|bsd|osx|sunos|windows)' \
+        -x '/(cffi|markdown_it|meshfold_library|meshfold_testing|pycparser|pydantic/v1|pygments/(formatters|lexers|styles)|pymodbus/server|rich/_unicode_data|semconv/_incubating|serial/tools|meshfold_actors/reflow|meshfold_connectors/conformance)/|/_backends/_trio|/uts46data|/psutil/_ps(aix|bsd|osx|sunos|windows)' \
         "$PWD" \
     && /opt/meshfold/bin/python /tmp/dist/sbom.py /tmp/dist/Cargo.lock /opt/meshfold/bin/nats-server >/opt/meshfold/sbom.cdx.json
 

@@ -124,9 +124,9 @@ nav:
       - reference/batch-format.md
       - Python API:
           - reference/api/index.md
+          - reference/api/actors.md
           - reference/api/consensus.md
           - reference/api/core.md
-          - reference/api/core.actors.md
           - reference/api/core.errors.md
           - reference/api/core.manifest.md
           - reference/api/core.query.md

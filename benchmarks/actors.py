@@ -11,10 +11,10 @@ from time import process_time
 
 from benchmarks.growth import apart, resident
 from benchmarks.reference import Case, Measurement
+from meshfold.actors import Actor, In, Network, Out, Tick, actor, template
 from meshfold.core import Graph
-from meshfold.core.actors import Actor, In, Network, Out, Tick, actor, template
-from meshfold_core.actors.actor import Run
-from meshfold_core.actors.network import Addable
+from meshfold_actors.actor import Run
+from meshfold_actors.network import Addable
 
 __all__ = ("ACTOR_CASES", "ACTOR_MEASUREMENTS")
 

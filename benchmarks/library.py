@@ -27,8 +27,8 @@ from PIL import Image as Pillow
 from scipy import signal as dsp
 from scipy.spatial.transform import Rotation
 
+from meshfold.actors import Network, template
 from meshfold.core import Graph, route
-from meshfold.core.actors import Network, template
 from meshfold.library import Image, Signal, Spectrum
 
 __all__ = ("main",)

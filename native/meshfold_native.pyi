@@ -8,9 +8,9 @@ from os import PathLike
 from pathlib import Path
 from typing import Any, Final, Generic, Literal, Self, TypeAlias, TypeVar, Unpack, final, overload
 
-from meshfold_core.actors.ports import In, Out
-from meshfold_core.actors.runtime.step import Step
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.ports import In, Out
+from meshfold_actors.runtime.step import Step
+from meshfold_actors.tick import Tick
 from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.route import Route
 from meshfold_core.ports.clock import Clock

@@ -27,9 +27,15 @@ ROOT: Final = Path(__file__).parent.parent
 COMPATIBILITY: Final = ROOT / "integration" / "compatibility"
 #: The file in the folder of a release that contains its newest level.
 LEVEL_FILE: Final = "format-level"
-PACKAGES: Final = ("core", "security", "consensus", "mesh", "connectors", "ops")
+PACKAGES: Final = ("core", "security", "consensus", "mesh", "actors", "connectors", "ops")
 #: The packages whose binary layouts and tables are Meshfold's own, and not those of another system.
-_OWN_LAYOUTS: Final = PACKAGES[:4]
+#: Those of `actors` are recorded with `core`, whose engine reads and writes them, too.
+_OWN_LAYOUTS: Final = {
+    "core": ("meshfold_core.", "meshfold_actors."),
+    "security": ("meshfold_security.",),
+    "consensus": ("meshfold_consensus.",),
+    "mesh": ("meshfold_mesh.",),
+}
 _LAYOUT: Final = re.compile(r'"([<>](?:(?:\d*|\{[^}"]*\})[xcbBhHiIlLqQdfs?])+)"')
 _TABLE: Final = re.compile(r"CREATE TABLE (?:IF NOT EXISTS )?([^;]*)")
 _RUST_VERSION: Final = re.compile(r"const (\w*(?:VERSION|MAGIC)\w*): [^=]+= ([^;]+);")
@@ -120,8 +126,8 @@ def record_shapes(registered: Mapping[str, VersionedCodec[Any]], level: int) -> 
 def layout_shapes() -> Shapes:
     """Return the formats that have no codec: versions of files, binary layouts, and SQLite tables."""
     shapes = {f"file {kind.title}": f"version {kind.version}" for kind in Format}
-    for package in _OWN_LAYOUTS:
-        texts = [text for module, text in sources().items() if module.startswith(f"meshfold_{package}.")]
+    for package, prefixes in _OWN_LAYOUTS.items():
+        texts = [text for module, text in sources().items() if module.startswith(prefixes)]
         lines = {re.sub(r"\{.*?\}", "N", layout) for text in texts for layout in _LAYOUT.findall(text)}
         lines.update(table for text in texts if "CREATE TABLE" in text for table in _tables(text))
         for path in (ROOT / package).glob("**/src/**/*.rs"):

@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
 
-from meshfold_core.actors.reflow.components import COMPONENTS
-from meshfold_core.actors.reflow.library import COVERED, IMPORTED
+from meshfold_actors.reflow.components import COMPONENTS
+from meshfold_actors.reflow.library import COVERED, IMPORTED
 
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = ROOT / "docs/contributing/parity.toml"
@@ -30,6 +30,7 @@ TARGET = ROOT / "docs/contributing/parity.md"
 #: The rows of docs/contributing/hostile.toml begin with this letter.
 HOSTILE = "H"
 PLACES = (
+    "actors",
     "core",
     "security",
     "consensus",

@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from unittest import mock
 
+from meshfold.actors import Network, Stop, actor, template
 from meshfold.core import Schema, key, mean, route, value
-from meshfold.core.actors import Network, Stop, actor, template
 from meshfold.core.errors import GrantDenied, NotLeader
 from meshfold.mesh import Node
 from meshfold_core.concurrency.tasks import cancel_and_wait

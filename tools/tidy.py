@@ -14,12 +14,12 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGES = ("core", "security", "consensus", "mesh", "connectors", "library", "ops", "testing")
+PACKAGES = ("core", "actors", "security", "consensus", "mesh", "connectors", "library", "ops", "testing")
 WITH_README = (*PACKAGES, "native", "benchmarks", "examples", "integration", "helm", "tools")
 VAGUE_NAMES = ("one", "found")
 
 #: A visitor sees these before the README. Names that begin with a dot do not count.
-TOP_ENTRIES_MAX = 27
+TOP_ENTRIES_MAX = 28
 FILE_LINES_MAX = 800
 UNIQUE_CLASS_NAMES = ("mesh/python/", "ops/python/")
 #: Files that may be longer than FILE_LINES_MAX, with the reason.

@@ -15,8 +15,8 @@ import pytest
 
 from connectors.tests.support.certificates import Certificates
 from connectors.tests.support.direct import events_of, opened
+from meshfold.actors import Effects
 from meshfold.connectors import Parquet
-from meshfold.core.actors import Effects
 from meshfold.core.errors import EffectDenied, StoreDamaged
 from meshfold.mesh import LocalMesh
 from meshfold_connectors.conformance.harness import NUMBERS
@@ -165,7 +165,7 @@ def test_no_connector_and_no_template_opens_a_file_by_its_path() -> None:
     may_open = {"folder.open", "self._folder.open", "av.open", "self._port.open", "tick.open"}
     files = [
         *ROOT.glob("connectors/python/meshfold_connectors/*.py"),
-        *ROOT.glob("core/python/meshfold_core/actors/catalog/*.py"),
+        *ROOT.glob("actors/python/meshfold_actors/catalog/*.py"),
         *ROOT.glob("library/python/**/*.py"),
     ]
     calls = {

@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from connectors.tests.support.direct import declared
+from meshfold.actors import Network, template
 from meshfold.connectors import Reading, Setup
 from meshfold.core import Graph
-from meshfold.core.actors import Network, template
 from meshfold.core.errors import ConfigError
 from meshfold_connectors.decoder import MessageDecoder
 

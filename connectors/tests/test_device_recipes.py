@@ -9,7 +9,7 @@ import pytest
 
 from connectors.tests.support.real_peers import Mosquitto
 from connectors.tests.support.simulated_modbus import SimulatedModbus
-from meshfold.core.actors import Effects
+from meshfold.actors import Effects
 from meshfold_connectors.conformance.harness import WAIT_S, until
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 from meshfold_connectors.gateway.probe import ProbeResult, probe

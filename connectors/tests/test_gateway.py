@@ -10,9 +10,9 @@ from typing import Any, ClassVar
 import pytest
 
 from connectors.tests.support.running_gateway import running
+from meshfold.actors import Effects
 from meshfold.connectors import Reading, Readings, Setup
 from meshfold.core import Event, Retry, route
-from meshfold.core.actors import Effects
 from meshfold.core.errors import EffectDenied, WiringError
 from meshfold_connectors import catalog
 from meshfold_connectors.conformance.harness import Harness, until

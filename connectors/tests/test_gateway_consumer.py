@@ -15,9 +15,9 @@ from typing import Any
 import pyarrow.parquet
 import pytest
 
+from meshfold.actors import Effects, actor
 from meshfold.connectors import Reading, Readings, Setup
 from meshfold.core import route
-from meshfold.core.actors import Effects, actor
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 from meshfold_connectors.gateway.plan import GatewayEnvironment

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
+from meshfold.actors import Actor, Effects, In, Out, Tick
 from meshfold.connectors import Reading, Readings, Setup
 from meshfold.core import Event, route
-from meshfold.core.actors import Actor, Effects, In, Out, Tick
 from meshfold.core.errors import EffectDenied, WiringError
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh

@@ -18,14 +18,15 @@ import pytest
 
 from connectors.tests.support.certificates import Certificates
 from connectors.tests.support.running_gateway import running
+from meshfold.actors import Effects, Network, Parameter, TemplateInfo, template, templates
 from meshfold.core import Graph
-from meshfold.core.actors import Effects, Network, Parameter, TemplateInfo, template, templates
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Node
+from meshfold_actors.actor import NativeActor
+from meshfold_actors.runtime.installed import InstalledActor
 from meshfold_connectors.conformance.harness import Harness, until
 from meshfold_connectors.gateway.runner import Gateway
-from meshfold_core.actors.actor import NativeActor
-from meshfold_core.actors.runtime.installed import installed_actors
+from meshfold_core.operators.operator import installed_actors
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 
 #: No timer with so many seconds ends during the test.
@@ -188,7 +189,9 @@ async def until_it_runs(gateway: Gateway, nodes: list[Node], file: Path) -> None
 
     await until(runs)
     assert {
-        actor.name: actor.member.spec.config for actor in installed_actors(actors_graph(nodes[-1]))
+        actor.name: actor.member.spec.config
+        for actor in installed_actors(actors_graph(nodes[-1]))
+        if isinstance(actor, InstalledActor)
     } == wanted
     # The consumer delivers the initial events after it has started.
     (runner,) = nodes[-1]._running().consumer_runtime.consumers.runners()

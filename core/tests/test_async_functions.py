@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from core.tests.sample_actors import until
+from core.tests.waiting import until
 from meshfold.core import Graph, Retry, Schema, route
 from meshfold.core.errors import WiringError
 from meshfold.core.sensors import ManagedRunLoop

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 import meshfold as mf
 from meshfold.core.errors import SchemaMismatch
-from meshfold_core.actors.files.document import schema_from
+from meshfold_actors.files.document import schema_from
 from meshfold_core.history.layout import Layout
 from meshfold_core.history.table import table_of
 from meshfold_core.operators.message_fields import conversion_shape

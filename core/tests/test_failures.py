@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from core.tests.sample_actors import until
+from core.tests.waiting import until
 from meshfold.core import Event, Graph, Schema, route
 
 IN = route("line-4", "press", "force", schema=Schema.float())

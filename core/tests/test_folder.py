@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from meshfold.actors import Effects, Folder
 from meshfold.core import EffectDenied
-from meshfold.core.actors import Effects, Folder
 
 USES: dict[str, Callable[[Folder, str], object]] = {
     "read": lambda folder, name: folder.read(name, 100),

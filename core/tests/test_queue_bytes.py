@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import threading
 
-from core.tests.sample_actors import PATIENCE
+from core.tests.waiting import PATIENCE
+from meshfold.actors import Network, actor
 from meshfold.core import Graph, Schema, route
-from meshfold.core.actors import Network, actor
 
 FRAMES = route("robot", "camera", "frames", schema=Schema.bytes())
 FRAME = bytes(32 << 20)

@@ -7,7 +7,7 @@ import operator
 import pytest
 
 import meshfold as mf
-from meshfold.core.actors import template
+from meshfold.actors import template
 from meshfold_core.model.registry import Taint
 
 NUMBERS, REPEATED, RESULTS = (

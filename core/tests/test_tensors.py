@@ -16,8 +16,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
+from meshfold.actors import Actor, In, Network, Out, Tick
 from meshfold.core import Graph, Schema, route
-from meshfold.core.actors import Actor, In, Network, Out, Tick
 from meshfold.core.errors import DecodeError, EncodeError, SchemaMismatch
 
 Array = numpy.ndarray[Any, Any]

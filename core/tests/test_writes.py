@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from core.tests.problems import wiring_problems
+from meshfold.actors import Stop
 from meshfold.core import EncodeError, Event, Graph, ManualClock, Retry, Schema, WiringError, route
-from meshfold.core.actors import Stop
 from meshfold.core.errors import QueueFull
 from meshfold.core.writes import (
     Frame,

@@ -15,8 +15,9 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import meshfold_native as native
-from core.tests import plans, template_rig, test_checkpoints, test_state_changes, test_templates
-from core.tests.template_cases import CASES
+from actors.tests import template_rig, test_templates
+from actors.tests.template_cases import CASES
+from core.tests import plans, test_checkpoints, test_state_changes
 from meshfold import core
 from meshfold.core import Event, Graph, ManualClock, Operator, Schema, route
 from meshfold.core.stores import EventLog, Keyspace

@@ -8,11 +8,11 @@ from pathlib import Path
 import numpy
 import pytest
 
+from meshfold.actors import Network, template, templates
 from meshfold.core import Graph
-from meshfold.core.actors import Network, template, templates
 from meshfold.core.errors import WiringError
 from meshfold.library import Signal
-from meshfold_core.actors.catalog.extensions import extension
+from meshfold_actors.catalog.extensions import extension
 
 
 @pytest.mark.parametrize("family", ["signal", "geometry", "animation"])

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from library.tests.support.workbench import PATIENCE, Workbench
-from meshfold.core.actors import Effects
+from meshfold.actors import Effects
 from meshfold.core.errors import EffectDenied, WiringError
 
 DOCUMENT = """

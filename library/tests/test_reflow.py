@@ -7,12 +7,12 @@ import itertools
 import numpy
 import pytest
 
-from core.tests.reflow_exports import export, single
-from meshfold.core.actors import Network
+from actors.tests.reflow_exports import export, single
+from meshfold.actors import Network
 from meshfold.core.errors import WiringError
 from meshfold.library import Signal
-from meshfold_core.actors.catalog import template_names
-from meshfold_core.actors.reflow.library import IMPORTED
+from meshfold_actors.catalog import template_names
+from meshfold_actors.reflow.library import IMPORTED
 from tools.parity import component_states
 
 

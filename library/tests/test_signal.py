@@ -14,8 +14,8 @@ from scipy import stats
 from scipy.io import wavfile
 
 from library.tests.support.workbench import Workbench, blocks
+from meshfold.actors import Network, template
 from meshfold.core import Graph, ManualClock
-from meshfold.core.actors import Network, template
 from meshfold.core.errors import SchemaMismatch, WiringError
 from meshfold.core.stores import Keyspace
 from meshfold.library import Signal

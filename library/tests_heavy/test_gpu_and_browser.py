@@ -15,8 +15,8 @@ from numpy.testing import assert_array_equal
 from PIL import Image as Pillow
 
 from library.tests.support.workbench import Workbench
+from meshfold.actors import Effects, Network, template, templates
 from meshfold.core import Graph
-from meshfold.core.actors import Effects, Network, template, templates
 from meshfold.core.errors import EffectDenied, WiringError
 
 PRODUCT = """

@@ -15,8 +15,8 @@ from numpy.testing import assert_allclose
 from onnx import helper, numpy_helper
 
 from library.tests.support.workbench import PATIENCE, Workbench
+from meshfold.actors import Effects, Network, template
 from meshfold.core import Graph, Schema, route
-from meshfold.core.actors import Effects, Network, template
 from meshfold.core.errors import EffectDenied, SchemaMismatch, WiringError
 from meshfold.library import Box, Boxes, Image
 from meshfold_library.inference.model import Model

@@ -18,7 +18,7 @@ import pytest
 from numpy.testing import assert_array_equal
 
 from library.tests.support.workbench import PATIENCE, Workbench
-from meshfold.core.actors import Effects
+from meshfold.actors import Effects
 from meshfold.core.errors import EffectDenied, WiringError
 from meshfold.library import Image
 

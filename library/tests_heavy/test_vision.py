@@ -16,9 +16,9 @@ import pytest
 from numpy.testing import assert_array_equal
 from PIL import Image as Pillow
 
-from core.tests.reflow_exports import export
+from actors.tests.reflow_exports import export
 from library.tests.support.workbench import Workbench
-from meshfold.core.actors import Network
+from meshfold.actors import Network
 from meshfold.library import Box, Boxes, Image
 
 PIXELS = numpy.random.default_rng(2).integers(0, 256, (240, 320, 3), "uint8")

@@ -9,8 +9,8 @@ import sys
 import pytest
 
 import meshfold as mf
-from meshfold import core, mesh
-from meshfold.core import actors, errors
+from meshfold import actors, core, mesh
+from meshfold.core import errors
 
 LOADED = "import sys; print(*(name for name in sys.modules if name.startswith(('meshfold.', 'nats'))))"
 

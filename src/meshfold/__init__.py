@@ -12,11 +12,11 @@ from __future__ import annotations
 # Importing `typing` would take most of the time before the command line handles Ctrl-C.
 TYPE_CHECKING: bool = False  # without the annotation, Jedi ignores the imports below
 if TYPE_CHECKING:
-    from meshfold_core.actors.actor import Actor, actor
-    from meshfold_core.actors.catalog import template
-    from meshfold_core.actors.network import Network
-    from meshfold_core.actors.ports import In, Out
-    from meshfold_core.actors.tick import Tick
+    from meshfold_actors.actor import Actor, actor
+    from meshfold_actors.catalog import template
+    from meshfold_actors.network import Network
+    from meshfold_actors.ports import In, Out
+    from meshfold_actors.tick import Tick
     from meshfold_core.concurrency.iteration import Stream
     from meshfold_core.errors import MeshfoldError, Rejected
     from meshfold_core.graph import Graph
@@ -96,7 +96,7 @@ def _load(name: str) -> object:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     home = "meshfold.core"
     if name in _OF_ACTORS:
-        home = "meshfold.core.actors"
+        home = "meshfold.actors"
     elif name in _OF_MESH:
         home = "meshfold.mesh"
     # Cache the name, so that later lookups bypass this function.

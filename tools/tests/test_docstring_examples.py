@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from meshfold import call, core
-from meshfold.core import Graph, Schema, actors, errors, route
+from meshfold import actors, call, core
+from meshfold.core import Graph, Schema, errors, route
 from tools import api_pages
 
 #: Methods of `Graph` without an example.
@@ -55,7 +55,7 @@ def documented() -> dict[str, object]:
         for home, things in [*api_pages.packages().items(), *api_pages.returned().items()]
         for name, thing in things.items()
     }
-    found: dict[str, object] = {"meshfold.core": core, "meshfold.core.actors": actors}
+    found: dict[str, object] = {"meshfold.core": core, "meshfold.actors": actors}
     found |= {name: thing for name, thing in public.items() if callable(thing)}
     for kind in filter(inspect.isclass, public.values()):
         methods = inspect.getmembers(kind, callable)

@@ -11,6 +11,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = (
     "core/tests",
+    "actors/tests",
     "security/tests",
     "consensus/tests",
     "mesh/tests",

@@ -23,19 +23,19 @@ EXEMPT = {
     "msgpack": {
         "core.record_codec core.formats": "the codec, and the version check that precedes it",
         "core.schema.tensor_codec": "the values of users, which have schemas",
-        "core.actors.runtime.initial": "the input of a hash",
+        "core.kernel.initial_events": "the input of a hash",
     },
     "json": {
         "core.record_codec": "the codec",
         "core.schema.* core.history.layout core.history.differences": "values of users",
-        "core.actors.runtime.inbox core.query.handlers mesh.*.value_preview": "values of users",
+        "actors.runtime.inbox core.query.handlers mesh.*.value_preview": "values of users",
         "core.operators.engine_spec core.operators.operator core.operators.views": "stays in the process",
         "core.operators.stage_shapes core.operators.value_flow": "describes the program of a user",
-        "core.actors.runtime.state_shape": "describes the program of a user",
+        "actors.runtime.state_shape": "describes the program of a user",
         "connectors.influx_points connectors.opcua": "the formats of other systems",
         "core.history.table core.history.text_files": "exports for other tools",
-        "core.actors.catalog.* core.flow.mailbox mesh.sites.merge_rules": "values of users",
-        "core.actors.files.* core.actors.reflow.* core.manifest.*": "documented files of users",
+        "actors.catalog.* core.flow.mailbox mesh.sites.merge_rules": "values of users",
+        "actors.files.* actors.reflow.* core.manifest.*": "documented files of users",
         "mesh.consumers.partitions.keys mesh.voter.grants.rule_handlers": "the input of a hash",
         "mesh.node.introspection.route_tables mesh.voter.members.contact_handlers": "measures a size",
         "mesh.voter.store.schemas": "checks that a schema is canonical JSON",
@@ -48,7 +48,7 @@ EXEMPT = {
         "ops.*": "output for users and browsers, and the formats of other systems",
     },
     "pickle": {
-        "core.actors.runtime.child core.actors.runtime.processes": "pipes to children of the same release",
+        "actors.runtime.child actors.runtime.processes": "pipes to children of the same release",
         "connectors.conformance.*": "pipes to children of the same release",
     },
 }

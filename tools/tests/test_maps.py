@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PACKAGES = ("core", "security", "consensus", "mesh", "connectors", "library", "ops", "testing")
+PACKAGES = ("core", "actors", "security", "consensus", "mesh", "connectors", "library", "ops", "testing")
 MAPS = [
     ROOT / "docs/contributing/architecture.md",
     ROOT / "benchmarks/README.md",

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from meshfold.actors import Network, Restart, template
 from meshfold.core import Graph, ManualClock, PayloadPolicy, Retry
-from meshfold.core.actors import Network, Restart, template
 from meshfold.core.errors import WiringError
-from meshfold_core.actors.network import ActorOptions
+from meshfold_actors.network import ActorOptions
 from meshfold_core.flow.mailbox import MailboxConfig
 from tools import api_pages
 

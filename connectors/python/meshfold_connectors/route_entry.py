@@ -7,8 +7,8 @@ from typing import Any, Final, NotRequired, TypedDict, cast
 
 import msgspec
 
-from meshfold_core.actors.names import unknown
-from meshfold_core.actors.ports import schema_of
+from meshfold_actors.names import unknown
+from meshfold_actors.ports import schema_of
 from meshfold_core.errors import WiringError
 from meshfold_core.model.route import Route, route
 from meshfold_core.schema import Schema

@@ -11,7 +11,7 @@ import meshfold as mf
 from connectors.tests.support.api_client import ApiClient, values_of
 from connectors.tests.support.running_gateway import running
 from mesh.tests.support.node_parts import parts_of
-from meshfold.core.actors import Effects
+from meshfold.actors import Effects
 from meshfold.mesh import Reply
 from meshfold.testing import SimulatedMesh
 from meshfold_connectors.api.offline_latest import OfflineLatest

@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import AsyncGenerator
 from pathlib import Path
 
-from meshfold.core.actors import Effects
+from meshfold.actors import Effects
 from meshfold.mesh import Node
 from meshfold_connectors.conformance.harness import Harness, until
 from meshfold_connectors.gateway.plan import GatewayEnvironment

@@ -1,7 +1,7 @@
 //! Frames of byte streams, and the streams that are open on a port.
 //!
 //! A frame is its kind (1 byte), the id of its stream (16 bytes), its index in the stream (8 bytes, little-endian) and
-//! a body. `meshfold_core.actors.streams.frames` has the same format for Python.
+//! a body. `meshfold_actors.streams.frames` has the same format for Python.
 
 use std::collections::VecDeque;
 

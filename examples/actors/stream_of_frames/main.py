@@ -3,7 +3,7 @@
 from itertools import count
 
 import meshfold as mf
-from meshfold.core.actors import ByteStream
+from meshfold.actors import ByteStream
 from meshfold.core.errors import StreamClosed
 
 WIDTH = 320

@@ -5,7 +5,7 @@ from contextlib import closing
 from http.client import HTTPConnection
 
 import meshfold as mf
-from meshfold.core.actors import Effects
+from meshfold.actors import Effects
 
 with mf.Graph() as graph, mf.Network(graph, "shop", effects=Effects(listen=["127.0.0.1:*"])) as net:
     net.add("listen", mf.template("http_listen", path="/orders", methods=["POST"]))

@@ -3,8 +3,8 @@
 from urllib.parse import urlsplit
 
 import meshfold as mf
+from meshfold.actors import Effects
 from meshfold.core import LazyPayloadSource
-from meshfold.core.actors import Effects
 from meshfold.library import Image, Motion
 
 frames = mf.route("gate/camera/frames", Image, retention="7d")

@@ -6,7 +6,7 @@ from gate import models
 from resnet import class_names, write_model
 
 import meshfold as mf
-from meshfold.core.actors import Effects
+from meshfold.actors import Effects
 from meshfold.library import Image
 
 

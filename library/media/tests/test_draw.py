@@ -11,7 +11,7 @@ import pytest
 
 from library.media.tests.helpers import run
 from library.tests.support.workbench import Workbench
-from meshfold.core.actors import Effects
+from meshfold.actors import Effects
 from meshfold.core.errors import EffectDenied, WiringError
 from meshfold.library import Image
 

@@ -11,11 +11,11 @@ from typing import Any
 import numpy
 import pytest
 
-from core.tests.reflow_exports import export
+from actors.tests.reflow_exports import export
 from library.media.example import robot_twin
 from library.media.tests.helpers import RATE, level_db, run, tone, volume_of
 from library.tests.support.workbench import Workbench
-from meshfold.core.actors import Network, templates
+from meshfold.actors import Network, templates
 from meshfold.core.errors import WiringError
 from meshfold.library import Signal
 from meshfold.mesh import LocalMesh

@@ -16,7 +16,7 @@ from PIL import Image as Pillow
 
 from library.media.tests.helpers import run
 from library.tests.support.workbench import Workbench
-from meshfold.core.actors import Effects
+from meshfold.actors import Effects
 from meshfold.core.errors import EffectDenied, WiringError
 from meshfold.library import Image
 from meshfold_media import Clip, Mesh, SceneState

@@ -13,9 +13,9 @@ from typing import Any, ClassVar, Final, Literal
 import numpy
 from scipy import interpolate
 
-from meshfold_core.actors.actor import Actor
-from meshfold_core.actors.ports import In, Out, Var
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.actor import Actor
+from meshfold_actors.ports import In, Out, Var
+from meshfold_actors.tick import Tick
 from meshfold_library.parameters import Finite, Seconds, Settings
 
 __all__ = ("Keyframes",)

@@ -14,10 +14,10 @@ from typing import Any, ClassVar, Final, Literal
 
 from playwright.sync_api import sync_playwright
 
-from meshfold_core.actors.actor import Actor
-from meshfold_core.actors.effects import Effects
-from meshfold_core.actors.ports import In, Out
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.actor import Actor
+from meshfold_actors.effects import Effects
+from meshfold_actors.ports import In, Out
+from meshfold_actors.tick import Tick
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_library.parameters import Pixels, Seconds, Settings, effects_of
 from meshfold_library.relay import Relay

@@ -12,9 +12,9 @@ from typing import Any, ClassVar, Final, Literal
 import numpy
 import wgpu
 
-from meshfold_core.actors.actor import Actor
-from meshfold_core.actors.ports import In, Out
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.actor import Actor
+from meshfold_actors.ports import In, Out
+from meshfold_actors.tick import Tick
 from meshfold_core.errors import WiringError
 from meshfold_core.schema import Schema
 from meshfold_library.parameters import Count, Settings, check_size

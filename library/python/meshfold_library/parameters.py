@@ -9,8 +9,8 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 import msgspec
 
-from meshfold_core.actors.actor import Actor
-from meshfold_core.actors.effects import Effects
+from meshfold_actors.actor import Actor
+from meshfold_actors.effects import Effects
 
 __all__ = (
     "VALUE_BYTES_MAX",

@@ -14,10 +14,10 @@ from typing import Any, Final
 
 import msgspec
 
-from meshfold_core.actors.actor import Actor
-from meshfold_core.actors.ports import Out
-from meshfold_core.actors.state import Pool
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.actor import Actor
+from meshfold_actors.ports import Out
+from meshfold_actors.state import Pool
+from meshfold_actors.tick import Tick
 from meshfold_core.model.event import Event
 
 __all__ = ("Stateful", "StreamState")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from meshfold_core.actors.ports import In, Var
+from meshfold_actors.ports import In, Var
 from meshfold_core.errors import SchemaMismatch
 from meshfold_core.schema import Schema
 

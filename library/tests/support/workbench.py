@@ -8,8 +8,8 @@ from typing import Any, Self
 
 import numpy
 
+from meshfold.actors import Effects, Network, template
 from meshfold.core import Event, Graph, Stream
-from meshfold.core.actors import Effects, Network, template
 from meshfold.library import Signal
 
 PATIENCE = 60

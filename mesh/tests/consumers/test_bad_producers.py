@@ -14,8 +14,8 @@ import pytest
 import meshfold as mf
 from mesh.tests.support.consumer_kinds import each_of
 from mesh.tests.support.node_parts import parts_of
+from meshfold.actors import template
 from meshfold.connectors import Setup
-from meshfold.core.actors import template
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers import dead_letters, producer_shares
 from meshfold_mesh.log.entry import Origin, Sections

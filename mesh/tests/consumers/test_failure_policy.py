@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from meshfold.core.actors import ByteStream
+from meshfold.actors import ByteStream
 from meshfold.testing import SimulatedMesh
 from meshfold_core.model.failure_policy import Skip
 from meshfold_core.operators.key_state import KeyState

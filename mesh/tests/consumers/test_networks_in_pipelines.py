@@ -7,8 +7,8 @@ from dataclasses import dataclass
 import pytest
 
 from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, failover_pipeline
+from meshfold.actors import Actor, In, Network, Out, Tick, template
 from meshfold.core import Graph
-from meshfold.core.actors import Actor, In, Network, Out, Tick, template
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
 

@@ -18,14 +18,14 @@ from typing import Any, cast
 
 import pytest
 
-from core.tests.random_networks import EVENTS, build, certain, reference, shapes_of
-from core.tests.sample_actors import unexplained
+from actors.tests.random_networks import EVENTS, build, certain, reference, shapes_of
+from actors.tests.sample_actors import unexplained
 from mesh.tests.support.node_parts import parts_of
+from meshfold.actors import Actor, ByteStream, In, Network, Out, Tick, actor, template
 from meshfold.core import Event, Graph, Route, route
-from meshfold.core.actors import Actor, ByteStream, In, Network, Out, Tick, actor, template
 from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.mesh import Consumer, Node, NodePlacement
-from meshfold_core.actors.spec import Crossing
+from meshfold_core.model.crossing import Crossing
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_mesh.consumers.pipelines import reader_window
 from meshfold_mesh.node.local_mesh import LocalMesh

@@ -17,8 +17,8 @@ import pytest
 import meshfold as mf
 from mesh.tests.support.owning import let_all_own
 from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS
+from meshfold.actors import Effects
 from meshfold.connectors import Setup
-from meshfold.core.actors import Effects
 from meshfold.testing import SimulatedMesh
 from meshfold_connectors.gateway.plan import GatewayEnvironment
 from meshfold_connectors.gateway.runner import Gateway

@@ -57,7 +57,7 @@ fn find(ports: &[Port], port: &Bound<'_, PyAny>) -> Option<usize> {
         })
 }
 
-/// The base class of `meshfold_core.actors.runtime.step.Step`.
+/// The base class of `meshfold_actors.runtime.step.Step`.
 #[pyclass(subclass, frozen, module = "meshfold_native")]
 pub(crate) struct StepBase {
     /// None in a worker process.

@@ -17,7 +17,7 @@ use crate::turn::tainted;
 /// Maximum number of values that one tick emits.
 const EMITS_MAX: usize = 1 << 20;
 
-/// The base class of `meshfold.core.actors.Tick`.
+/// The base class of `meshfold.actors.Tick`.
 #[pyclass(subclass, module = "meshfold_native")]
 #[derive(Default)]
 pub(crate) struct TickBase {

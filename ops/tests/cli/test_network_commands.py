@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from core.tests.reflow_exports import KILN
+from actors.tests.reflow_exports import KILN
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_ops.cli.app import run
 from ops.tests.support.packing import network_source
@@ -101,8 +101,7 @@ def test_a_file_has_only_the_effects_of_the_command(meshfold: Command) -> None:
 @pytest.mark.covers("R35")
 def test_watch_shows_queues_and_failures_of_own_actors(meshfold: Command) -> None:
     Path("desk_actors.py").write_text(
-        "from meshfold.core.actors import actor\n@actor\ndef ratio(a: int, b: int) -> float:\n"
-        "    return a / b\n"
+        "from meshfold.actors import actor\n@actor\ndef ratio(a: int, b: int) -> float:\n    return a / b\n"
     )
     initial = "".join(f'[[initial]]\nport = "r.{port}"\nvalue = 0\n' for port in "aaab")
     Path("desk.toml").write_text(f'{HEAD}actors.r.use = "ratio"\n{initial}')
@@ -189,7 +188,7 @@ def test_the_network_of_the_guide_runs_on_two_nodes_and_is_watched(
 
 COUNTING = """
 from dataclasses import dataclass
-from meshfold.core.actors import Actor, In, Out
+from meshfold.actors import Actor, In, Out
 
 class Check(Actor):
     number, out = In(int), Out(int)

@@ -8,8 +8,8 @@ import pytest
 
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import until
+from meshfold.actors import Network, Stop, actor
 from meshfold.core import Schema, route
-from meshfold.core.actors import Network, Stop, actor
 from meshfold_core.concurrency.scope import Scope
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.problem import Problem, ProblemKind

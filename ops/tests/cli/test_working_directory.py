@@ -85,7 +85,7 @@ def test_an_installed_module_gets_nothing_from_the_working_directory(sent: Path,
         f"try:\n    import optional_extra\nexcept ImportError:\n    pass\n{APP}"
     )
     (tmp_path / "installed_actors.py").write_text(
-        "from meshfold.core.actors import Actor\nclass Step(Actor):\n    def run(self, tick):\n        pass\n"
+        "from meshfold.actors import Actor\nclass Step(Actor):\n    def run(self, tick):\n        pass\n"
     )
     sys.path.append(str(tmp_path))
     for name in ("installed_app", "installed_actors", "optional_extra"):

@@ -11,9 +11,9 @@ import pytest
 from msgspec import msgpack
 
 from mesh.tests.support.separate_folders import LOCK
+from meshfold.actors import Actor, In, Network, Out, Tick
 from meshfold.consensus import Fence, Token
 from meshfold.core import Graph, History, Schema, route
-from meshfold.core.actors import Actor, In, Network, Out, Tick
 from meshfold.core.errors import NewerFormat, StoreDamaged
 from meshfold.core.stores import EventLog, Keyspace
 from meshfold.mesh import Node

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
+from meshfold.actors import Network
 from meshfold.core import Graph
-from meshfold.core.actors import Network
 from meshfold.core.errors import ConfigError, EffectDenied, PackRejected, WiringError
 from meshfold.ops.packs import Pack, PackKey, Packs, build_pack
-from meshfold_core.actors.catalog import extensions
+from meshfold_actors.catalog import extensions
 from meshfold_ops.packs.archive import write_archive
 from meshfold_security import read_audit
 from ops.tests.support.packing import NETWORK, network_source, source, wasm_source
@@ -92,7 +92,7 @@ def test_a_template_of_a_pack_runs_in_a_process(tmp_path: Path, key: PackKey, pa
 
 INSTALLED_MODULE = """
 import msgspec
-from meshfold.core.actors import Actor, In, Out
+from meshfold.actors import Actor, In, Out
 
 class Times(Actor):
     a = In(float)

@@ -16,10 +16,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from actors.tests.reflow_exports import CASES, KILN, single
 from core.tests.core_fuzz_targets import Parts
-from core.tests.reflow_exports import CASES, KILN, single
+from meshfold.actors import Network, templates
 from meshfold.core import Graph
-from meshfold.core.actors import Network, templates
 from meshfold.core.errors import MeshfoldError
 from meshfold.ops.packs import Pack, PackKey, Packs, build_pack
 from meshfold_ops.packs.archive import write_archive

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 import meshfold as mf
+from meshfold.actors import Effects, Var
 from meshfold.connectors import Reading, Readings, Setup
-from meshfold.core.actors import Effects, Var
 from meshfold_connectors.gateway.plan import GatewayEnvironment
 from meshfold_connectors.gateway.runner import Gateway
 from testing.tests.life.model.history import FILE, Handled

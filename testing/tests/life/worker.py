@@ -12,9 +12,9 @@ from functools import partial
 from typing import Any, Final
 
 import meshfold as mf
+from meshfold.actors import Var
 from meshfold.consensus import Lease
 from meshfold.core import Graph, Retry, key
-from meshfold.core.actors import Var
 from meshfold.core.errors import MeshfoldError, Rejected
 from meshfold.mesh import Consumer, Node, WorkQueue
 from meshfold_core.concurrency.tasks import first_of

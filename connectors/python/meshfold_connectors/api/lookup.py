@@ -6,7 +6,7 @@ import dataclasses
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Literal, cast
 
-from meshfold_core.actors.files.document import schema_from
+from meshfold_actors.files.document import schema_from
 from meshfold_core.errors import ConfigError, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.route import Route, Secrecy

@@ -9,6 +9,7 @@ import ssl
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import Any, Final
 
+from meshfold_actors.effects import split_address
 from meshfold_connectors.allowed_path import AllowedPath, PathSetting
 from meshfold_connectors.api.access import Access
 from meshfold_connectors.api.app import create_app
@@ -20,7 +21,6 @@ from meshfold_connectors.api.queue_pool import QueuePool
 from meshfold_connectors.api.route_cache import RouteCache
 from meshfold_connectors.endpoint import Reach
 from meshfold_connectors.tls import Tls
-from meshfold_core.actors.effects import split_address
 from meshfold_core.asgi import serve_asgi
 from meshfold_core.browser_checks import is_loopback
 from meshfold_core.concurrency.scope import Scope

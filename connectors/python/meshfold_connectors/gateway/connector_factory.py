@@ -17,13 +17,13 @@ from pathlib import Path
 from types import UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
+from meshfold_actors.effects import Effects
+from meshfold_actors.files.syntax import convert
+from meshfold_actors.names import unknown
 from meshfold_connectors.allowed_path import AllowedPath
 from meshfold_connectors.endpoint import Reach
 from meshfold_connectors.gateway.referenced_files import ReferencedFiles
 from meshfold_connectors.tls import Tls
-from meshfold_core.actors.effects import Effects
-from meshfold_core.actors.files.syntax import convert
-from meshfold_core.actors.names import unknown
 from meshfold_core.errors import EffectDenied, MeshfoldError, WiringError
 
 __all__ = ("ConnectorFactory",)

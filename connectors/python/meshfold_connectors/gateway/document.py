@@ -11,10 +11,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from meshfold_actors.files.document import GATEWAY_KEYS, network_of
+from meshfold_actors.files.syntax import convert, parse, read_file, syntax_of
+from meshfold_actors.spec import NetworkSpec
 from meshfold_connectors.route_entry import RouteEntry
-from meshfold_core.actors.files.document import GATEWAY_KEYS, network_of
-from meshfold_core.actors.files.syntax import convert, parse, read_file, syntax_of
-from meshfold_core.actors.spec import NetworkSpec
 from meshfold_core.errors import MeshfoldError
 
 __all__ = (

@@ -15,17 +15,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 from msgspec import structs
 
+from meshfold_actors.effects import Effects
+from meshfold_actors.files.loader import Loader, PackSource
+from meshfold_actors.files.syntax import convert, located
+from meshfold_actors.names import unknown
+from meshfold_actors.network import Network
+from meshfold_actors.spec import ConnectionSpec, NetworkSpec
 from meshfold_connectors.catalog import Kind, extra_of, find_class, load_class
 from meshfold_connectors.endpoint import Reach
 from meshfold_connectors.gateway.connector_factory import ConnectorFactory
 from meshfold_connectors.gateway.document import SinkEntry, SourceEntry, read_document
 from meshfold_connectors.gateway.referenced_files import ReferencedFiles
-from meshfold_core.actors.effects import Effects
-from meshfold_core.actors.files.loader import Loader, PackSource
-from meshfold_core.actors.files.syntax import convert, located
-from meshfold_core.actors.names import unknown
-from meshfold_core.actors.network import Network
-from meshfold_core.actors.spec import ConnectionSpec, NetworkSpec
 from meshfold_core.durations import bound_ns
 from meshfold_core.errors import EffectDenied, MeshfoldError, WiringError
 from meshfold_core.graph import Graph

@@ -14,8 +14,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from meshfold_actors.effects import Effects
 from meshfold_connectors.allowed_path import AllowedPath
-from meshfold_core.actors.effects import Effects
 
 __all__ = ("ReferencedFiles", "digest_of")
 

@@ -20,11 +20,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from meshfold_actors.files.syntax import read_file
 from meshfold_connectors.gateway.input_check import check_inputs
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan, PlannedConnector
 from meshfold_connectors.gateway.referenced_files import digest_of
 from meshfold_connectors.gateway.saved_version import SavedVersion, Version
-from meshfold_core.actors.files.syntax import read_file
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import Backoff, all_of, first_of, wait_for_event
 from meshfold_core.errors import MeshfoldError, SchemaMismatch, TransportTimeout, WiringError

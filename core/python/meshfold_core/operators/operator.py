@@ -29,6 +29,7 @@ from meshfold_native import (
 
 if TYPE_CHECKING:
     from meshfold_core.kernel.queue_note import QueueNote
+    from meshfold_core.model.failure_policy import Policy
     from meshfold_core.model.route import Route
     from meshfold_core.operators.actor_shape import ActorShape
     from meshfold_native import GraphBase
@@ -39,6 +40,7 @@ __all__ = (
     "Operator",
     "folds_of",
     "install",
+    "installed_actors",
     "restore_operator",
     "saved_routes_of",
 )
@@ -48,13 +50,60 @@ Functions = Sequence[Sequence[tuple[str, Callable[..., Any]]]]
 
 
 class Background(Closing):
-    """The `reader` of an operator that may work after the turn of its events has ended: an actor."""
+    """The `reader` of an operator that may work after the turn of its events has ended: an actor.
+
+    Checkpoints and consumers know an actor only through this interface.
+    """
 
     __slots__ = ()
 
     name: str
     #: of its operator
     number: int
+
+    @property
+    @abstractmethod
+    def network(self) -> str:
+        """The name of its network."""
+
+    @property
+    @abstractmethod
+    def input_routes(self) -> list[Route[Any]]:
+        """The routes of its inputs, in the order of the ports."""
+
+    @property
+    @abstractmethod
+    def output_routes(self) -> list[Route[Any]]:
+        """The routes of its outputs, in the order of the ports."""
+
+    @property
+    @abstractmethod
+    def port_routes(self) -> list[Route[Any]]:
+        """The routes of all its ports."""
+
+    @property
+    @abstractmethod
+    def joins_inputs(self) -> bool:
+        """Whether a tick may have events of several inputs."""
+
+    @property
+    @abstractmethod
+    def on_failure(self) -> Policy | None:
+        """The failure policy that it was added with, if any."""
+
+    @property
+    @abstractmethod
+    def is_template(self) -> bool:
+        """Whether it is a native template that applies its policy by itself."""
+
+    @property
+    @abstractmethod
+    def has_worker(self) -> bool:
+        """Whether it has a queue, and so may do something between two turns."""
+
+    @abstractmethod
+    def halt_worker(self) -> None:
+        """Prevent its worker, if it has one, from starting another tick. It does not wait."""
 
     @abstractmethod
     def state_shape(self, *, is_final: bool) -> ActorShape:
@@ -234,3 +283,9 @@ def restore_operator(graph: GraphBase, number: int, state: Sequence[bytes]) -> N
         for fold, data in zip(folds, before, strict=True):
             fold.load(data)
         raise
+
+
+def installed_actors(graph: GraphBase) -> list[Background]:
+    """Return the actors of all networks that run in a graph."""
+    owners = (note.reader for note in notes(graph).values() if isinstance(note, Installed))
+    return [owner for owner in owners if isinstance(owner, Background)]

@@ -12,7 +12,7 @@ import python_stretch
 import scipy.signal
 from msgspec.structs import replace
 
-from meshfold.core.actors import In, Out, Tick
+from meshfold.actors import In, Out, Tick
 from meshfold.library import Signal, SignalActor, StreamState
 from meshfold_media.bases import Function
 from meshfold_media.parameters import Positive, Ratio, Seconds, Settings, check_size

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import Any
 
-from meshfold.core.actors import Actor, In, Out, Tick, Var
+from meshfold.actors import Actor, In, Out, Tick, Var
 
 
 class Function(Actor, ABC):

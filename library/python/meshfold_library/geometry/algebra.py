@@ -13,9 +13,9 @@ from typing import Any, ClassVar, Final, Literal, NamedTuple
 import numpy
 from scipy.spatial.transform import Rotation
 
-from meshfold_core.actors.actor import Actor
-from meshfold_core.actors.ports import In, Out
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.actor import Actor
+from meshfold_actors.ports import In, Out
+from meshfold_actors.tick import Tick
 from meshfold_core.errors import EncodeError, WiringError
 from meshfold_core.schema import Schema
 from meshfold_library.parameters import Finite, Settings

@@ -10,9 +10,9 @@ from typing import Any, ClassVar, Final
 import msgspec
 import numpy
 
-from meshfold_core.actors.actor import Actor
-from meshfold_core.actors.ports import In, Out
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.actor import Actor
+from meshfold_actors.ports import In, Out
+from meshfold_actors.tick import Tick
 from meshfold_core.model.event import Event
 from meshfold_library.geometry.tree import PoseUnavailable, Received, Tree
 from meshfold_library.parameters import Count, Seconds, Settings

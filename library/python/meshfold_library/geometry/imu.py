@@ -12,8 +12,8 @@ import msgspec
 import numpy
 from scipy.spatial.transform import Rotation
 
-from meshfold_core.actors.ports import Out
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.ports import Out
+from meshfold_actors.tick import Tick
 from meshfold_library.parameters import Settings
 from meshfold_library.records import Array, Poses, Signal
 from meshfold_library.signal.blocks import SignalActor, require_finite

@@ -15,9 +15,9 @@ import cv2
 import msgspec
 import numpy
 
-from meshfold_core.actors.actor import Actor
-from meshfold_core.actors.ports import In, Out
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.actor import Actor
+from meshfold_actors.ports import In, Out
+from meshfold_actors.tick import Tick
 from meshfold_core.schema import Schema
 from meshfold_library.parameters import Count, Finite, Pixels, Ratio, Settings, check_size
 from meshfold_library.records import CHANNELS, Array, Box, Boxes, Classes, Image

@@ -14,8 +14,8 @@ import numpy
 from msgspec.structs import replace
 from scipy.optimize import linear_sum_assignment
 
-from meshfold_core.actors.ports import In, Out
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.ports import In, Out
+from meshfold_actors.tick import Tick
 from meshfold_library.parameters import Ratio, Seconds, Settings
 from meshfold_library.records import Array, Box, Boxes
 from meshfold_library.stateful import Stateful

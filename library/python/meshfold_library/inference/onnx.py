@@ -14,10 +14,10 @@ from typing import Any, ClassVar, Final
 
 import numpy
 
-from meshfold_core.actors.actor import Actor
-from meshfold_core.actors.effects import Effects
-from meshfold_core.actors.ports import In, Out
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.actor import Actor
+from meshfold_actors.effects import Effects
+from meshfold_actors.ports import In, Out
+from meshfold_actors.tick import Tick
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.model.event import Event
 from meshfold_core.schema import Schema

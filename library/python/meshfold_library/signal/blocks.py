@@ -13,8 +13,8 @@ from typing import Any
 import numpy
 import scipy.signal
 
-from meshfold_core.actors.ports import In
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.ports import In
+from meshfold_actors.tick import Tick
 from meshfold_library.parameters import check_size
 from meshfold_library.records import Array, Signal
 from meshfold_library.stateful import Stateful, StreamState

@@ -11,8 +11,8 @@ import msgspec
 import numpy
 from scipy import ndimage
 
-from meshfold_core.actors.ports import Out
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.ports import Out
+from meshfold_actors.tick import Tick
 from meshfold_library.parameters import Channel, Finite, Samples, Seconds, Settings
 from meshfold_library.records import Signal
 from meshfold_library.signal.blocks import SignalActor, channel_of, dsp, windows_of

@@ -10,9 +10,9 @@ from typing import Any, ClassVar, Literal
 
 import numpy
 
-from meshfold_core.actors.actor import Actor
-from meshfold_core.actors.ports import In, Out
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.actor import Actor
+from meshfold_actors.ports import In, Out
+from meshfold_actors.tick import Tick
 from meshfold_core.schema import Schema
 from meshfold_library.parameters import Channel, Finite, Samples, Settings
 from meshfold_library.records import Array, Signal, Spectrum

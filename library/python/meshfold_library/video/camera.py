@@ -14,9 +14,9 @@ from typing import Any, ClassVar, Final, Literal
 import msgspec
 from av.error import FFmpegError, InvalidDataError
 
-from meshfold_core.actors.actor import Actor
-from meshfold_core.actors.ports import Out
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.actor import Actor
+from meshfold_actors.ports import Out
+from meshfold_actors.tick import Tick
 from meshfold_core.errors import WiringError
 from meshfold_library.parameters import Hertz, Pixels, Seconds, Secret, Settings, effects_of
 from meshfold_library.records import Image

@@ -12,9 +12,9 @@ from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 import msgspec
 from av.error import FFmpegError
 
-from meshfold_core.actors.actor import Actor
-from meshfold_core.actors.ports import In, Out, Var
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.actor import Actor
+from meshfold_actors.ports import In, Out, Var
+from meshfold_actors.tick import Tick
 from meshfold_core.model.event import Event
 from meshfold_library.parameters import Seconds, Settings, effects_of
 from meshfold_library.records import Image

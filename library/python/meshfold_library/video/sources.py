@@ -15,7 +15,7 @@ from urllib.parse import quote, urlsplit
 
 import av
 
-from meshfold_core.actors.effects import Effects
+from meshfold_actors.effects import Effects
 from meshfold_library.relay import Relay
 
 __all__ = ("open_device", "open_file", "open_stream", "server_of")

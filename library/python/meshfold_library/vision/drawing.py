@@ -14,9 +14,9 @@ import msgspec
 import numpy
 from msgspec.structs import replace
 
-from meshfold_core.actors.actor import Actor
-from meshfold_core.actors.ports import In, Out
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.actor import Actor
+from meshfold_actors.ports import In, Out
+from meshfold_actors.tick import Tick
 from meshfold_core.schema import Schema
 from meshfold_library.parameters import Settings
 from meshfold_library.records import Array, Box, Boxes, Image

@@ -9,8 +9,8 @@ from typing import Any, ClassVar
 
 import cv2
 
-from meshfold_core.actors.ports import In, Out
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.ports import In, Out
+from meshfold_actors.tick import Tick
 from meshfold_library.parameters import Pixels, Ratio, Seconds, Settings
 from meshfold_library.records import Box, Image, Motion
 from meshfold_library.stateful import Stateful

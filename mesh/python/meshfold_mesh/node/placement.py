@@ -7,11 +7,11 @@ import contextlib
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from meshfold_core.actors.streams.frames import FRAMES
 from meshfold_core.durations import Duration
 from meshfold_core.errors import WiringError
 from meshfold_core.kernel.consumer_hooks import ConsumerHooks, RemotePort
 from meshfold_core.kernel.kernel import hooks_of
+from meshfold_core.model.crossing import FRAMES, Crossing
 from meshfold_core.model.policy import CREDIT_CLASSES, FlowPolicy
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
@@ -21,7 +21,6 @@ from meshfold_mesh.node.processing.pipeline_runner import withhold_retained
 from meshfold_mesh.node.session import Session
 
 if TYPE_CHECKING:
-    from meshfold_core.actors.spec import Crossing
     from meshfold_core.graph import Graph
 
 __all__ = ("NodePlacement",)

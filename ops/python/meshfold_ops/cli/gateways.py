@@ -12,12 +12,12 @@ from typing import Any
 
 import msgspec
 
+from meshfold_actors.effects import Effects
+from meshfold_actors.files.syntax import read_file
+from meshfold_actors.network import Network
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 from meshfold_connectors.gateway.probe import ProbedReading, ProbeResult
 from meshfold_connectors.gateway.runner import Gateway
-from meshfold_core.actors.effects import Effects
-from meshfold_core.actors.files.syntax import read_file
-from meshfold_core.actors.network import Network
 from meshfold_core.errors import ConfigError
 from meshfold_core.graph import Graph
 from meshfold_core.logs import printable

@@ -12,15 +12,15 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from meshfold_core.actors.actor import Actor, FunctionActor
-from meshfold_core.actors.catalog import effects_of
-from meshfold_core.actors.effects import Effects
-from meshfold_core.actors.files.document import read_network
-from meshfold_core.actors.files.loader import Loader
-from meshfold_core.actors.files.placeholder import PLACEHOLDER
-from meshfold_core.actors.files.syntax import read_file, syntax_of
-from meshfold_core.actors.network import Network
-from meshfold_core.actors.spec import Placement
+from meshfold_actors.actor import Actor, FunctionActor
+from meshfold_actors.catalog import effects_of
+from meshfold_actors.effects import Effects
+from meshfold_actors.files.document import read_network
+from meshfold_actors.files.loader import Loader
+from meshfold_actors.files.placeholder import PLACEHOLDER
+from meshfold_actors.files.syntax import read_file, syntax_of
+from meshfold_actors.network import Network
+from meshfold_actors.spec import Placement
 from meshfold_core.errors import ConfigError, MeshfoldError
 from meshfold_core.graph import Graph
 from meshfold_mesh.base.user_modules import import_user_module

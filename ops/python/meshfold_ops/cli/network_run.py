@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from meshfold_core.actors.effects import Effects
-from meshfold_core.actors.network import Network
-from meshfold_core.actors.spec import Placement
+from meshfold_actors.effects import Effects
+from meshfold_actors.network import Network
+from meshfold_actors.spec import Placement
 from meshfold_core.errors import ConfigError, EffectDenied
 from meshfold_core.graph import Graph
 from meshfold_core.logs import printable

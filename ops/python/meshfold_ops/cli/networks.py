@@ -245,8 +245,8 @@ def import_(
 
     Example: meshfold network import graph.json desk.toml
     """
-    from meshfold_core.actors.files.syntax import read_file
-    from meshfold_core.actors.network import Network
+    from meshfold_actors.files.syntax import read_file
+    from meshfold_actors.network import Network
     from meshfold_core.errors import ConfigError
     from meshfold_ops.cli.network_files import actors_of
 

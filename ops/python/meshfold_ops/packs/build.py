@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from meshfold_core.actors.files.syntax import convert, parse, write_file
+from meshfold_actors.files.syntax import convert, parse, write_file
 from meshfold_core.errors import PackRejected
 from meshfold_mesh.base.files import read_named, resolves_outside
 from meshfold_ops.packs.archive import PACK_BYTES_MAX, check_paths, write_archive

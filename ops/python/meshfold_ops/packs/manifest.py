@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final, Literal, TypeAlias, TypeVar
 
 import msgspec
 
-from meshfold_core.actors.files.syntax import parse
+from meshfold_actors.files.syntax import parse
 from meshfold_core.errors import PackRejected, WiringError
 
 __all__ = ("ABI", "MANIFEST", "NAME", "Kind", "PackManifest", "PackTemplate", "read_json", "read_manifest")

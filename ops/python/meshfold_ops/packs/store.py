@@ -14,9 +14,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from meshfold_core.actors.actor import Blueprint
-from meshfold_core.actors.names import unknown
-from meshfold_core.actors.spec import NetworkTemplate
+from meshfold_actors.actor import Blueprint
+from meshfold_actors.names import unknown
+from meshfold_actors.spec import NetworkTemplate
 from meshfold_core.errors import ConfigError, PackRejected, WiringError
 from meshfold_core.files import sync_path
 from meshfold_core.formats import Format

@@ -15,9 +15,9 @@ from typing import Annotated, Any, ClassVar, Final
 import msgspec
 import wasmtime
 
-from meshfold_core.actors.actor import Actor
-from meshfold_core.actors.ports import In, Out
-from meshfold_core.actors.tick import Tick
+from meshfold_actors.actor import Actor
+from meshfold_actors.ports import In, Out
+from meshfold_actors.tick import Tick
 from meshfold_core.errors import PackRejected
 from meshfold_ops.packs.manifest import PackTemplate
 

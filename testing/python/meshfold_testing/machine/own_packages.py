@@ -8,7 +8,7 @@ from typing import Final
 
 __all__ = ("OWN_FOLDERS", "OWN_PACKAGES")
 
-_PARTS: Final = ("core", "security", "consensus", "mesh", "connectors", "library", "ops", "testing")
+_PARTS: Final = ("core", "actors", "security", "consensus", "mesh", "connectors", "library", "ops", "testing")
 OWN_PACKAGES: Final = ("meshfold", *(f"meshfold_{part}" for part in _PARTS))
 OWN_FOLDERS: Final = tuple(
     folder

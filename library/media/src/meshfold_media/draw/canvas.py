@@ -11,7 +11,7 @@ import numpy
 from PIL import Image as Pillow
 from PIL import ImageDraw, ImageFont
 
-from meshfold.core.actors import Effects, In, Out, Tick, Var
+from meshfold.actors import Effects, In, Out, Tick, Var
 from meshfold.core.errors import WiringError
 from meshfold.library import Image
 from meshfold_media.bases import Function

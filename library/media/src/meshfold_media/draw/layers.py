@@ -9,7 +9,7 @@ import numpy
 from PIL import Image as Pillow
 from PIL import ImageChops
 
-from meshfold.core.actors import In, Out, Tick
+from meshfold.actors import In, Out, Tick
 from meshfold.library import Image
 from meshfold_media.bases import Function
 from meshfold_media.images import from_pillow, to_pillow

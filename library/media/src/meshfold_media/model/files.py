@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 import trimesh
 
-from meshfold.core.actors import In, Out, Tick
+from meshfold.actors import In, Out, Tick
 from meshfold_media.bases import Function
 from meshfold_media.gltf import check_gltf
 from meshfold_media.parameters import Settings, check_size

@@ -8,7 +8,7 @@ import msgspec
 import numpy
 from PIL import ImageColor
 
-from meshfold.core.actors import In, Out, Tick
+from meshfold.actors import In, Out, Tick
 from meshfold.library import Image
 from meshfold_media.bases import Function, Source
 from meshfold_media.images import to_pillow

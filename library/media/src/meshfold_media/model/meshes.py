@@ -9,7 +9,7 @@ import numpy
 import shapely
 import trimesh
 
-from meshfold.core.actors import In, Out, Tick
+from meshfold.actors import In, Out, Tick
 from meshfold.library import Points
 from meshfold_media.bases import Function
 from meshfold_media.parameters import Positive, Settings, check_size

@@ -8,7 +8,7 @@ import msgspec
 import numpy
 from skimage import measure
 
-from meshfold.core.actors import In, Out, Tick
+from meshfold.actors import In, Out, Tick
 from meshfold_media.bases import Function, Source
 from meshfold_media.model.sdf import Combination, DistanceField, Shape, Transform
 from meshfold_media.parameters import Positive, Settings, check_size

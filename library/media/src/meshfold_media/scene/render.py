@@ -12,7 +12,7 @@ import pygfx
 from pygfx.renderers.wgpu import PhysicalBasedBloomPass
 from rendercanvas.offscreen import RenderCanvas
 
-from meshfold.core.actors import Effects, In, Out, Tick
+from meshfold.actors import Effects, In, Out, Tick
 from meshfold.core.errors import WiringError
 from meshfold.library import Image
 from meshfold_media.bases import Function

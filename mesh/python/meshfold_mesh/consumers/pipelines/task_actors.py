@@ -18,15 +18,15 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from meshfold_core.actors.runtime.initial import digest_of
-from meshfold_core.actors.runtime.installed import InstalledActor, installed_actors
 from meshfold_core.concurrency.scope import error_text
 from meshfold_core.errors import WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.kernel.consumer_hooks import ConsumerHooks, FailedTick
+from meshfold_core.kernel.initial_events import digest_of
 from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import DeadLetter, Retry, Skip
 from meshfold_core.model.route import Route, route
+from meshfold_core.operators.operator import Background, installed_actors
 from meshfold_core.record_codec import Codec
 from meshfold_core.schema import Schema
 from meshfold_mesh.consumers.dead_letters import DeadLetters
@@ -53,11 +53,7 @@ class TaskActors:
         self._actors = {actor.number: actor for actor in installed_actors(graph)}
         #: A dead letter holds one event, so the events of a tick with several inputs are packed into one, on
         #: a route of its actor.
-        self._joined = {
-            _joined_route(actor): actor
-            for actor in self._actors.values()
-            if len(actor.member.inputs) > 1 and actor.member.actor.wait != "any"
-        }
+        self._joined = {_joined_route(actor): actor for actor in self._actors.values() if actor.joins_inputs}
         for joined in self._joined:
             declare(graph, joined)
         self._lock = threading.Lock()
@@ -83,21 +79,18 @@ class TaskActors:
     @property
     def routes(self) -> set[Route[Any]]:
         """The ports, and the other routes that only the networks use."""
-        ports = {port for actor in self._actors.values() for port in actor.wiring.routes.values()}
+        ports = {port for actor in self._actors.values() for port in actor.port_routes}
         return ports | self._hooks.stream_routes | self._joined.keys()
 
     @property
     def outputs(self) -> dict[int, list[Route[Any]]]:
         """The output routes of each actor, by the number of its operator."""
-        return {
-            number: [actor.wiring.routes[own] for own in actor.member.outputs]
-            for number, actor in self._actors.items()
-        }
+        return {number: actor.output_routes for number, actor in self._actors.items()}
 
     @property
     def has_workers(self) -> bool:
         """Whether an actor has a queue, and so may do something between two steps."""
-        return any(actor.worker is not None for actor in self._actors.values())
+        return any(actor.has_worker for actor in self._actors.values())
 
     @property
     def has_sources(self) -> bool:
@@ -110,7 +103,7 @@ class TaskActors:
     def exempt(self) -> list[int]:
         """The operators of the actors whose policy is to skip failures without keeping them."""
         silent = (Skip(), DeadLetter(0))
-        return [number for number, actor in self._actors.items() if actor.member.spec.on_failure in silent]
+        return [number for number, actor in self._actors.items() if actor.on_failure in silent]
 
     @property
     def templates(self) -> set[int]:
@@ -120,7 +113,7 @@ class TaskActors:
     @property
     def policies(self) -> dict[int, Retry]:
         """The policies of actors, for failures that end a step."""
-        declared = {number: actor.member.spec.on_failure for number, actor in self._actors.items()}
+        declared = {number: actor.on_failure for number, actor in self._actors.items()}
         return {
             number: policy if isinstance(policy, Retry) else Retry(0)
             for number, policy in declared.items()
@@ -157,8 +150,7 @@ class TaskActors:
             while self._hooks.interrupts:
                 self._hooks.interrupts.pop()()
             for actor in self._actors.values():
-                if actor.worker is not None:
-                    actor.worker.halt()
+                actor.halt_worker()
 
     def initial_done(self, port: Route[Any], count: int) -> None:
         """Record that `count` more initial events of an input are done."""
@@ -203,7 +195,7 @@ class TaskActors:
         reason = f"the actor {actor.name}: {failed.reason}"
         if not failed.events:
             reason += " (it was skipped, and cannot be redriven: it has no event that could be read again)"
-            port = next(iter(actor.wiring.routes.values()), None) or _joined_route(actor)
+            port = next(iter(actor.port_routes), None) or _joined_route(actor)
             dead.add_without_event(f"tick-{os.urandom(12).hex()}", port, reason, attempts=failed.attempts)
             return
         event = failed.events[0]
@@ -216,7 +208,7 @@ class TaskActors:
         """Return a function that recreates the tick of a redriven event, or None for an ordinary event."""
         if not self._joined or (actor := self._joined.get(event.route)) is None:
             return None
-        ports = [actor.wiring.routes[own] for own in actor.member.inputs]
+        ports = actor.input_routes
         parts = _JOINED.decode(event.value)
 
         def deliver() -> None:
@@ -234,5 +226,5 @@ class TaskActors:
         return deliver
 
 
-def _joined_route(actor: InstalledActor) -> Route[bytes]:
+def _joined_route(actor: Background) -> Route[bytes]:
     return route(actor.network, actor.name, "dead.ticks", schema=Schema.bytes())

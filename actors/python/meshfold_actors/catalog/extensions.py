@@ -1,0 +1,94 @@
+"""Templates from installed packages.
+
+Each template is an entry point in the group `meshfold.templates`, with a name such as `signal.filter`. The
+part before the dot is its family. The entry point names a subclass of `Actor` whose `Config` is a
+`msgspec.Struct`. Its module is imported only when the template is requested. The class may have these
+attributes:
+
+- `example`: parameters with which it can be added;
+- `needs`: the fields of `Effects` that it needs;
+- `described_ports`: a description of its inputs and outputs, if they depend on the parameters.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from meshfold_actors.actor import Actor
+from meshfold_actors.catalog.entry import Entry
+from meshfold_actors.ports import In, Out, Var, ports_of
+from meshfold_core.errors import SchemaMismatch, WiringError
+
+if TYPE_CHECKING:
+    from importlib.metadata import EntryPoint
+
+__all__ = ("extension", "extension_names")
+
+GROUP: Final = "meshfold.templates"
+
+
+@functools.cache
+def _points() -> dict[str, list[EntryPoint]]:
+    from importlib.metadata import entry_points
+
+    points: dict[str, list[EntryPoint]] = {}
+    for point in sorted(entry_points(group=GROUP), key=lambda point: point.name):
+        if "." in point.name:
+            points.setdefault(point.name, []).append(point)
+    return points
+
+
+def extension_names() -> list[str]:
+    """Return the names of all installed templates, sorted. Nothing is imported."""
+    return list(_points())
+
+
+@functools.cache
+def extension(name: str) -> Entry:
+    """Import one of `extension_names`.
+
+    :raises WiringError: if a library that it needs is missing, two packages have it, or it is not a template
+    """
+    point, *others = _points()[name]
+    if others:
+        raise WiringError(
+            f"the template {name} is in {point.module} and in {others[0].module}",
+            fix="uninstall one of the packages",
+            item=name,
+        )
+    try:
+        kind = point.load()
+    except (ImportError, SchemaMismatch) as error:
+        raise WiringError(
+            f"the template {name} cannot be loaded: {error}", fix=_fix(point), item=name
+        ) from error
+    is_actor = isinstance(kind, type) and issubclass(kind, Actor)
+    if not is_actor or not issubclass(vars(kind).get("Config", object), msgspec.Struct):
+        raise WiringError(
+            f"{point.value} is not a template",
+            fix="name a subclass of Actor whose own Config is a msgspec.Struct",
+            item=name,
+        )
+    inputs, outputs = getattr(kind, "described_ports", (_words(kind, In), _words(kind, Out)))
+    return Entry(
+        name, lambda: kind, inputs, outputs, getattr(kind, "example", {}), getattr(kind, "needs", ())
+    )
+
+
+def _fix(point: EntryPoint) -> str:
+    family = point.name.partition(".")[0]
+    package = point.dist
+    if package is not None and family in package.metadata.get_all("Provides-Extra", ()):
+        return f"install {package.name}[{family}]"
+    return f"install what {point.module} needs"
+
+
+def _words(kind: type[Actor], side: type[In[Any] | Out[Any]]) -> str:
+    ports = ports_of(kind, side)
+    return ", ".join(
+        f"{own} {'any' if isinstance(port.of, Var) else port.schema.name.replace(', ', ',')}"
+        for own, port in ports.items()
+    )

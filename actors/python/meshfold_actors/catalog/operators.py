@@ -1,0 +1,378 @@
+"""Templates for the stream operators of `Pipeline`. Each keeps separate state for each key."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import math
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any, ClassVar, Final, NamedTuple, Self
+
+import msgspec
+
+from meshfold_actors.actor import Actor, Native, NativeActor
+from meshfold_actors.catalog.entry import Count, Entry, Expression, Number, Seconds, port_words
+from meshfold_actors.catalog.native import State, members_of
+from meshfold_actors.catalog.port_types import port_type
+from meshfold_actors.catalog.program import record, require
+from meshfold_actors.ports import In, Out, Var, schema_of
+from meshfold_core.durations import event_ns
+from meshfold_core.errors import SchemaMismatch
+from meshfold_core.graph import Graph
+from meshfold_core.model.route import Route, route
+from meshfold_core.operators import expressions
+from meshfold_core.operators.expression_check import path_of
+from meshfold_core.operators.expression_form import operation_of
+from meshfold_core.operators.expressions import Aggregate, expression, field, value
+from meshfold_core.operators.message_fields import conversion_shape
+from meshfold_core.operators.pipeline import Pipeline
+from meshfold_core.operators.stage import Fold, Stage, computed
+from meshfold_core.schema import Schema
+
+__all__ = ()
+
+_AGGREGATES: Final[dict[str, Callable[..., Aggregate[Any]]]] = {
+    "count": lambda of: expressions.count(),
+    "sum": expressions.sum_,
+    "mean": expressions.mean,
+    "min": expressions.min_,
+    "max": expressions.max_,
+    "std": expressions.std,
+    "first": expressions.first,
+    "last": expressions.last,
+    "median": functools.partial(expressions.quantile, 0.5),
+}
+_Routes = Mapping[str, Route[Any]]
+
+
+class _Operator(NamedTuple):
+    """What a template is for its parameters.
+
+    :param build: appends its stages to a pipeline on the first input. It gets the route of each port
+    :param result: the type of `out`, unless a connection gives it another one. None: as the catalog says
+    :param aggregates: the aggregates in the result, by field. A result that is not a record has the name ""
+    """
+
+    build: Callable[[Pipeline[Any], _Routes], Pipeline[Any]]
+    result: Any = None
+    aggregates: Mapping[str, Aggregate[Any]] = {}
+
+
+class _Stages(Pipeline[Any]):
+    """A pipeline that is used only to build stages."""
+
+    def take_stages(self) -> tuple[Stage, ...]:
+        """An actor continues with its state, so it must not get the latest events of its inputs again."""
+        self._is_used = True
+        return tuple(
+            replace(stage, ports=tuple(replace(port, replay=False) for port in stage.ports))
+            for stage in self._stages
+        )
+
+
+class _OperatorTemplate(NativeActor):
+    """The base of these templates."""
+
+    definition: ClassVar[tuple[Callable[..., _Operator], dict[str, str], dict[str, str]]]
+
+    def ports(self) -> Mapping[str, In[Any] | Out[Any]]:
+        define, inputs, outputs = self.definition
+        self._operator = define(**msgspec.structs.asdict(self.config))
+        self._try_out()
+        return {
+            **{port: In(port_type(port, word)) for port, word in inputs.items()},
+            **{port: Out(port_type(port, word)) for port, word in outputs.items()},
+        }
+
+    def _try_out(self) -> None:
+        """Let the engine check the parameters."""
+        _, inputs, outputs = self.definition
+        routes = {
+            port: route("template", "port", port, schema=schema_of(Any)) for port in (*inputs, *outputs)
+        }
+        with Graph() as graph:
+            self._operator.build(graph.pipe(routes[next(iter(inputs))]), routes).into(routes["out"])
+
+    def infer(self, known: Mapping[str, Schema[Any]]) -> Mapping[str, Schema[Any] | Var]:
+        result = self._operator.result
+        if result is dict and known.get("out", schema_of(Any)).kind != "json":
+            raise SchemaMismatch(
+                f"{self.added_as}.out has records, so it cannot have the type {known['out'].name}",
+                fix="give what it is connected to the type json, or a type for each field",
+                route=f"{self.added_as}.out",
+                expected="json",
+                found=known["out"].name,
+            )
+        for name, aggregate in self._operator.aggregates.items():
+            if _type_at(known.get("out"), (name,) if name else ()) == "integer" and _is_float(
+                aggregate, known.get("in")
+            ):
+                raise SchemaMismatch(
+                    f"the {name or aggregate.what} of {self.added_as}.out is a float, but declared as int",
+                    fix="declare it as a float in the route or port that receives it",
+                    route=f"{self.added_as}.out",
+                    expected="float",
+                    found="int",
+                )
+        return {} if result is None else {"out": Var("out", default=Any if result is dict else result)}
+
+    def native(self) -> Native:
+        first = next(iter(self.definition[1]))
+        routes = self.wiring.routes
+        with Graph() as graph:
+            stages = self._operator.build(_Stages(graph, routes[first]), routes)
+        assert isinstance(stages, _Stages)
+        return Native(stages.take_stages(), first, "out")
+
+
+def _operator(
+    inputs: str, outputs: str, /, *, state: State, **example: Any
+) -> Callable[[Callable[..., _Operator]], Entry]:
+    """Create a template of a function, as `native` does."""
+
+    def entry(define: Callable[..., _Operator]) -> Entry:
+        @functools.cache
+        def kind() -> type[Actor]:
+            members = members_of(define, state)
+            definition = (define, port_words(inputs), port_words(outputs))
+            return type(define.__name__, (_OperatorTemplate,), {**members, "definition": definition})
+
+        return Entry(define.__name__, kind, inputs, outputs, example)
+
+    return entry
+
+
+def _aggregate(text: str) -> Aggregate[Any]:
+    match = re.fullmatch(r"(\w+)(?:\((.+)\))?", text)
+    fix = f"use one of {', '.join(_AGGREGATES)}, alone or as in sum(value.cents)"
+    require(match and match[1] in _AGGREGATES, f"there is no aggregate {text!r:.80}", fix)
+    assert match is not None
+    return _AGGREGATES[match[1]](of=expression(match[2]) if match[2] else None)
+
+
+def _type_at(schema: Schema[Any] | None, path: tuple[str | int, ...] | None) -> object:
+    """Return the JSON type that a schema declares for a field, or None if it is not known."""
+    if schema is None or path is None:
+        return None
+    shape = conversion_shape(schema)
+    for step in (*path, None):
+        shape = shape.get("nullable", shape) if isinstance(shape, dict) else shape
+        if step is not None:
+            shape = (
+                shape.get("array") or shape.get("record", {}).get(step) if isinstance(shape, dict) else None
+            )
+    return shape
+
+
+def _is_float(aggregate: Aggregate[Any], values: Schema[Any] | None) -> bool:
+    def gives_float(form: Any) -> bool:
+        name, operands = operation_of(form) or ("", [])
+        if name in ("+", "-", "*", "neg", "abs"):
+            return any(map(gives_float, operands))
+        return name == "/" or isinstance(form, float) or _type_at(values, path_of(form)) == "number"
+
+    operand = value if aggregate.of is None else aggregate.of
+    return aggregate.what in ("mean", "std", "quantile") or (
+        aggregate.what != "count" and gives_float(operand.form)
+    )
+
+
+def _same_duration(saved: str | None, present: str | None) -> bool:
+    return saved is not None and present is not None and event_ns(saved, "") == event_ns(present, "")
+
+
+def _same_aggregates(saved: str | dict[str, str], present: str | dict[str, str]) -> bool:
+    """The state has the aggregates of a table by their position, and not their names."""
+    return isinstance(saved, dict) and isinstance(present, dict) and [*saved.values()] == [*present.values()]
+
+
+#: A longer `grace` would reopen windows whose values have been discarded.
+_WINDOW_STATE: Final[State] = {
+    "aggregate": _same_aggregates,
+    **dict.fromkeys(("width", "slide", "gap", "grace"), _same_duration),
+    **dict.fromkeys(("every", "zone", "size")),
+}
+
+
+@_operator("in T", "out value, late T", state=_WINDOW_STATE, width="1m", aggregate="mean")
+def window(  # noqa: PLR0917 - these are the settings of the template, which are passed by name
+    aggregate: str | dict[str, str],
+    width: str | None = None,
+    slide: str | None = None,
+    every: str | None = None,
+    zone: str = "UTC",
+    gap: str | None = None,
+    size: Count | None = None,
+    out_of_orderness: str = "0s",
+    grace: str = "0s",
+    idle: str | None = None,
+) -> _Operator:
+    """Aggregates the values of each key over windows.
+
+    Choose time windows with `width`, calendar windows with `every`, session windows with `gap`, or count
+    windows with `size`. `aggregate` is `count`, `sum`, `mean`, `min`, `max`, `std`, `median`, `first` or
+    `last`, either alone or with an expression, as in `sum(value.cents)`. A table of aggregates produces a
+    record. The other parameters are those of `Pipeline.window`.
+
+    A window includes its start and excludes its end. It fires when a later value arrives, and its result is
+    timestamped 1 ns before the end. Late values are sent to `late`.
+    """
+    named = {"": aggregate} if isinstance(aggregate, str) else aggregate
+    require(named, "a window needs an aggregate", "name one")
+    aggregates = tuple(map(_aggregate, named.values()))
+    options: dict[str, Any] = {"width": width, "slide": slide, "every": every, "zone": zone, "gap": gap}
+    options |= {"out_of_orderness": out_of_orderness, "grace": grace, "idle": idle}
+
+    def build(values: Pipeline[Any], routes: _Routes) -> Pipeline[Any]:
+        if isinstance(aggregate, str):
+            return values.window(size, aggregate=aggregates[0], late=routes["late"], **options)
+        results = values.window(size, aggregate=aggregates, late=routes["late"], **options)
+        return results.map(record({name: value[place] for place, name in enumerate(named)}))
+
+    if not isinstance(aggregate, str):
+        return _Operator(build, dict, dict(zip(named, aggregates, strict=True)))
+    return _Operator(
+        build,
+        int if aggregate == "count" else Any if aggregate.startswith(("first", "last")) else float,
+        {"": aggregates[0]},
+    )
+
+
+@_operator(
+    "left value, right value", "out object", state={"within": _same_duration, "by_key": None}, within="2s"
+)
+def join(
+    within: str | None = None, by_key: bool = True, out_of_orderness: str = "0s", idle: str | None = None
+) -> _Operator:
+    """Joins two inputs by key, and emits `{left, right}`.
+
+    With `within`, it emits each pair of values whose times are at most that far apart. Without `within`, it
+    emits the latest values of both sides whenever one changes, and a value without a key applies to all keys.
+    `by_key = false` ignores keys, which is useful for two different tags, or with `within` for values without
+    a key. `out_of_orderness` and `idle` are the same as in `Pipeline.interval_join`.
+    """
+    pair = record({"left": value[0], "right": value[1]})
+
+    def build(left: Pipeline[Any], routes: _Routes) -> Pipeline[Any]:
+        if within is None:
+            return left.join_latest(routes["right"], combine=pair, partition_by=by_key)
+        return left.interval_join(
+            routes["right"],
+            within,
+            pair,
+            unsafe_cross=not by_key,
+            out_of_orderness=out_of_orderness,
+            idle=idle,
+        )
+
+    return _Operator(build, dict)
+
+
+@_operator("in T", "out T", state=(), seconds=5)
+def throttle(seconds: Seconds) -> _Operator:
+    """Passes a value, and then discards the values of its key for `seconds`."""
+    return _Operator(lambda values, _: values.throttle(seconds))
+
+
+@_operator("in T", "out T", state=(), seconds=0.5)
+def debounce(seconds: Seconds) -> _Operator:
+    """Emits the newest value of a key once no other value has arrived for `seconds`."""
+    return _Operator(lambda values, _: values.debounce(seconds))
+
+
+@_operator("in T", "out T", state=(), every=10)
+def resample(every: Seconds) -> _Operator:
+    """Emits the newest value of each key at every multiple of `every`.
+
+    Values are never emitted twice, so a silent key stays silent.
+    """
+    return _Operator(lambda values, _: values.sample(every))
+
+
+@_operator("in T", "out T", state=(), seconds=30)
+def watchdog(seconds: Seconds) -> _Operator:
+    """Emits the last value of a key once the key has been silent for `seconds`, once for each silence."""
+    return _Operator(lambda values, _: values.silent_for(seconds))
+
+
+@_operator("in value", "out bool", state=(), low=80, high=90)
+def hysteresis(low: Number, high: Number, of: Expression | None = None) -> _Operator:
+    """Emits true when a key's number reaches `high`, and false when it falls to `low`.
+
+    It emits the initial state and every change. `of` is an expression that selects the number in a record.
+    """
+    number = None if of is None else expression(of)
+    return _Operator(lambda values, _: values.hysteresis(low, high, of=number))
+
+
+@_operator("in T", "out T", state=())
+def distinct() -> _Operator:
+    """Discards a value that equals the previous value with the same key."""
+    return _Operator(lambda values, _: values.distinct())
+
+
+class _KeyedFilter(Fold):
+    """Takes a key and a value. `step(state, value)` returns the next state of the key,
+    or None if the value does not pass.
+    """
+
+    def fresh(self) -> Self:
+        return type(self)(self._step, None)
+
+    def __call__(self, pair: tuple[str | None, Any]) -> bool:
+        if self._undo is not None and pair[0] not in self._undo and pair[0] in self._states:
+            # The step may change the state in place.
+            self._undo[pair[0]] = copy.copy(self._states[pair[0]])
+        state = self._step(self._states.get(pair[0]), pair[1])
+        if state is not None:
+            self._set(pair[0], state)
+        return state is not None
+
+    def behind(self, values: Pipeline[Any]) -> Pipeline[Any]:
+        return values.stage(
+            Stage("with_key"), computed("filter", self, "filter"), computed("map", field(1), "map")
+        )
+
+
+def _field_of(given: Any, name: str | None) -> Any:
+    return given if name is None else given[name] if isinstance(given, Mapping) else getattr(given, name)
+
+
+@_operator("in T", "out T", state=["field"], by=0.5)
+def deadband(by: Number, field: str | None = None) -> _Operator:
+    """Passes a number only if it differs by at least `by` from the last one passed for its key.
+
+    The first number of a key always passes, and NaN never does. `field` names the number in a record.
+    """
+    require(by > 0, f"a deadband cannot be {by}", "use more than 0, or the template distinct")
+
+    def deadband(last: float | None, given: Any) -> float | None:
+        number = float(_field_of(given, field))
+        passes = not math.isnan(number) if last is None else abs(number - last) >= by
+        return number if passes else None
+
+    return _Operator(lambda values, _: _KeyedFilter(deadband, None).behind(values))
+
+
+@_operator("in T", "out T", state=["field"], field="id")
+def dedupe(field: str | None = None, ids_max: Count = 4096) -> _Operator:
+    """Discards duplicate records, by comparing `field` with the last `ids_max` records of the same key.
+
+    Without `field`, it deduplicates events by their event id.
+    """
+
+    def dedupe(seen: dict[Any, None] | None, given: Any) -> dict[Any, None] | None:
+        own = _field_of(given, field)
+        ids = seen or {}
+        if own in ids:
+            return None
+        ids[own] = None
+        while len(ids) > ids_max:
+            del ids[next(iter(ids))]
+        return ids
+
+    if field is None:
+        return _Operator(lambda values, _: values.dedupe(ids_max=ids_max))
+    return _Operator(lambda values, _: _KeyedFilter(dedupe, None).behind(values))

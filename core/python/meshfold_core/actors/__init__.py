@@ -1,6 +1,0 @@
-"""Actors: components with named, typed ports that are connected into a network.
-
-The public API is `meshfold.core.actors`.
-"""
-
-__all__ = ()
