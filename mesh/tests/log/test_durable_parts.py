@@ -15,7 +15,7 @@ from msgspec import structs
 from mesh.tests.support.storing import BLOBS, COUNTS
 from meshfold.core import Graph
 from meshfold.core.errors import FrameRejected, StoreDamaged, StoreUnavailable, TransportTimeout
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log import ReaderOffset, Retention
 from meshfold_mesh.log.disk.local_store import LocalStore, OutboxTotals
 from meshfold_mesh.log.disk.write_ahead_log import BLOCK_BYTES, OpenRow, Row

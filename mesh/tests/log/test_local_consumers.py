@@ -17,7 +17,7 @@ from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 from meshfold_core.ports.connectors import Setup
 from meshfold_mesh.consumers.handlers.handler_runner import HandlerRunner
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log import LogReader, Origin, ReaderOffset, Sections
 from meshfold_mesh.log.entry import EntryHeader
 from meshfold_mesh.log.options import ShareOptions

@@ -16,7 +16,7 @@ from meshfold_core.ports.connectors import Sink, Source, TakesSetpoints
 from meshfold_core.writes.binding import WriteBinding
 from meshfold_mesh.connectors.side_routes import quality_route
 from meshfold_mesh.consumers.options import ConsumerOptions, Since
-from meshfold_mesh.live.handler_spec import HandlerSpec
+from meshfold_mesh.delivery.handler_spec import HandlerSpec
 
 __all__ = ("SinkOptions", "SourceOptions", "election_of")
 

@@ -41,8 +41,8 @@ from meshfold_mesh.consumers.handlers.handler_inputs import StoredTicket
 from meshfold_mesh.consumers.handlers.handler_runner import HandlerDefinition, HandlerRunner, Ticket
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
-from meshfold_mesh.live.handler_calls import HandlerCalls
-from meshfold_mesh.live.handler_spec import HandlerSpec
+from meshfold_mesh.delivery.handler_calls import HandlerCalls
+from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand

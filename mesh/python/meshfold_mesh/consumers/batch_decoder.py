@@ -10,8 +10,8 @@ from meshfold_core.errors import DecodeError, SchemaMismatch, WiringError
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.work_item import WorkItem
-from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.live.intake import Intake
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.intake import Intake
 from meshfold_mesh.log import DurableLog
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.member.refusals import Refusals

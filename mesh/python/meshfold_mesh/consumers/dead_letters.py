@@ -32,7 +32,7 @@ from meshfold_core.record_codec import Codec
 from meshfold_core.schema import Schema
 from meshfold_mesh.consumers.checkpoints.records import SavedParts, framed, unframed
 from meshfold_mesh.consumers.producer_shares import ProducerShares
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.protocol.queues import REASON_CHARS_MAX
 from meshfold_native import pack_events, redact, unpack_events
 

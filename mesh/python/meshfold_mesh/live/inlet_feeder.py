@@ -17,10 +17,10 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.intake import Intake
 from meshfold_mesh.live.accounts import LiveAccounts
-from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.live.catch_up import Producer
-from meshfold_mesh.live.intake import Intake
 from meshfold_mesh.live.retained_client import RetainedValues
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_native import wall_ns

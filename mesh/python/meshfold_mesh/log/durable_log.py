@@ -23,7 +23,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.converters import outline_of, sent_description
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.live.sealing_rule import SealingRule
 from meshfold_mesh.log.client.acknowledgement_client import AcknowledgementClient
 from meshfold_mesh.log.client.earlier_keys import EarlierKeys

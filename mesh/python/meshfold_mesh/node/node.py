@@ -512,7 +512,7 @@ class Node:
             handler waits for that permission. With failover, PAYLOAD_OPEN is required, and so is a role that
             `runs` the name
         """
-        from meshfold_mesh.live.handler_spec import HandlerSpec
+        from meshfold_mesh.delivery.handler_spec import HandlerSpec
 
         if not check_route(r).has_history and (since is not None or failover or partitions is not None):
             option = "partitions" if partitions is not None else "failover" if failover else "since"
@@ -867,7 +867,7 @@ class Node:
         :raises SchemaMismatch: if this node served the call before with an incompatible request schema of the
             same version
         """
-        from meshfold_mesh.live.handler_spec import HandlerSpec
+        from meshfold_mesh.delivery.handler_spec import HandlerSpec
 
         def decorate(function: Callable[[Any], object]) -> Handler[Any, object]:
             spec = HandlerSpec.of(function, call.text, concurrency, None, None, None)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.pipelines.graph_definition import GraphDefinition
     from meshfold_mesh.consumers.queues.settings import QueueSettings
     from meshfold_mesh.consumers.queues.work_queue import WorkQueue
-    from meshfold_mesh.live.handler_spec import HandlerSpec
+    from meshfold_mesh.delivery.handler_spec import HandlerSpec
 
 __all__ = ("NodeConsumers",)
 

@@ -29,7 +29,7 @@ from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.base.supervised import State, Supervised
 from meshfold_mesh.consumers.consumer import Consumer, TaskStatus
 from meshfold_mesh.consumers.options import ConsumerOptions, name_in_use
-from meshfold_mesh.live.handler_spec import HandlerSpec
+from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.log.lazy_log import LazyLog
 from meshfold_mesh.log.writing.attribution import HandlerOutputs
 from meshfold_mesh.member.enrolment.replica_folder import replica_lock, try_lock

@@ -85,7 +85,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.consumer import Consumer
     from meshfold_mesh.consumers.handlers.handler_runner import HandlerDefinition
     from meshfold_mesh.consumers.options import ConsumerOptions
-    from meshfold_mesh.live.handler_spec import HandlerSpec
+    from meshfold_mesh.delivery.handler_spec import HandlerSpec
     from meshfold_mesh.log.options import ReadOptions
     from meshfold_mesh.node.appender import Appender
     from meshfold_mesh.node.processing.calls import Calls

@@ -13,8 +13,8 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Action, Taint
 from meshfold_core.model.route import Route
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.live import Bridge
-from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.options import ReadOptions

@@ -32,7 +32,7 @@ from meshfold_mesh.consumers.checkpoints.records import (
 from meshfold_mesh.consumers.failover.commit_limit import CommitLimit
 from meshfold_mesh.consumers.failover.local_copy import LocalCopy
 from meshfold_mesh.consumers.runner import TaskDefinition
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log import DurableLog, LogReader, Origin, Sections
 from meshfold_mesh.protocol.store import WRITERS_TOLD_MAX
 from meshfold_mesh.rpc.voter_client import TRANSIENT

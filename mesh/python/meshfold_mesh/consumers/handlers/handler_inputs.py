@@ -24,8 +24,8 @@ from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.totals import SKIPPED_BY_TIME
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import skipped_numbers
-from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.live.intake import Intake, ValidatedEvents
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.intake import Intake, ValidatedEvents
 from meshfold_mesh.log import LogReader, ReaderOffset
 from meshfold_mesh.log.client.entry_reader import Lag
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA

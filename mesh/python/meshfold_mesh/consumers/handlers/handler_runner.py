@@ -35,9 +35,9 @@ from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.supervisor import is_transient
-from meshfold_mesh.live.handler_calls import CLOSE_S, RETRY_FOREVER, HandlerCalls
-from meshfold_mesh.live.handler_spec import HandlerSpec
-from meshfold_mesh.live.keyed_queue import WaitingEvent
+from meshfold_mesh.delivery.handler_calls import CLOSE_S, RETRY_FOREVER, HandlerCalls
+from meshfold_mesh.delivery.handler_spec import HandlerSpec
+from meshfold_mesh.delivery.keyed_queue import WaitingEvent
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.writing.attribution import HandlerOutputs
 from meshfold_mesh.member.consumer_names import TaskName

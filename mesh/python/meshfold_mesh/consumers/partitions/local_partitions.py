@@ -17,7 +17,7 @@ from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, KeyedEvents, Par
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.shared_reader import ReaderPool
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, items_by_partition
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log import DurableLog, ReaderOffset
 from meshfold_mesh.log.reading.seeker import Seeker
 from meshfold_mesh.log.subscriptions.acknowledger import Acknowledger

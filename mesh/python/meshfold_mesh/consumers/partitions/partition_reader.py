@@ -27,7 +27,7 @@ from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, KeyedEvents, Par
 from meshfold_mesh.consumers.partitions.shared_reader import QUEUE_BYTES, ReaderPool, SharedReader
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_events
 from meshfold_mesh.consumers.skip_rules import uncovered
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.client.entry_reader import Lag
 from meshfold_mesh.log.reading.seeker import Seeker

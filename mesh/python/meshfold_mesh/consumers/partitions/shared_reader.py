@@ -24,7 +24,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.partitions.assignment import event_numbers
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_batches
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log import DurableLog, ReaderOffset
 from meshfold_mesh.log.reading.seeker import Seeker
 from meshfold_mesh.protocol.store import StreamOffset

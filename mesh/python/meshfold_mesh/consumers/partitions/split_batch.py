@@ -19,7 +19,7 @@ from meshfold_core.model.event import Event
 from meshfold_mesh.consumers.batch_decoder import DecodedBatch
 from meshfold_mesh.consumers.partitions.keys import KeyedEvents
 from meshfold_mesh.consumers.work_item import WorkItem
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.offset import ReaderOffset, UnfinishedRange
 from meshfold_mesh.protocol.store import StreamOffset
 

@@ -16,7 +16,7 @@ from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import CurrentBatch, TaskInputs
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.work_item import WorkItem
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.offset import UnfinishedRange
 from meshfold_native import tell_progress

@@ -35,7 +35,7 @@ from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import covered, skipped_numbers, uncovered
 from meshfold_mesh.consumers.work_item import WorkItem
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log import LogReader, ReaderOffset
 from meshfold_mesh.log.subscriptions.accounts import Accounts
 from meshfold_mesh.protocol.route_rows import FlowRow

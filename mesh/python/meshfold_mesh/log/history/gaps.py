@@ -18,7 +18,7 @@ from meshfold_core.history.gap import Gap
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.history.index import Block
 from meshfold_mesh.log.offset import ReaderOffset, SequenceRanges
 from meshfold_mesh.log.ranges import union

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from meshfold_core.errors import TooLarge
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.history.index import Block, RouteIndex, ScanPlan
 from meshfold_mesh.log.history.scanner import Scanner
 from meshfold_mesh.log.offset import ReaderOffset

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from meshfold_core.model.event import Event
 from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.history.index import Block
 from meshfold_mesh.log.history.scanner import Scanner
 from meshfold_mesh.log.offset import ReaderOffset

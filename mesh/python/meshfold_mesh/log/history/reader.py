@@ -8,7 +8,7 @@ from typing import Any, Final
 from meshfold_core.errors import GrantDenied, WiringError
 from meshfold_core.history.gap import Gap
 from meshfold_core.model.event import Event
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.history.cursor import Cursor
 from meshfold_mesh.log.history.index import Block, RouteIndex, ScanPlan
 from meshfold_mesh.log.history.scanner import Scanner

@@ -11,8 +11,8 @@ from meshfold_core.errors import DecodeError, MeshfoldError, SchemaMismatch, Sto
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
-from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.live.intake import Intake
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.intake import Intake
 from meshfold_mesh.log.client.entry_reader import RETRY_S, StreamMessage
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA

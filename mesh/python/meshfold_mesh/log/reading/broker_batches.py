@@ -14,7 +14,7 @@ from meshfold_core.logs import get_logger
 from meshfold_core.model.registry import Action, FrameKind
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.entry_reader import EntryReader, Lag, StreamMessage
 from meshfold_mesh.log.client.proofs import Proofs
 from meshfold_mesh.log.client.range_reader import RangeReader

@@ -9,7 +9,7 @@ from typing import Any, Final
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.model.route import Route
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader
 from meshfold_mesh.log.offset import TIMES, ReaderOffset, SequenceRanges

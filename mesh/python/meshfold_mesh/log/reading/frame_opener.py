@@ -17,7 +17,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.problems import Problems
 from meshfold_core.model.registry import Action, FrameKind
 from meshfold_core.model.route import Route
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.earlier_keys import EarlierKeys
 from meshfold_mesh.log.client.proofs import Proofs
 from meshfold_mesh.log.client.schemas import SchemaCache

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from meshfold_core.errors import FrameRejected
 from meshfold_core.record_codec import Codec
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, Sections
 from meshfold_mesh.log.offset import SOURCES_MAX, ReaderOffset
 from meshfold_native import newest_in_batch

@@ -16,7 +16,7 @@ from meshfold_core.errors import FrameRejected, KeyMissing
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.disk.local_rows import LocalOutboxes
 from meshfold_mesh.log.disk.write_ahead_log import Row

@@ -15,7 +15,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.route import Route
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.entry_reader import HEARTBEAT_S, UNHEARD_S, Lag
 from meshfold_mesh.log.disk.local_rows import LocalOutboxes
 from meshfold_mesh.log.reading.broker_batches import BrokerBatches

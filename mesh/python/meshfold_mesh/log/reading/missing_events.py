@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.offset import PassedCount, ReaderOffset
 from meshfold_mesh.member.route_claims import parse_address

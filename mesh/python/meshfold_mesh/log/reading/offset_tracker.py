@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Final
 
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.offset import ReaderOffset, UnfinishedRange
 from meshfold_mesh.protocol.store import StreamOffset
 

@@ -6,7 +6,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.options import ReadOptions
 from meshfold_mesh.log.reading.log_reader import LogReader
 from meshfold_mesh.protocol.store import StreamOffset

@@ -14,7 +14,7 @@ import msgspec
 
 from meshfold_core.errors import DecodeError, FrameRejected
 from meshfold_core.model.route import Route
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.vouchers import Vouchers
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader, is_for_reader
 from meshfold_mesh.log.reading.frames import Crossing, StoredFrame

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from meshfold_core.model.route import Route
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.live.rate import RateMeter
 from meshfold_mesh.log.client.entry_reader import Lag
 from meshfold_mesh.log.writing.sealing_queue import TAP_EVENTS_MAX

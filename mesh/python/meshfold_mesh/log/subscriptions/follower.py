@@ -12,8 +12,8 @@ from meshfold_core.errors import DecodeError, NoQuorum, SchemaMismatch, Transpor
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
-from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.live.intake import Intake
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.intake import Intake
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.log.offset import ReaderOffset

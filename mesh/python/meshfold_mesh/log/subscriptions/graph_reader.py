@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from meshfold_core.errors import DecodeError, SchemaMismatch
 from meshfold_core.kernel.queue_note import QueueNote
 from meshfold_mesh.base.polling import poll_until
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.reading.log_reader import LogReader

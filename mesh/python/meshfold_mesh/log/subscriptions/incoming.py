@@ -14,9 +14,9 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.intake import Intake
 from meshfold_mesh.live.base import Bridge
-from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.live.intake import Intake
 from meshfold_mesh.log.client.entry_reader import Lag
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.options import ReadOptions

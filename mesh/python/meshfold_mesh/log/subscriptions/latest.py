@@ -7,7 +7,7 @@ from functools import cached_property
 from typing import Final
 
 from meshfold_core.errors import FrameRejected, GrantDenied
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.reading.latest_table import SnapshotPart

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from meshfold_core.errors import FrameRejected, TooLarge
 from meshfold_core.model.route import Route
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.entry_reader import RETRY_S
 from meshfold_mesh.log.disk.outbox import Outbox
 from meshfold_mesh.log.durable_log import DurableLog

@@ -24,10 +24,10 @@ from meshfold_core.concurrency.fair_semaphore import FairSemaphore
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.logs import get_logger
 from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.delivery.call_threads import CallThreads
+from meshfold_mesh.delivery.handler_calls import CLOSE_S
+from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.live import Bridge
-from meshfold_mesh.live.call_threads import CallThreads
-from meshfold_mesh.live.handler_calls import CLOSE_S
-from meshfold_mesh.live.handler_spec import HandlerSpec
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.invocations import InvocationOutcome, InvocationRequest, TypedValue

@@ -9,8 +9,8 @@ from typing import Any
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import WiringError
 from meshfold_core.model.registry import Action
+from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.live.factory import BridgeFactory
-from meshfold_mesh.live.handler_spec import HandlerSpec
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust

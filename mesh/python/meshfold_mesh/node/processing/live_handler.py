@@ -11,10 +11,10 @@ from meshfold_core.errors import MeshfoldError, TransportTimeout
 from meshfold_core.graph import Graph
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.route import Route
+from meshfold_mesh.delivery.graph_events import GraphEvents
+from meshfold_mesh.delivery.handler_calls import HandlerCalls
+from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.live import Bridge
-from meshfold_mesh.live.graph_events import GraphEvents
-from meshfold_mesh.live.handler_calls import HandlerCalls
-from meshfold_mesh.live.handler_spec import HandlerSpec
 from meshfold_mesh.telemetry import Recorder
 
 __all__ = ("LiveHandler",)

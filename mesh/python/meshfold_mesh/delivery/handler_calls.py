@@ -23,9 +23,9 @@ from meshfold_core.errors import Rejected
 from meshfold_core.graph import Graph
 from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import Retry
-from meshfold_mesh.live.call_threads import CallThreads
-from meshfold_mesh.live.handler_spec import HandlerSpec
-from meshfold_mesh.live.keyed_queue import KeyedQueue, WaitingEvent
+from meshfold_mesh.delivery.call_threads import CallThreads
+from meshfold_mesh.delivery.handler_spec import HandlerSpec
+from meshfold_mesh.delivery.keyed_queue import KeyedQueue, WaitingEvent
 from meshfold_mesh.telemetry import Recorder
 from meshfold_mesh.telemetry.app_spans import handler_span
 from meshfold_native import note_failure, with_payload

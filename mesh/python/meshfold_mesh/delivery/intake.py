@@ -22,7 +22,7 @@ from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
 from meshfold_core.schema import rewrite_payloads
 from meshfold_mesh.base.converters import Converters
-from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_native import batch_events, invalid_events, invalid_payloads
 

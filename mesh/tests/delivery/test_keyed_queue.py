@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import meshfold as mf
-from meshfold_mesh.live.keyed_queue import KeyedQueue, WaitingEvent
+from meshfold_mesh.delivery.keyed_queue import KeyedQueue, WaitingEvent
 
 ROUTE = mf.route("edge/line/count", int)
 BATCH = 3

@@ -9,7 +9,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.kernel.queue_note import QueueNote
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
-from meshfold_mesh.live.keyed_queue import WaitingEvent
+from meshfold_mesh.delivery.keyed_queue import WaitingEvent
 from meshfold_native import EdgeCounters, notes
 
 __all__ = ("GraphEvents",)
