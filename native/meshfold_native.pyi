@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final, Generic, Literal, Self, TypeAlias, TypeVar, Unpack, final, overload
 
 from meshfold_actors.ports import In, Out
-from meshfold_actors.runtime.step import Step
+from meshfold_actors.runtime.step import ActorStep
 from meshfold_actors.tick import Tick
 from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.route import Route
@@ -240,7 +240,7 @@ class TickBase:
     _over: bool
     def __new__(cls) -> Self: ...
     @property
-    def _step(self) -> Step: ...
+    def _step(self) -> ActorStep: ...
     @property
     def id(self) -> str: ...
     @property

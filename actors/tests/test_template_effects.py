@@ -24,10 +24,10 @@ from core.tests.certificates import write_certificate
 from meshfold.actors import Effects, Network, template
 from meshfold.core import EffectDenied, EncodeError, Event, Graph, WiringError
 from meshfold.core.errors import ConfigError
-from meshfold_actors.catalog import http_server
-from meshfold_actors.catalog.bodies import read_body
-from meshfold_actors.catalog.draft import Draft
 from meshfold_actors.streams.frames import DATA, END, ERROR, Frame
+from meshfold_actors.templates import http_server
+from meshfold_actors.templates.bodies import read_body
+from meshfold_actors.templates.draft import Draft
 from meshfold_core import connection_guard
 from meshfold_core.budget import Limit
 from meshfold_core.folder import open_to_read
@@ -522,7 +522,7 @@ def test_a_value_that_was_half_appended_during_a_crash_is_removed(
     # The kernel kills a process that writes beyond its limit for the size of files.
     program = """if True:
         import os, pathlib, resource, signal, sys
-        from meshfold_actors.catalog.draft import Draft
+        from meshfold_actors.templates.draft import Draft
         draft = Draft(pathlib.Path(sys.argv[1]), make_folders=False)
         draft.file.write(b"two and more")
         signal.signal(signal.SIGXFSZ, signal.SIG_DFL)

@@ -165,7 +165,7 @@ def test_no_connector_and_no_template_opens_a_file_by_its_path() -> None:
     may_open = {"folder.open", "self._folder.open", "av.open", "self._port.open", "tick.open"}
     files = [
         *ROOT.glob("connectors/python/meshfold_connectors/*.py"),
-        *ROOT.glob("actors/python/meshfold_actors/catalog/*.py"),
+        *ROOT.glob("actors/python/meshfold_actors/templates/*.py"),
         *ROOT.glob("library/python/**/*.py"),
     ]
     calls = {

@@ -14,7 +14,7 @@ from meshfold.actors import Effects
 from meshfold.connectors import Reading, Readings, Setup
 from meshfold.core import Event, Retry, route
 from meshfold.core.errors import EffectDenied, WiringError
-from meshfold_connectors import catalog
+from meshfold_connectors import connector_classes
 from meshfold_connectors.conformance.harness import Harness, until
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 
@@ -222,7 +222,7 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         return metadata.EntryPoints([points[group]]) if group in points else installed(group=group)
 
     monkeypatch.setattr(metadata, "entry_points", entry_points)
-    assert catalog.find_class("source", "counter") is Counter
+    assert connector_classes.find_class("source", "counter") is Counter
     monkeypatch.setattr("meshfold_connectors.gateway.runner.POLL_S", 0.05)
     monkeypatch.setattr(Counter, "opened", [])
     monkeypatch.setattr(Memory, "lists", {"first": {}, "second": {}})

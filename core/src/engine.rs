@@ -13,11 +13,11 @@ use std::collections::{BinaryHeap, HashMap, VecDeque};
 use std::sync::Arc;
 
 use crate::batch::BatchError;
-use crate::brief::Brief;
 use crate::counters::Ledger;
 use crate::event::{Event, EventId, Tag};
 use crate::ids::IdMap;
 use crate::inlet::Track;
+use crate::lightweight_event::LightweightEvent;
 use crate::node::Node;
 use crate::operator::{Item, Out};
 use crate::payload::Payload;
@@ -78,7 +78,7 @@ pub use run::{RUN_MAX, RunInput};
 pub use savepoint::{Failure, Progress, SUPERVISOR};
 pub use sides::SideItem;
 pub use transcript::Transcript;
-pub use turn::{Call, Outcome, Step};
+pub use turn::{Call, Outcome, TurnAction};
 pub use vectorized::{Made, RunCall};
 
 /// Capacity of the input queue, in events.
@@ -283,7 +283,7 @@ pub struct Engine {
     wakes: VecDeque<u32>,
     transcript: Option<Transcript>,
     /// A step that arose while the result of a call was handled.
-    next: Option<Step>,
+    next: Option<TurnAction>,
     /// A run that waits for the result of a call.
     execution: Option<Box<Execution>>,
     failures: VecDeque<(u32, String)>,
@@ -553,8 +553,8 @@ impl Engine {
         self.read_clocks(now);
         let event = self.make_plain(route, Some(payload), now);
         self.origin = Some((route, event.id()));
-        match Brief::published(&event) {
-            Some(brief) => self.arrive_brief(route, brief, true),
+        match LightweightEvent::published(&event) {
+            Some(lightweight) => self.arrive_lightweight(route, lightweight, true),
             None => self.arrive(route, &Arc::new(event.clone())),
         }
         event

@@ -7,7 +7,6 @@
 #![forbid(unsafe_code)]
 
 pub mod batch;
-pub mod brief;
 pub mod counters;
 pub mod decoder;
 pub mod engine;
@@ -16,6 +15,7 @@ pub mod expr;
 pub mod ids;
 mod inlet;
 pub mod json;
+pub mod lightweight_event;
 pub mod mailbox;
 pub mod node;
 pub mod number;

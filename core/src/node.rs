@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use crate::event::EventId;
-use crate::operator::lookout::Lookout;
+use crate::operator::progress_tracker::ProgressTracker;
 use crate::operator::{self, BuildError, Operator, Upstream, is_prompt, may_drop};
 use crate::registry::DROP_REASONS;
 
@@ -144,7 +144,7 @@ pub struct Node {
     pub label: Arc<str>,
     pub(crate) stages: Vec<Stage>,
     /// Watches the input for a stage on event time that is behind one that drops items.
-    pub(crate) lookout: Option<Lookout>,
+    pub(crate) progress_tracker: Option<ProgressTracker>,
     /// The input edges, each with stage and port.
     pub inputs: Vec<(u32, usize, usize)>,
     /// Where results go.
@@ -269,7 +269,7 @@ impl Node {
         Ok(Self {
             name: spec.name.as_str().into(),
             label: spec.label.as_str().into(),
-            lookout: lookout(&stages, &spec.stages),
+            progress_tracker: progress_tracker(&stages, &spec.stages),
             stages,
             inputs: Vec::new(),
             sink: spec
@@ -359,12 +359,12 @@ fn pass_watermarks(stages: &mut [Stage], specs: &[StageSpec]) {
     }
 }
 
-fn lookout(stages: &[Stage], specs: &[StageSpec]) -> Option<Lookout> {
+fn progress_tracker(stages: &[Stage], specs: &[StageSpec]) -> Option<ProgressTracker> {
     let first = stages.iter().position(|stage| !stage.is_prompt)?;
     let beat = stages[first].beat_of(0)?;
     let drops = |spec: &StageSpec| may_drop(&spec.kind, &spec.with);
     let is_needed = specs[..first].iter().any(drops);
-    is_needed.then(|| Lookout::new(first, beat))
+    is_needed.then(|| ProgressTracker::new(first, beat))
 }
 
 impl Stage {

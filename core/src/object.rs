@@ -14,12 +14,12 @@ use std::sync::{Arc, OnceLock};
 use serde::ser::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::expr::Step;
+use crate::expr::PathSegment;
 use crate::payload::Payload;
 use crate::value::Value;
 
 /// Parts of an object by their paths. The empty path is the whole.
-pub type View = Vec<(Vec<Step>, Value)>;
+pub type View = Vec<(Vec<PathSegment>, Value)>;
 
 /// See the module.
 #[derive(Clone)]
@@ -67,7 +67,7 @@ impl Object {
     }
 
     /// The part at a path, if its view has it.
-    pub fn part(&self, path: &[Step]) -> Option<&Value> {
+    pub fn part(&self, path: &[PathSegment]) -> Option<&Value> {
         let mut parts = self.0.view.iter();
         parts.find(|part| part.0 == path).map(|part| &part.1)
     }

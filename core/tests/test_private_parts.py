@@ -20,7 +20,7 @@ from meshfold.core import (
     route,
 )
 from meshfold.core.errors import GrantDenied
-from meshfold_core.catalog import parts
+from meshfold_core.building_blocks import parts
 from meshfold_core.middleware import Middleware
 
 TEMPERATURE = route("kiln-7", "thermal", "temperature", schema=Schema.float("Celsius"))

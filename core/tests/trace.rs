@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use meshfold_core::engine::{Engine, Input, Outcome, Step};
+use meshfold_core::engine::{Engine, Input, Outcome, TurnAction};
 use meshfold_core::event::{Event, Extra};
 use meshfold_core::trace::{
     LINKS_MAX, Link, Outside, RECORDS_MAX, SpanKind, SpanRecord, event_span, local_span,
@@ -32,7 +32,7 @@ fn publish(engine: &mut Engine, route: [u8; 8], parents: &[&Event], ingest: i64)
 }
 
 fn run(engine: &mut Engine) {
-    while !matches!(engine.step(), Step::Idle) {}
+    while !matches!(engine.step(), TurnAction::Idle) {}
 }
 
 fn span_of(records: &[SpanRecord], event: &Event) -> SpanRecord {
@@ -148,7 +148,7 @@ fn an_operator_step_is_timed_by_the_ticks_of_the_host() {
     let spec = serde_json::from_str(spec).expect("a description");
     engine.install(&spec, &[source, sink]).expect("a node");
     let root = publish(&mut engine, *b"route001", &[], 100);
-    let Step::Apply(call) = engine.step() else {
+    let TurnAction::Apply(call) = engine.step() else {
         panic!("the pipe runs first");
     };
     assert!(engine.tracer.is_open());
@@ -156,7 +156,7 @@ fn an_operator_step_is_timed_by_the_ticks_of_the_host() {
     let made = Value::Bytes(b"ab"[..].into());
     engine.resume(*call, Outcome::Value(made));
     engine.tracer.tick(160);
-    assert!(matches!(engine.step(), Step::Idle));
+    assert!(matches!(engine.step(), TurnAction::Idle));
     let records = engine.tracer.take(100);
     let step = records
         .iter()

@@ -21,7 +21,7 @@ FIELD = "added_in_the_next_release"
 _RECORDS = {
     "message.heartbeat": ("protocol.records", "Heartbeat"),
     "consumer.changelog": ("consumers.checkpoints.records", "ChangelogRecord"),
-    "control.task": ("voter.store.catalog", "TaskRecord"),
+    "control.task": ("voter.store.store_catalog", "TaskRecord"),
     "call.status.response": ("protocol.report", "Report"),
 }
 #: The writers that now need the mesh's level: their module, their codec, and where they find the level.

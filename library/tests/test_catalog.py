@@ -12,7 +12,7 @@ from meshfold.actors import Network, template, templates
 from meshfold.core import Graph
 from meshfold.core.errors import WiringError
 from meshfold.library import Signal
-from meshfold_actors.catalog.extensions import extension
+from meshfold_actors.templates.extensions import extension
 
 
 @pytest.mark.parametrize("family", ["signal", "geometry", "animation"])

@@ -11,8 +11,8 @@ from actors.tests.reflow_exports import export, single
 from meshfold.actors import Network
 from meshfold.core.errors import WiringError
 from meshfold.library import Signal
-from meshfold_actors.catalog import template_names
 from meshfold_actors.reflow.library import IMPORTED
+from meshfold_actors.templates import template_names
 from tools.parity import component_states
 
 

@@ -84,7 +84,7 @@ pub(crate) enum CallKind {
     Time,
     /// Like `Map`, but called with the sides of a join as arguments.
     Spread,
-    /// A `Step`, which runs a tick of an actor.
+    /// An `ActorStep`, which runs a tick of an actor.
     Tick,
     /// In no stage. Called when the inbox of an actor has work.
     Wake,
@@ -271,7 +271,7 @@ impl Functions {
         found.map(|function| &function.call)
     }
 
-    /// Return the `Step`, if this node is an actor that has one.
+    /// Return the `ActorStep`, if this node is an actor that has one.
     pub(crate) fn step(&self) -> Option<&Py<PyAny>> {
         let first = self.stages.first()?.first()?;
         (first.way == CallKind::Tick).then_some(&first.call)

@@ -88,7 +88,7 @@ pub(crate) fn attach_forward(
         py,
         from,
         name,
-        meshfold_core::brief::CONNECT,
+        meshfold_core::lightweight_event::CONNECT,
         Kind::Forward(to, propagate),
         false,
         None,

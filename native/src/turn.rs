@@ -6,7 +6,9 @@
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-use meshfold_core::engine::{Call, Engine, INPUT_EVENTS_MAX, Outcome, Refused, SideItem, Step};
+use meshfold_core::engine::{
+    Call, Engine, INPUT_EVENTS_MAX, Outcome, Refused, SideItem, TurnAction,
+};
 use meshfold_core::event::Event;
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
@@ -201,30 +203,34 @@ impl GraphBase {
             }
             let step = state.engine.step();
             traced = state.engine.tracer.is_open();
-            if let Step::Idle = step {
+            if let TurnAction::Idle = step {
                 return self.end_turn(py, state, interrupted);
             }
             state.owner = me();
-            if let Step::Tick(id, inputs) = &step {
+            if let TurnAction::Tick(id, inputs) = &step {
                 let state = self.run_tick(py, state, (*id, inputs), &mut interrupted);
                 held = self.keep_lock(state);
                 continue;
             }
             let room = state.engine.room() > 0;
-            let sleepers = matches!(step, Step::Ready(_)) && std::mem::take(&mut state.sleepers);
+            let sleepers =
+                matches!(step, TurnAction::Ready(_)) && std::mem::take(&mut state.sleepers);
             let (callback, route) = match &step {
-                Step::Ready(id) | Step::Spill(id, _) | Step::Refill(id) => {
+                TurnAction::Ready(id) | TurnAction::Spill(id, _) | TurnAction::Refill(id) => {
                     (state.callback(*id), None)
                 }
-                Step::Observe(id, event) => (state.callback(*id), state.route_of(py, event)),
-                Step::Apply(call) => (state.callback(call.node), None),
-                Step::ApplyRun(call) => (state.callback(call.node), None),
-                Step::Encode(_) | Step::Failed(..) | Step::Tick(..) | Step::Idle => (None, None),
+                TurnAction::Observe(id, event) => (state.callback(*id), state.route_of(py, event)),
+                TurnAction::Apply(call) => (state.callback(call.node), None),
+                TurnAction::ApplyRun(call) => (state.callback(call.node), None),
+                TurnAction::Encode(_)
+                | TurnAction::Failed(..)
+                | TurnAction::Tick(..)
+                | TurnAction::Idle => (None, None),
             };
             drop(state);
             match step {
-                Step::Idle | Step::Tick(..) => {}
-                Step::Ready(edge) => {
+                TurnAction::Idle | TurnAction::Tick(..) => {}
+                TurnAction::Ready(edge) => {
                     if sleepers {
                         self.changed.notify_all();
                     }
@@ -233,11 +239,11 @@ impl GraphBase {
                         self.note(py, edge, result, &mut interrupted);
                     }
                 }
-                Step::Spill(edge, event) => match callback.as_deref() {
+                TurnAction::Spill(edge, event) => match callback.as_deref() {
                     Some(callback) => self.keep_spilled(py, edge, &event, callback),
                     None => self.state().engine.spilled(edge, &event, false),
                 },
-                Step::Refill(edge) => {
+                TurnAction::Refill(edge) => {
                     let came = callback
                         .as_deref()
                         .map_or(Ok(false), |callback| self.bring_back(py, edge, callback));
@@ -246,7 +252,7 @@ impl GraphBase {
                     }
                     self.note(py, edge, came.map(|_| ()), &mut interrupted);
                 }
-                Step::Observe(edge, event) => {
+                TurnAction::Observe(edge, event) => {
                     if let (Some(Callback::Observe(callback)), Some(route)) =
                         (callback.as_deref(), route)
                     {
@@ -270,14 +276,14 @@ impl GraphBase {
                         self.note(py, edge, result, &mut interrupted);
                     }
                 }
-                Step::Apply(call) => {
+                TurnAction::Apply(call) => {
                     held = self.apply(py, callback, *call, &mut interrupted);
                 }
-                Step::ApplyRun(call) => {
+                TurnAction::ApplyRun(call) => {
                     self.apply_run(py, callback.as_deref(), *call, &mut interrupted);
                 }
-                Step::Encode(side) => held = self.apply_side(py, *side, &mut interrupted),
-                Step::Failed(id, why) => {
+                TurnAction::Encode(side) => held = self.apply_side(py, *side, &mut interrupted),
+                TurnAction::Failed(id, why) => {
                     self.keep_failure(py, id, &why);
                     self.note(py, id, self.tell_failure(py, id, &why), &mut interrupted);
                 }

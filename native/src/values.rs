@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use meshfold_core::expr::Step;
+use meshfold_core::expr::PathSegment;
 use meshfold_core::object::{Object, View};
 use meshfold_core::payload::Payload;
 use meshfold_core::value::Value;
@@ -200,8 +200,8 @@ pub(crate) fn with_view<'py>(
         let (path, part, is_json): (Bound<'_, PyTuple>, Bound<'_, PyAny>, bool) =
             entry?.extract()?;
         let steps = path.iter().map(|step| match step.cast::<PyString>() {
-            Ok(name) => Ok(Step::Name(name.to_cow()?.into_owned())),
-            Err(_) => step.extract().map(Step::Place),
+            Ok(name) => Ok(PathSegment::Name(name.to_cow()?.into_owned())),
+            Err(_) => step.extract().map(PathSegment::Place),
         });
         let part = match take(&part, &DeferredDrops::default()) {
             Value::Bytes(text) if is_json => Value::Json(text),

@@ -13,9 +13,9 @@ from __future__ import annotations
 TYPE_CHECKING: bool = False  # without the annotation, Jedi ignores the imports below
 if TYPE_CHECKING:
     from meshfold_actors.actor import Actor, actor
-    from meshfold_actors.catalog import template
     from meshfold_actors.network import Network
     from meshfold_actors.ports import In, Out
+    from meshfold_actors.templates import template
     from meshfold_actors.tick import Tick
     from meshfold_core.concurrency.iteration import Stream
     from meshfold_core.errors import MeshfoldError, Rejected

@@ -17,9 +17,6 @@ with routes therefore works with ports too: you can observe, retain, replay, tra
 from meshfold_actors.actor import Actor, actor
 from meshfold_actors.actor import Blueprint as Blueprint
 from meshfold_actors.actor import FunctionActor as FunctionActor
-from meshfold_actors.catalog import Parameter as Parameter
-from meshfold_actors.catalog import TemplateInfo as TemplateInfo
-from meshfold_actors.catalog import template, templates
 from meshfold_actors.effects import Effects
 from meshfold_actors.network import ActorOptions as ActorOptions
 from meshfold_actors.network import Network
@@ -35,6 +32,9 @@ from meshfold_actors.spec import Placement as Placement
 from meshfold_actors.state import Pool
 from meshfold_actors.streams.reader import ByteStream
 from meshfold_actors.streams.writer import StreamWriter as StreamWriter
+from meshfold_actors.templates import Parameter as Parameter
+from meshfold_actors.templates import TemplateInfo as TemplateInfo
+from meshfold_actors.templates import template, templates
 from meshfold_actors.tick import Sender as Sender
 from meshfold_actors.tick import Tick
 from meshfold_core.folder import Folder as Folder

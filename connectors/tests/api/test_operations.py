@@ -21,11 +21,11 @@ from connectors.tests.support.api_client import ApiClient, values_of
 from connectors.tests.support.api_mesh import LIGHT, RULES, ApiMesh, Order, api_mesh
 from connectors.tests.support.certificates import Certificates
 from meshfold.connectors import HttpApi
-from meshfold_mesh.catalog.routes import stored_state
 from meshfold_mesh.log.history.cursor import Cursor
 from meshfold_mesh.log.history.selection import Selection
 from meshfold_mesh.protocol.limits import API_OPEN_REQUESTS, API_WORK
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
+from meshfold_mesh.route_lookup.routes import stored_state
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 TRACE = {"traceparent": f"00-{'ab' * 16}-{'cd' * 8}-01"}

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use serde::Deserialize;
 
 use crate::expr::document::{self, type_of};
-use crate::expr::{Expr, Fault, Step, is_absent, truth};
+use crate::expr::{Expr, Fault, PathSegment, is_absent, truth};
 use crate::operator::Item;
 use crate::payload::Payload;
 use crate::value::Value;
@@ -195,7 +195,7 @@ impl Run<'_> {
         let paths = self.decoder.shared.iter().enumerate();
         let results = paths.map(|(place, path)| match (path, &variables[SHARED]) {
             // Unlike the parent, the message is the same on all levels.
-            (Expr::Field(steps), Value::List(known)) if steps[0] == Step::Place(MESSAGE) => {
+            (Expr::Field(steps), Value::List(known)) if steps[0] == PathSegment::Place(MESSAGE) => {
                 known[place].clone()
             }
             _ => Value::List(path.eval_with(&scope, self.budget).into_iter().collect()),

@@ -6,8 +6,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::Engine;
 use super::turn::Timing;
-use crate::brief::related;
 use crate::event::EventId;
+use crate::lightweight_event::related;
 use crate::node::Node;
 use crate::operator::inbox::{Cause, Emit, Inbox, Verdict};
 use crate::operator::inputs::Inputs;
@@ -136,9 +136,9 @@ impl Engine {
             return None;
         }
         let mut inputs = self.inbox(id)?.pop()?;
-        if let Inputs::One(port, brief) = &mut inputs {
-            brief.ingest = self.clock;
-            self.acknowledge(id, *port, brief.id);
+        if let Inputs::One(port, lightweight) = &mut inputs {
+            lightweight.ingest = self.clock;
+            self.acknowledge(id, *port, lightweight.id);
         }
         self.land_emit(id, route, &inputs, results.pop()?, true);
         self.resume_held();
@@ -250,9 +250,9 @@ impl Engine {
         match inputs {
             Inputs::One(_, input) if plain && related(&input.id, &own) => {
                 if let Some(node) = self.count_result(id, route, input.taints) {
-                    let mut brief = input.child(own, result.payload, Some(node.name.clone()));
-                    self.number(route, &mut brief);
-                    self.arrive_brief(route, brief, last);
+                    let mut lightweight = input.child(own, result.payload, Some(node.name.clone()));
+                    self.number(route, &mut lightweight);
+                    self.arrive_lightweight(route, lightweight, last);
                 }
             }
             _ => {

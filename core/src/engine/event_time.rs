@@ -5,7 +5,7 @@ use super::turn::Work;
 use super::{Engine, Kind};
 use crate::event::EventId;
 use crate::node::Sink;
-use crate::operator::lookout::progress;
+use crate::operator::progress_tracker::progress;
 use crate::operator::{PROGRESS, ProducerFaults};
 
 /// A stage that waits for the sources of a route.

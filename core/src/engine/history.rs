@@ -1,30 +1,30 @@
-//! The events that a route retains. The newest may be briefs, whose events are made when somebody asks for them.
+//! The events that a route retains. The newest may be lightweight. Their full events are made on demand.
 
 use std::cell::OnceCell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::brief::Brief;
 use crate::event::{Event, EventId};
+use crate::lightweight_event::LightweightEvent;
 
 /// Events, oldest first.
 #[derive(Clone, Default)]
 pub(super) struct History {
     events: VecDeque<Arc<Event>>,
     /// These follow `events`.
-    briefs: VecDeque<(Brief, OnceCell<Arc<Event>>)>,
+    lightweight_events: VecDeque<(LightweightEvent, OnceCell<Arc<Event>>)>,
 }
 
 impl History {
     #[inline]
     pub(super) fn len(&self) -> usize {
-        self.events.len() + self.briefs.len()
+        self.events.len() + self.lightweight_events.len()
     }
 
     pub(super) fn get(&self, at: usize) -> Option<&Arc<Event>> {
         self.events.get(at).or_else(|| {
-            let (brief, event) = self.briefs.get(at - self.events.len())?;
-            Some(event.get_or_init(|| brief.event()))
+            let (lightweight, event) = self.lightweight_events.get(at - self.events.len())?;
+            Some(event.get_or_init(|| lightweight.event()))
         })
     }
 
@@ -36,12 +36,12 @@ impl History {
         (0..self.len()).filter_map(|at| self.get(at))
     }
 
-    /// Make the events of all briefs, and return all events to change them.
+    /// Make the full form of all lightweight events, and return all events to change them.
     #[inline]
     pub(super) fn events_mut(&mut self) -> &mut VecDeque<Arc<Event>> {
-        while let Some((brief, event)) = self.briefs.pop_front() {
+        while let Some((lightweight, event)) = self.lightweight_events.pop_front() {
             self.events
-                .push_back(event.into_inner().unwrap_or_else(|| brief.event()));
+                .push_back(event.into_inner().unwrap_or_else(|| lightweight.event()));
         }
         &mut self.events
     }
@@ -50,7 +50,11 @@ impl History {
     #[inline]
     pub(super) fn since(&self) -> Option<i64> {
         let event = self.events.front().map(|event| event.ingest);
-        event.or_else(|| self.briefs.front().map(|(brief, _)| brief.ingest))
+        event.or_else(|| {
+            self.lightweight_events
+                .front()
+                .map(|(lightweight, _)| lightweight.ingest)
+        })
     }
 
     /// Remove the oldest event, and return the size of its payload.
@@ -59,9 +63,9 @@ impl History {
         match self.events.pop_front() {
             Some(event) => event.payload.as_ref().map_or(0, |payload| payload.len()),
             None => self
-                .briefs
+                .lightweight_events
                 .pop_front()
-                .map_or(0, |(brief, _)| brief.payload.len()),
+                .map_or(0, |(lightweight, _)| lightweight.payload.len()),
         }
     }
 }
@@ -98,22 +102,22 @@ impl super::Route {
         }
     }
 
-    /// Like `keep`, for a brief.
+    /// Like `keep`, for a lightweight event.
     #[inline]
-    pub(super) fn keep_brief(&mut self, brief: Brief) {
-        self.bound.note(brief.taints);
+    pub(super) fn keep_lightweight(&mut self, lightweight: LightweightEvent) {
+        self.bound.note(lightweight.taints);
         if self.history_max == 0 {
             return;
         }
-        let (now, briefs) = (brief.ingest, &mut self.history.briefs);
-        self.history_bytes += brief.payload.len();
+        let (now, lightweight_events) = (lightweight.ingest, &mut self.history.lightweight_events);
+        self.history_bytes += lightweight.payload.len();
         // Make room first, so that the buffer does not grow.
-        if briefs.len() == self.history_max
-            && let Some((oldest, _)) = &briefs.pop_front()
+        if lightweight_events.len() == self.history_max
+            && let Some((oldest, _)) = &lightweight_events.pop_front()
         {
             self.history_bytes -= oldest.payload.len();
         }
-        briefs.push_back((brief, OnceCell::new()));
+        lightweight_events.push_back((lightweight, OnceCell::new()));
         super::trim(self, Some(now));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Engine, Kind, Step};
+use super::{Engine, Kind, TurnAction};
 use crate::event::Event;
 use crate::mailbox::Mailbox;
 use crate::operator::Item;
@@ -97,7 +97,7 @@ impl Engine {
     }
 
     /// Pass one entry of a mailbox to one of its sinks. Returns None if there are no more entries.
-    pub(super) fn deliver_mail(&mut self) -> Option<Step> {
+    pub(super) fn deliver_mail(&mut self) -> Option<TurnAction> {
         while let Some(id) = self.mail.front().copied() {
             let now = self.now;
             let Some(mail) = self.mail(id) else {
@@ -105,7 +105,7 @@ impl Engine {
                 continue;
             };
             if mail.mailbox.spilled > 0 && mail.mailbox.fits(0) {
-                return Some(Step::Refill(id));
+                return Some(TurnAction::Refill(id));
             }
             let Some((event, route)) = self.take_for_sink(id) else {
                 self.mail.pop_front();

@@ -229,7 +229,7 @@ fn size(event: &Event) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::{Input, Kind, Step};
+    use crate::engine::{Input, Kind, TurnAction};
     use crate::payload::Payload;
     use crate::value::Codec;
 
@@ -248,7 +248,7 @@ mod tests {
             ..Input::default()
         };
         let event = engine.publish(route, input).expect("room");
-        while !matches!(engine.step(), Step::Idle) {}
+        while !matches!(engine.step(), TurnAction::Idle) {}
         event.seq
     }
 
@@ -321,7 +321,7 @@ mod tests {
         assert_eq!((total.replayed, total.offered, total.delivered), (3, 2, 1));
         let id = engine.attach(route, "o".into(), "observer", Kind::Direct, true);
         let mut seen = Vec::new();
-        while let Step::Observe(edge, event) = engine.step() {
+        while let TurnAction::Observe(edge, event) = engine.step() {
             assert_eq!(edge, id);
             seen.push(event.seq);
         }

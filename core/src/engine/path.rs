@@ -7,7 +7,7 @@
 //!   every route and node, at most one place calls the caller's code, and no side output leads to a route of records.
 //! - `Queue` saves nothing and is always possible.
 //!
-//! Within a turn, routes that nobody reads pass on briefs instead of events; see `unread.rs`.
+//! Within a turn, routes that nobody reads pass on only lightweight events; see `unread.rs`.
 
 use super::run::RUN_MAX;
 use super::{Engine, Kind};

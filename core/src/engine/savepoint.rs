@@ -19,7 +19,7 @@ use crate::event::Event;
 use crate::operator::{BuildError, ResultOf};
 use crate::registry::DROP_REASONS;
 
-/// The id by which `Step::Ready` says that something has changed outside of a step. No edge or node has it.
+/// The id by which `TurnAction::Ready` says that something has changed outside of a step. No edge or node has it.
 pub const SUPERVISOR: u32 = 0;
 
 /// A failure in a supervised graph.
@@ -308,8 +308,8 @@ impl Engine {
             return Ok(());
         };
         (node.emitted, node.dropped) = (saved.emitted, saved.dropped);
-        if let Some(lookout) = &mut node.lookout {
-            lookout.forget();
+        if let Some(progress_tracker) = &mut node.progress_tracker {
+            progress_tracker.forget();
         }
         for (place, own) in saved.stages.iter().enumerate() {
             if let Some(operator) = node.operator(place) {

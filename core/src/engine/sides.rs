@@ -39,12 +39,12 @@ impl Engine {
         }
     }
 
-    /// Queue an item of a side output for `Step::Encode`.
+    /// Queue an item of a side output for `TurnAction::Encode`.
     pub(super) fn encode_later(&mut self, node: u32, route: usize, item: Item) {
         self.unencoded.push_back(SideItem { node, route, item });
     }
 
-    /// Pass the result of `Step::Encode` back: the encoded value, or a failure.
+    /// Pass the result of `TurnAction::Encode` back: the encoded value, or a failure.
     pub fn resume_side(&mut self, side: SideItem, outcome: Outcome) {
         match outcome {
             Outcome::Value(value) => self.land(side.node, side.route, side.item.with(value)),

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use super::blame::about_result;
 use super::{Engine, Kind, Moment, RunCall, SideItem};
-use crate::brief::Brief;
 use crate::event::{Event, EventId};
+use crate::lightweight_event::LightweightEvent;
 use crate::node::{Node, Run, Sink};
 use crate::operator::inputs::Inputs;
 use crate::operator::{Fate, Item, MAIN, Move, PROGRESS, WATERMARK};
@@ -19,7 +19,7 @@ use crate::value::Value;
 
 /// What the caller has to do next.
 #[derive(Debug)]
-pub enum Step {
+pub enum TurnAction {
     /// Call the direct observer of this edge with the event.
     Observe(u32, Arc<Event>),
     /// Run a callback on an item, then call `resume`.
@@ -83,7 +83,7 @@ pub(super) struct Work {
 pub(super) enum Arriving {
     Event(Arc<Event>),
     Replayed(Arc<Event>),
-    Brief(Box<Brief>),
+    Lightweight(Box<LightweightEvent>),
 }
 
 /// When a result is published.
@@ -127,17 +127,17 @@ impl Ord for Arrival {
 
 impl Engine {
     /// Work until the caller has to do something, and return what that is.
-    pub fn step(&mut self) -> Step {
+    pub fn step(&mut self) -> TurnAction {
         loop {
             if let Some((id, why)) = self.failures.pop_front() {
-                return Step::Failed(id, why);
+                return TurnAction::Failed(id, why);
             }
             // A step is large, so it is moved only if there is one.
             if let Some(step) = self.next.take_if(|_| true) {
                 return step;
             }
             if let Some(side) = self.unencoded.pop_front() {
-                return Step::Encode(Box::new(side));
+                return TurnAction::Encode(Box::new(side));
             }
             if let Some(work) = self.stack.pop() {
                 if let Some(step) = self.work(work) {
@@ -146,15 +146,15 @@ impl Engine {
             } else if let Some(arrival) = self.arrivals.pop() {
                 self.admit_arrival(&arrival);
             } else if let Some((edge, event)) = self.spills.pop_front() {
-                return Step::Spill(edge, event);
+                return TurnAction::Spill(edge, event);
             } else if let Some(edge) = self.wakes.pop_front() {
-                return Step::Ready(edge);
+                return TurnAction::Ready(edge);
             } else if let Some((id, event, replay)) = self.observers.pop_front() {
                 let Some(edge) = self.edges.get_mut(&id) else {
                     continue;
                 };
                 edge.ledger.count(&event, replay);
-                return Step::Observe(id, event);
+                return TurnAction::Observe(id, event);
             } else {
                 if self.tracer.is_open() {
                     self.tracer.finish();
@@ -178,7 +178,7 @@ impl Engine {
                     }
                     match self.deliver_mail() {
                         Some(step) => return step,
-                        None if self.input.is_empty() => return Step::Idle,
+                        None if self.input.is_empty() => return TurnAction::Idle,
                         None => continue,
                     }
                 };
@@ -301,10 +301,10 @@ impl Engine {
         match &arrival.what {
             Arriving::Event(event) => self.enter(arrival.edge, event, false),
             Arriving::Replayed(event) => self.enter(arrival.edge, event, true),
-            Arriving::Brief(brief) => {
-                if let Some(sink) = self.enter_brief(arrival.edge, brief) {
-                    let next = self.forwarded(sink, brief);
-                    self.arrive_brief(sink, next, true);
+            Arriving::Lightweight(lightweight) => {
+                if let Some(sink) = self.enter_lightweight(arrival.edge, lightweight) {
+                    let next = self.forwarded(sink, lightweight);
+                    self.arrive_lightweight(sink, next, true);
                 }
             }
         }
@@ -386,7 +386,7 @@ impl Engine {
         self.within(edge, sink, taints)
     }
 
-    /// Number a result and let it arrive, as a brief if possible.
+    /// Number a result and let it arrive, as a lightweight event if possible.
     fn emit(
         &mut self,
         route: usize,
@@ -397,10 +397,10 @@ impl Engine {
     ) {
         let id = self.next_id(route);
         match payload {
-            Some(payload) if self.is_unread(route) && Brief::fits(&item, &id) => {
-                let mut brief = Brief::derived(&item, id, payload, operator);
-                self.number(route, &mut brief);
-                self.arrive_brief(route, brief, last);
+            Some(payload) if self.is_unread(route) && LightweightEvent::fits(&item, &id) => {
+                let mut lightweight = LightweightEvent::derived(&item, id, payload, operator);
+                self.number(route, &mut lightweight);
+                self.arrive_lightweight(route, lightweight, last);
             }
             payload => {
                 let event = self.derive(route, item, payload, operator);
@@ -410,7 +410,7 @@ impl Engine {
     }
 
     /// Pass an item through consecutive stages, as long as each stage emits exactly one item.
-    fn work(&mut self, work: Work) -> Option<Step> {
+    fn work(&mut self, work: Work) -> Option<TurnAction> {
         let Work {
             node: id,
             mut stage,
@@ -419,13 +419,13 @@ impl Engine {
         } = work;
         let node = self.nodes.get_mut(&id)?;
         if (stage, port) == (0, 0)
-            && let Some(lookout) = &mut node.lookout
-            && let Some(mark) = lookout.mark_of(&item)
+            && let Some(progress_tracker) = &mut node.progress_tracker
+            && let Some(mark) = progress_tracker.mark_of(&item)
         {
             // It is processed after everything that the item causes in this node.
             self.stack.push(Work {
                 node: id,
-                stage: lookout.stage,
+                stage: progress_tracker.stage,
                 port: PROGRESS,
                 item: mark,
             });
@@ -436,9 +436,9 @@ impl Engine {
                 Run::Foreign(function) => {
                     let function = Some(*function);
                     if stage == 1 && node.actor_inbox().is_some() {
-                        return Some(Step::Tick(id, item.into()));
+                        return Some(TurnAction::Tick(id, item.into()));
                     }
-                    return Some(Step::Apply(Box::new(Call {
+                    return Some(TurnAction::Apply(Box::new(Call {
                         node: id,
                         stage,
                         function,
@@ -547,7 +547,7 @@ impl Engine {
     }
 
     /// Handle an item that has passed the last stage.
-    fn finish(&mut self, id: u32, item: Item) -> Option<Step> {
+    fn finish(&mut self, id: u32, item: Item) -> Option<TurnAction> {
         let node = self.nodes.get(&id)?;
         let stage = node.stages.len();
         if let Sink::Route(route) = node.sink
@@ -556,7 +556,7 @@ impl Engine {
             self.land_encoded(id, route, item, payload, true);
             return None;
         }
-        Some(Step::Apply(Box::new(Call {
+        Some(TurnAction::Apply(Box::new(Call {
             node: id,
             stage,
             function: None,

@@ -1,10 +1,11 @@
-//! Routes that only operators and connections read. They number and count their events, but pass on only briefs.
+//! Routes that only operators and connections read. They number and count their events, but pass on only
+//! lightweight events.
 //!
 //! Invariant: numbers, envelopes, counters and the order of all calls are the same as with events.
 
 use super::turn::{Arriving, Work};
-use super::{Engine, HISTORY_DEFAULT, Kind, Step};
-use crate::brief::{Brief, related};
+use super::{Engine, HISTORY_DEFAULT, Kind, TurnAction};
+use crate::lightweight_event::{LightweightEvent, related};
 use crate::operator::inputs::Inputs;
 use crate::taint;
 use crate::value::Value;
@@ -18,18 +19,23 @@ impl Engine {
         r.readers == 0 && !kept && self.transcript.is_none()
     }
 
-    /// Use up the next number of a route, which a new brief has, and give the brief the taints of the route.
+    /// Use up the next number of a route, which a new lightweight event has, and give it the taints of the route.
     #[inline]
-    pub(super) fn number(&mut self, route: usize, brief: &mut Brief) {
+    pub(super) fn number(&mut self, route: usize, lightweight: &mut LightweightEvent) {
         let r = &mut self.routes[route];
         r.next_seq += 1;
-        brief.taints = taint::join(brief.taints, r.marks);
+        lightweight.taints = taint::join(lightweight.taints, r.marks);
     }
 
-    /// Like `arrive`, for a brief. `last`: the caller has no further results. If nothing else is to be done either, a
-    /// single reader gets the brief at once.
-    pub(super) fn arrive_brief(&mut self, mut route: usize, mut brief: Brief, last: bool) {
-        self.now = self.now.max(brief.ingest);
+    /// Like `arrive`, for a lightweight event. `last`: the caller has no further results. If nothing else is to be
+    /// done either, a single reader gets the event at once.
+    pub(super) fn arrive_lightweight(
+        &mut self,
+        mut route: usize,
+        mut lightweight: LightweightEvent,
+        last: bool,
+    ) {
+        self.now = self.now.max(lightweight.ingest);
         let alone = last
             && self.stack.is_empty()
             && self.unencoded.is_empty()
@@ -39,72 +45,88 @@ impl Engine {
         while self.is_unread(route) {
             let mut sink = None;
             if let (true, &[edge]) = (alone, &self.routes[route].edges[..]) {
-                sink = self.enter_brief(edge, &brief);
+                sink = self.enter_lightweight(edge, &lightweight);
             } else {
                 for place in 0..self.routes[route].edges.len() {
                     let edge = self.routes[route].edges[place];
-                    self.line_up(edge, Arriving::Brief(Box::new(brief.clone())));
+                    self.line_up(edge, Arriving::Lightweight(Box::new(lightweight.clone())));
                 }
             }
             let Some(sink) = sink else {
-                return self.routes[route].keep_brief(brief);
+                return self.routes[route].keep_lightweight(lightweight);
             };
-            let next = self.forwarded(sink, &brief);
-            self.routes[route].keep_brief(brief);
-            (route, brief) = (sink, next);
+            let next = self.forwarded(sink, &lightweight);
+            self.routes[route].keep_lightweight(lightweight);
+            (route, lightweight) = (sink, next);
         }
-        self.arrive(route, &brief.event());
+        self.arrive(route, &lightweight.event());
     }
 
-    /// Return the next brief of a route, which a connection makes of this one.
+    /// Return the next lightweight event of a route, which a connection makes of this one.
     #[inline]
-    pub(super) fn forwarded(&mut self, sink: usize, brief: &Brief) -> Brief {
-        let mut next = brief.child(self.next_id(sink), brief.payload.clone(), None);
+    pub(super) fn forwarded(
+        &mut self,
+        sink: usize,
+        lightweight: &LightweightEvent,
+    ) -> LightweightEvent {
+        let mut next = lightweight.child(self.next_id(sink), lightweight.payload.clone(), None);
         self.number(sink, &mut next);
         next
     }
 
-    /// Like `enter`, for a brief. For a connection, returns the route that the caller has to forward it to.
-    pub(super) fn enter_brief(&mut self, id: u32, brief: &Brief) -> Option<usize> {
+    /// Like `enter`, for a lightweight event. For a connection, returns the route that the caller has to forward it to.
+    pub(super) fn enter_lightweight(
+        &mut self,
+        id: u32,
+        lightweight: &LightweightEvent,
+    ) -> Option<usize> {
         let edge = self.edges.get_mut(&id)?;
-        edge.note_size(brief.payload.len());
-        let row = edge.ledger.row(brief.id.producer, brief.id.incarnation);
+        edge.note_size(lightweight.payload.len());
+        let row = edge
+            .ledger
+            .row(lightweight.id.producer, lightweight.id.incarnation);
         row.offered += 1;
         row.delivered += 1;
         let (node, stage, port) = match edge.kind {
             Kind::Port(node, stage, port, _) => (node, stage, port),
             Kind::Forward(sink, propagate) => {
                 // After a fork, the parent is of another incarnation.
-                if edge.key.is_none() && related(&brief.id, &self.next_id(sink)) {
+                if edge.key.is_none() && related(&lightweight.id, &self.next_id(sink)) {
                     return self
-                        .may_forward(id, (sink, propagate), brief.id, brief.taints)
+                        .may_forward(id, (sink, propagate), lightweight.id, lightweight.taints)
                         .then_some(sink);
                 }
-                self.forward(id, (sink, propagate), &brief.event());
+                self.forward(id, (sink, propagate), &lightweight.event());
                 return None;
             }
             Kind::Direct | Kind::Queue(_) | Kind::Mail(_) => return None,
         };
         let (reader, codec) = (self.nodes.get_mut(&node)?, self.routes[edge.route].codec);
-        reader.entered = brief.id;
+        reader.entered = lightweight.id;
         let value = if !reader.stages.get(stage).is_some_and(|at| at.takes_events) {
-            Value::decode(codec, Some(&brief.payload), edge.route)
-        } else if let Some(inbox) = reader.actor_inbox().filter(|inbox| inbox.takes_briefs()) {
+            Value::decode(codec, Some(&lightweight.payload), edge.route)
+        } else if let Some(inbox) = reader
+            .actor_inbox()
+            .filter(|inbox| inbox.takes_lightweight())
+        {
             if inbox.is_direct() {
-                self.next = Some(Step::Tick(node, Inputs::One(port, brief.clone())));
+                self.next = Some(TurnAction::Tick(
+                    node,
+                    Inputs::One(port, lightweight.clone()),
+                ));
                 return None;
             }
             row.delivered -= 1;
             row.pending += 1;
-            inbox.accept(port, brief);
+            inbox.accept(port, lightweight);
             if inbox.wakes() {
                 self.wakes.push_back(node);
             }
             return None;
         } else {
-            Value::Event(brief.event(), codec, edge.route as u32)
+            Value::Event(lightweight.event(), codec, edge.route as u32)
         };
-        let mut item = brief.item(value, id);
+        let mut item = lightweight.item(value, id);
         if edge.recomputed.applies(item.taints) && !self.filter_recomputed(node, id, &mut item) {
             return None;
         }

@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use super::blame::about_result;
 use super::newest::last_of_keys;
-use super::{Engine, Kind, Outcome, Step};
+use super::{Engine, Kind, Outcome, TurnAction};
 use crate::event::Event;
 use crate::node::{self, Sink};
 use crate::operator::chunk::Landing;
-use crate::operator::lookout::Mark;
+use crate::operator::progress_tracker::Mark;
 use crate::operator::{Batch, Chunk, Column, Item, MAIN, Ran, WATERMARK};
 use crate::value::Value;
 
@@ -317,10 +317,12 @@ impl Engine {
                 let mut batches = arrival.loads.into_iter().map(enter).collect();
                 self.filter_recomputed_run(node, arrival.edge, &mut batches);
                 if (stage, port) == (0, 0)
-                    && let Some(lookout) =
-                        self.nodes.get_mut(&node).and_then(|at| at.lookout.as_mut())
+                    && let Some(progress_tracker) = self
+                        .nodes
+                        .get_mut(&node)
+                        .and_then(|at| at.progress_tracker.as_mut())
                 {
-                    batches = lookout.marked(batches);
+                    batches = progress_tracker.marked(batches);
                 }
                 self.run_stages(execution, node, stage, port, batches);
             }
@@ -366,7 +368,7 @@ impl Engine {
                 None => return self.finish_run(execution, id, batches),
                 Some(node::Run::Foreign(function)) => {
                     let function = Some(*function);
-                    self.next = Some(Step::ApplyRun(Box::new(RunCall {
+                    self.next = Some(TurnAction::ApplyRun(Box::new(RunCall {
                         node: id,
                         function,
                         batches,
@@ -573,7 +575,7 @@ impl Engine {
         let Some(node) = self.nodes.get(&id) else {
             return;
         };
-        self.next = Some(Step::ApplyRun(Box::new(RunCall {
+        self.next = Some(TurnAction::ApplyRun(Box::new(RunCall {
             node: id,
             function: None,
             batches,

@@ -1,6 +1,6 @@
 //! Evaluates expressions for many items at once. If the values are not all floats, single items are evaluated instead.
 
-use super::{Expr, Op, Step};
+use super::{Expr, Op, PathSegment};
 use crate::operator::chunk::{Chunk, Column};
 use crate::value::Value;
 
@@ -104,7 +104,7 @@ impl Expr {
         match self {
             Self::Value => column(&chunk.values),
             Self::Field(path) => match (&chunk.values, &path[..]) {
-                (Column::Zip(columns), [Step::Place(place)]) => column(columns.get(*place)?),
+                (Column::Zip(columns), [PathSegment::Place(place)]) => column(columns.get(*place)?),
                 _ => None,
             },
             Self::Literal(Value::Float(float)) => Some(Floats::Same(*float)),

@@ -4,11 +4,11 @@ use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
-use super::{Fault, MISSING, Step, document};
+use super::{Fault, MISSING, PathSegment, document};
 use crate::value::Value;
 
 /// Return the value at a path. A missing field is a fault.
-pub(super) fn find(text: &[u8], path: &[Step]) -> Result<Value, Fault> {
+pub(super) fn find(text: &[u8], path: &[PathSegment]) -> Result<Value, Fault> {
     let mut reader = serde_json::Deserializer::from_slice(text);
     match Path(path).deserialize(&mut reader) {
         Ok(Some(value)) => Ok(value),
@@ -17,7 +17,7 @@ pub(super) fn find(text: &[u8], path: &[Step]) -> Result<Value, Fault> {
     }
 }
 
-struct Path<'a>(&'a [Step]);
+struct Path<'a>(&'a [PathSegment]);
 
 impl<'de> DeserializeSeed<'de> for Path<'_> {
     type Value = Option<Value>;
@@ -61,7 +61,7 @@ impl<'de> Visitor<'de> for Path<'_> {
         let mut found = None;
         while let Some(name) = map.next_key::<std::borrow::Cow<'de, str>>()? {
             match self.0.split_first() {
-                Some((Step::Name(wanted), rest)) if *wanted == *name => {
+                Some((PathSegment::Name(wanted), rest)) if *wanted == *name => {
                     found = map.next_value_seed(Path(rest))?;
                 }
                 _ => {
@@ -76,7 +76,7 @@ impl<'de> Visitor<'de> for Path<'_> {
         let (mut found, mut at) = (None, 0);
         loop {
             let here = match self.0.split_first() {
-                Some((Step::Place(wanted), rest)) if *wanted == at => Some(rest),
+                Some((PathSegment::Place(wanted), rest)) if *wanted == at => Some(rest),
                 _ => None,
             };
             match here {

@@ -1,7 +1,7 @@
 //! Measures what an evaluation costs, so that a caller can limit it.
 
 use super::document::json_of;
-use super::{Expr, Fault, Step};
+use super::{Expr, Fault, PathSegment};
 use crate::operator::Item;
 use crate::value::Value;
 
@@ -58,10 +58,10 @@ pub(crate) fn count_values(value: &Value) -> usize {
 }
 
 /// Return how many bytes of JSON are scanned to find the field at a path.
-pub(crate) fn scanned_bytes(value: &Value, path: &[Step]) -> usize {
+pub(crate) fn scanned_bytes(value: &Value, path: &[PathSegment]) -> usize {
     match (value, path) {
         (_, []) => 0,
-        (Value::List(values), [Step::Place(place), rest @ ..]) => values
+        (Value::List(values), [PathSegment::Place(place), rest @ ..]) => values
             .get(*place)
             .map_or(0, |inner| scanned_bytes(inner, rest)),
         _ => json_of(value).map_or(0, <[u8]>::len),

@@ -52,7 +52,7 @@ pub enum Expr {
     /// The value of the item.
     Value,
     /// A field of the item's JSON value.
-    Field(Arc<[Step]>),
+    Field(Arc<[PathSegment]>),
     /// The partition key, or None.
     Key,
     /// The device time, ns.
@@ -84,7 +84,7 @@ impl<'de> serde::Deserialize<'de> for Expr {
 
 /// One step of a path into a JSON document.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub enum Step {
+pub enum PathSegment {
     /// A key of an object.
     Name(String),
     /// An index of an array, from 0.
@@ -311,10 +311,12 @@ fn literal(number: &serde_json::Number) -> Result<Expr, BuildError> {
     Ok(Expr::Literal(value))
 }
 
-fn step(part: &Config) -> Option<Step> {
+fn step(part: &Config) -> Option<PathSegment> {
     match part {
-        Config::String(name) => Some(Step::Name(name.clone())),
-        Config::Number(place) => place.as_u64().map(|place| Step::Place(place as usize)),
+        Config::String(name) => Some(PathSegment::Name(name.clone())),
+        Config::Number(place) => place
+            .as_u64()
+            .map(|place| PathSegment::Place(place as usize)),
         _ => None,
     }
 }
@@ -332,9 +334,9 @@ pub(crate) fn plain(value: &Value) -> Value {
     }
 }
 
-fn pick(values: &[Value], path: &[Step]) -> Result<Value, Fault> {
+fn pick(values: &[Value], path: &[PathSegment]) -> Result<Value, Fault> {
     match path.split_first() {
-        Some((Step::Place(place), rest)) => {
+        Some((PathSegment::Place(place), rest)) => {
             let found = values.get(*place).ok_or(MISSING)?;
             match (rest.is_empty(), found) {
                 (true, found) => Ok(plain(found)),

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::lookout::Mark;
+use super::progress_tracker::Mark;
 use super::{Item, Lineage, Record};
 use crate::event::{self, Event, EventId, Extra, ParentRange, add_range, root_trace};
 use crate::payload::Payload;

@@ -19,7 +19,7 @@ use serde_json::Value as Config;
 use super::keyed::Keyed;
 use super::producers::{ProducerFault, party_of};
 use super::scatter::{NUMBERED, WAYS_MAX};
-use super::set_back::TimeOfDay;
+use super::wall_clock_monitor::WallClockMonitor;
 use super::watermark::credible;
 use super::{BuildError, Item, Operator, Out, Table, config, load, save};
 use crate::event::Tag;
@@ -73,7 +73,7 @@ struct State {
     due: Option<i64>,
     /// The latest time seen on the steady clock.
     now: i64,
-    day: TimeOfDay,
+    day: WallClockMonitor,
 }
 
 pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
@@ -98,7 +98,7 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         progress: vec![i64::MIN; settings.sources],
         due: None,
         now: 0,
-        day: TimeOfDay::default(),
+        day: WallClockMonitor::default(),
     };
     Ok(Box::new(FanIn {
         settings,

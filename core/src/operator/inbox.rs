@@ -20,8 +20,8 @@ use super::inputs::Inputs;
 use super::scatter::{NUMBERED, WAYS_MAX};
 use super::tick::Tick;
 use super::{BuildError, Fate, Item, Operator, Out, config, load, save};
-use crate::brief::Brief;
 use crate::event::{EventId, add_range};
+use crate::lightweight_event::LightweightEvent;
 use crate::payload::Payload;
 use crate::registry::{DELIVERY_DUPLICATED, LINEAGE_TRUNCATED};
 use crate::taint;
@@ -269,23 +269,24 @@ impl Inbox {
         self.settings.direct
     }
 
-    /// Whether a brief is all that a tick needs.
+    /// Whether a lightweight event is all that a tick needs.
     #[inline]
-    pub(crate) fn takes_briefs(&self) -> bool {
+    pub(crate) fn takes_lightweight(&self) -> bool {
         self.taints == 0 && self.tick.as_ref().is_some_and(Tick::is_any)
     }
 
-    /// Add the tick of a brief. The caller counts it as pending.
-    pub(crate) fn accept(&mut self, port: usize, brief: &Brief) {
+    /// Add the tick of a lightweight event. The caller counts it as pending.
+    pub(crate) fn accept(&mut self, port: usize, lightweight: &LightweightEvent) {
         self.add(Entry {
             cause: Cause::Events,
-            inputs: Inputs::One(port, brief.clone()),
+            inputs: Inputs::One(port, lightweight.clone()),
             held: 1 << port,
             ..Entry::default()
         });
     }
 
-    /// Whether the oldest tick has this lease and one pending brief, and its results need not wait for anything here.
+    /// Whether the oldest tick has this lease and one pending lightweight event, and its results need not wait
+    /// for anything here.
     pub(crate) fn completes_alone(&self, lease: u64) -> bool {
         let ticks = &self.state.ticks;
         let plain = |entry: &Entry| entry.held != 0 && matches!(entry.inputs, Inputs::One(..));

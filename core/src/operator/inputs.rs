@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Item;
 use super::tick::inputs_of;
-use crate::brief::Brief;
 use crate::event::{Event, EventId};
+use crate::lightweight_event::LightweightEvent;
 use crate::payload::Payload;
 use crate::value::{Codec, Value};
 
@@ -19,7 +19,7 @@ pub enum Inputs {
     #[default]
     None,
     /// One event, with the number of its port.
-    One(usize, Brief),
+    One(usize, LightweightEvent),
     /// Any number of events, as the operator `tick` lists them.
     Listed(Item),
 }
@@ -34,10 +34,10 @@ impl From<Inputs> for Item {
     fn from(inputs: Inputs) -> Self {
         match inputs {
             Inputs::None => Self::default(),
-            Inputs::One(port, brief) => {
+            Inputs::One(port, lightweight) => {
                 // A tick decodes an event by its port, not by this codec and route.
-                let event = Value::Event(brief.event(), Codec::Foreign, 0);
-                brief.item(Value::List([Value::count(port), event].into()), 0)
+                let event = Value::Event(lightweight.event(), Codec::Foreign, 0);
+                lightweight.item(Value::List([Value::count(port), event].into()), 0)
             }
             Inputs::Listed(item) => item,
         }
@@ -49,7 +49,7 @@ impl Inputs {
     pub fn id(&self) -> EventId {
         match self {
             Self::None => EventId::default(),
-            Self::One(_, brief) => brief.id,
+            Self::One(_, lightweight) => lightweight.id,
             Self::Listed(item) => item.id,
         }
     }
@@ -59,7 +59,7 @@ impl Inputs {
     pub fn taints(&self) -> u64 {
         match self {
             Self::None => 0,
-            Self::One(_, brief) => brief.taints,
+            Self::One(_, lightweight) => lightweight.taints,
             Self::Listed(item) => item.taints,
         }
     }
@@ -75,7 +75,7 @@ impl Inputs {
     /// All events, as (port, id).
     pub fn ids(&self) -> impl Iterator<Item = (usize, EventId)> {
         let one = match self {
-            Self::One(port, brief) => Some((*port, brief.id)),
+            Self::One(port, lightweight) => Some((*port, lightweight.id)),
             _ => None,
         };
         let listed = inputs_of(self.list())
@@ -87,7 +87,7 @@ impl Inputs {
     /// The event of a port.
     pub fn event(&self, port: usize) -> Option<Arc<Event>> {
         match self {
-            Self::One(at, brief) => (*at == port).then(|| brief.event()),
+            Self::One(at, lightweight) => (*at == port).then(|| lightweight.event()),
             _ => self.listed(port).cloned(),
         }
     }
@@ -96,7 +96,7 @@ impl Inputs {
     #[inline]
     pub fn payload(&self, port: usize) -> Option<&Payload> {
         match self {
-            Self::One(at, brief) => (*at == port).then_some(&brief.payload),
+            Self::One(at, lightweight) => (*at == port).then_some(&lightweight.payload),
             _ => self.listed(port)?.payload.as_ref(),
         }
     }
@@ -105,7 +105,7 @@ impl Inputs {
     pub(crate) fn origin(&self) -> Item {
         match self {
             Self::None => Item::default(),
-            Self::One(_, brief) => brief.item(Value::None, 0),
+            Self::One(_, lightweight) => lightweight.item(Value::None, 0),
             Self::Listed(item) => item.clone().with(Value::None),
         }
     }

@@ -29,7 +29,6 @@ pub mod item;
 mod join;
 mod keyed;
 mod literal;
-pub(crate) mod lookout;
 mod mark;
 mod next_epoch;
 mod order;
@@ -37,11 +36,11 @@ mod pace;
 mod partition;
 mod probe;
 mod producers;
+pub(crate) mod progress_tracker;
 mod quorum;
 mod resistor;
 pub(crate) mod saved;
 mod scatter;
-mod set_back;
 mod shadow;
 mod switch;
 mod take;
@@ -49,6 +48,7 @@ pub mod tick;
 mod trail;
 mod upstream;
 mod user_state;
+mod wall_clock_monitor;
 mod watchdog;
 pub mod watermark;
 mod window;
@@ -260,7 +260,7 @@ pub type ResultOf = (Option<Arc<str>>, i64);
 pub(crate) const MAIN: usize = usize::MAX;
 /// The output by which a watermark leaves a stage, and the port by which it enters a later one.
 pub(crate) const WATERMARK: usize = usize::MAX - 1;
-/// The port by which a stage hears how far a source has come; see `lookout.rs`.
+/// The port by which a stage hears how far a source has come; see `progress_tracker.rs`.
 pub(crate) const PROGRESS: usize = usize::MAX - 2;
 
 /// What happened to an item that entered by an edge.

@@ -29,7 +29,7 @@ use self::hold::Hold;
 use self::progress::{Progress, Standing};
 use super::ahead::Ahead;
 use super::producers::ProducerFault;
-use super::set_back::TimeOfDay;
+use super::wall_clock_monitor::WallClockMonitor;
 use super::{BuildError, Item, Out, PROGRESS, Upstream};
 use crate::event::{EventId, NAMELESS, Tag};
 use crate::expr::{Expr, Fault};
@@ -172,7 +172,7 @@ pub struct Watermark {
     /// The routes that held the watermark back at the last review, by port and route.
     holds: BTreeMap<(usize, Tag), Hold>,
     ahead: Ahead,
-    day: TimeOfDay,
+    day: WallClockMonitor,
 }
 
 impl Default for Watermark {
@@ -194,7 +194,7 @@ impl Default for Watermark {
             since_review_s: None,
             holds: BTreeMap::new(),
             ahead: Ahead::default(),
-            day: TimeOfDay::default(),
+            day: WallClockMonitor::default(),
         }
     }
 }

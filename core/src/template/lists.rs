@@ -51,12 +51,12 @@ fn partition(all: &Value, when: &Expr, tick: &mut Tick) -> Result<[Value; 2], Fa
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Query {
-    steps: Vec<Step>,
+    steps: Vec<ItemOperation>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Step {
+enum ItemOperation {
     Map(Expr),
     Filter(Expr),
     /// The key, and whether the greatest comes first.
@@ -70,12 +70,14 @@ impl Behavior for Query {
         let mut all = tick.value();
         for step in &self.steps {
             all = match step {
-                Step::Map(to) => list(items(&all)?.iter().map(|item| tick.eval(to, item)))?,
-                Step::Filter(when) => partition(&all, when, tick)?[0].clone(),
-                Step::Sort(by, descending) => sort(keyed(&all, by, tick)?, *descending)?,
-                Step::Group(by) => group(keyed(&all, by, tick)?)?,
+                ItemOperation::Map(to) => {
+                    list(items(&all)?.iter().map(|item| tick.eval(to, item)))?
+                }
+                ItemOperation::Filter(when) => partition(&all, when, tick)?[0].clone(),
+                ItemOperation::Sort(by, descending) => sort(keyed(&all, by, tick)?, *descending)?,
+                ItemOperation::Group(by) => group(keyed(&all, by, tick)?)?,
                 // As JSON, the size of a list is checked before another step multiplies it.
-                Step::Aggregate(to) => match tick.eval(to, &all)? {
+                ItemOperation::Aggregate(to) => match tick.eval(to, &all)? {
                     Value::List(values) => list(values.iter().cloned().map(Ok))?,
                     other => other,
                 },

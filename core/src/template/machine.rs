@@ -76,7 +76,7 @@ struct Position {
 }
 
 /// One tick of a machine.
-struct Step<'a, 'b> {
+struct MachineTick<'a, 'b> {
     machine: &'a Machine,
     tick: &'a mut Tick<'b>,
     at: Position,
@@ -84,7 +84,7 @@ struct Step<'a, 'b> {
     event: (Value, Value),
 }
 
-impl<'a> Step<'a, '_> {
+impl<'a> MachineTick<'a, '_> {
     fn state(&self) -> Result<&'a State, String> {
         let name = &self.at.state;
         self.machine
@@ -203,10 +203,10 @@ impl<'a> Step<'a, '_> {
 }
 
 impl Machine {
-    fn step(&mut self, tick: &mut Tick, work: impl FnOnce(&mut Step) -> Outcome) -> Outcome {
+    fn step(&mut self, tick: &mut Tick, work: impl FnOnce(&mut MachineTick) -> Outcome) -> Outcome {
         let at = self.position.clone().unwrap_or_default();
         let before = at.context.clone();
-        let mut step = Step {
+        let mut step = MachineTick {
             machine: self,
             tick,
             at,

@@ -3,7 +3,7 @@
 //! A `Behavior` says what a template does in one tick. `runner` makes an operator of it, and does what all have in
 //! common: it checks inputs, sends the results of a tick together or not at all, waits for credit, and reports
 //! failures. Most templates are only a list of expressions (`formulas`). The catalog itself, with ports and parameters,
-//! is in Python: `meshfold_actors.catalog`.
+//! is in Python: `meshfold_actors.templates`.
 
 mod collect;
 mod decode;

@@ -17,9 +17,9 @@ from mesh.tests.support.storing import COUNTS, collect, eventually, read_all, st
 from mesh.tests.support.waiting import WAIT_S
 from meshfold.core import Graph, Route, Schema, route, value
 from meshfold.mesh import Node
-from meshfold_mesh.catalog.routes import describe_route
 from meshfold_mesh.log import Origin, Retention
 from meshfold_mesh.node.local_mesh import LocalMesh
+from meshfold_mesh.route_lookup.routes import describe_route
 from meshfold_ops.cli import routes
 
 LOAD = route("hub", "press", "load", schema=Schema.int(), retention="7d")

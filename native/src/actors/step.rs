@@ -1,4 +1,5 @@
-//! The base class of `Step`: the ports and the state of one installed actor, and its link to its inbox in the engine.
+//! The base class of `ActorStep`: the ports and the state of one installed actor, and its link to its inbox in
+//! the engine.
 
 use std::mem::{replace, take};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -57,7 +58,7 @@ fn find(ports: &[Port], port: &Bound<'_, PyAny>) -> Option<usize> {
         })
 }
 
-/// The base class of `meshfold_actors.runtime.step.Step`.
+/// The base class of `meshfold_actors.runtime.step.ActorStep`.
 #[pyclass(subclass, frozen, module = "meshfold_native")]
 pub(crate) struct StepBase {
     /// None in a worker process.

@@ -40,7 +40,7 @@ pub(crate) struct TickBase {
     pub(super) results: Vec<Emit>,
 }
 
-/// Return the exception that a method of the Python class `Step` builds.
+/// Return the exception that a method of the Python class `ActorStep` builds.
 fn complaint(step: &Bound<'_, StepBase>, method: &str, about: &Bound<'_, PyAny>) -> PyErr {
     step.call_method1(method, (about,))
         .map_or_else(|error| error, PyErr::from_value)

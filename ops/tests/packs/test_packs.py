@@ -17,7 +17,7 @@ from meshfold.actors import Network
 from meshfold.core import Graph
 from meshfold.core.errors import ConfigError, EffectDenied, PackRejected, WiringError
 from meshfold.ops.packs import Pack, PackKey, Packs, build_pack
-from meshfold_actors.catalog import extensions
+from meshfold_actors.templates import extensions
 from meshfold_ops.packs.archive import write_archive
 from meshfold_security import read_audit
 from ops.tests.support.packing import NETWORK, network_source, source, wasm_source

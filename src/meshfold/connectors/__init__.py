@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from meshfold_connectors.catalog import load_class
+from meshfold_connectors.connector_classes import load_class
 from meshfold_connectors.tls import Tls
 from meshfold_core.ports.connectors import Reading, Readings, Sink, Source
 from meshfold_core.ports.connectors import Setup as Setup

@@ -126,7 +126,7 @@ class Loader:
         return inner
 
     def _find(self, actor: ActorSpec) -> object:
-        from meshfold_actors.catalog import template, template_names
+        from meshfold_actors.templates import template, template_names
 
         if actor.use in self.actors:
             return self.actors[actor.use]

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import structs
 
-from meshfold_actors.catalog import template
 from meshfold_actors.design.design import Design, Use
 from meshfold_actors.design.member import another, settings_of
 from meshfold_actors.files.document import value_from
@@ -24,6 +23,7 @@ from meshfold_actors.reflow.export import Connection, End, Export, Process, unta
 from meshfold_actors.reflow.library import advice, library_component
 from meshfold_actors.reflow.settings import Settings, no_equivalent
 from meshfold_actors.spec import ActorSpec, ConnectionSpec, InitialSpec, NetworkSpec
+from meshfold_actors.templates import template
 from meshfold_core.errors import EncodeError, SchemaMismatch, WiringError
 from meshfold_core.model.failure_policy import DeadLetter
 from meshfold_core.model.policy import FlowPolicy

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from meshfold_actors.report import reason_of
 from meshfold_actors.runtime.safe_path import end_safe_path
-from meshfold_actors.runtime.step import Step
+from meshfold_actors.runtime.step import ActorStep
 from meshfold_actors.state import Memory
 from meshfold_actors.tick import TickOutcome
 from meshfold_core.model.problems import PROBLEMS_MAX, OpenProblem, Problems
@@ -74,7 +74,7 @@ class _ChildProblems(Problems):
             pipe.send(("problems", {subject: self._changes.pop(subject) for subject in list(self._changes)}))
 
 
-class _ChildStep(Step):
+class _ChildStep(ActorStep):
     stored = True
     pipe: Connection
     ticks: SharedMemory

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from meshfold_actors.design.member import Member
-    from meshfold_actors.runtime.step import Step
+    from meshfold_actors.runtime.step import ActorStep
     from meshfold_core.model.route import Route
 
 __all__ = ("describe_inbox",)
@@ -38,7 +38,7 @@ class _Shape(NamedTuple):
     function: str
 
 
-def describe_inbox(name: str, member: Member, routes: Mapping[str, Route[Any]], step: Step) -> str:
+def describe_inbox(name: str, member: Member, routes: Mapping[str, Route[Any]], step: ActorStep) -> str:
     """Return the description as JSON. It refers to the routes in the order of `member.ports`."""
     wait = member.actor.wait
     key = None

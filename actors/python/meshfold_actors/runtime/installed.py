@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 __all__ = ("Host", "InstalledActor", "Saved")
 
-#: The form of the state of all actors that have a `Step`.
+#: The form of the state of all actors that have a `ActorStep`.
 _INBOX: Final = "inbox"
 #: A number that no operator has.
 _NO_OPERATOR: Final = 2**32 - 1

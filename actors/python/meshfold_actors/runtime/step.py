@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from meshfold_core.model.event import Event
     from meshfold_core.model.problems import Problems
 
-__all__ = ("Checkpointed", "LocalStep", "Step")
+__all__ = ("ActorStep", "Checkpointed", "LocalStep")
 
 
-class Step(StepBase, ABC):
+class ActorStep(StepBase, ABC):
     """The ports and the committed state of an actor, here or in a worker process.
 
     :param ports: its ports by name, in the order of the operator
@@ -185,7 +185,7 @@ class Step(StepBase, ABC):
         return [own for own, port in self._ports.items() if isinstance(port, kind)]
 
 
-class LocalStep(Step):
+class LocalStep(ActorStep):
     """A step in the process of its graph."""
 
     stopping = False
@@ -288,7 +288,7 @@ def _nothing() -> None:
 class Checkpointed(Fold):
     """Makes the state of an actor part of the checkpoints of its graph."""
 
-    def __init__(self, step: Step) -> None:
+    def __init__(self, step: ActorStep) -> None:
         self._of = step
         self._at_savepoint: Memory | None = None
 

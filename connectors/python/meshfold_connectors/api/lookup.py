@@ -10,9 +10,9 @@ from meshfold_actors.files.document import schema_from
 from meshfold_core.errors import ConfigError, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.route import Route, Secrecy
-from meshfold_mesh.catalog.responses import not_found
-from meshfold_mesh.catalog.routes import catalog_of
 from meshfold_mesh.protocol.store import RouteState
+from meshfold_mesh.route_lookup.responses import not_found
+from meshfold_mesh.route_lookup.routes import catalog_of
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node

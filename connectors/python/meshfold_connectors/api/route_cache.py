@@ -11,8 +11,8 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_core.model.route import Route
-from meshfold_mesh.catalog.routes import stored_state
 from meshfold_mesh.node import Node
+from meshfold_mesh.route_lookup.routes import stored_state
 
 __all__ = ("ALL_NODES_WORK", "VOTER_WORK", "RouteCache")
 

@@ -21,7 +21,7 @@ from meshfold_actors.files.syntax import convert, located
 from meshfold_actors.names import unknown
 from meshfold_actors.network import Network
 from meshfold_actors.spec import ConnectionSpec, NetworkSpec
-from meshfold_connectors.catalog import Kind, extra_of, find_class, load_class
+from meshfold_connectors.connector_classes import Kind, extra_of, find_class, load_class
 from meshfold_connectors.endpoint import Reach
 from meshfold_connectors.gateway.connector_factory import ConnectorFactory
 from meshfold_connectors.gateway.document import SinkEntry, SourceEntry, read_document

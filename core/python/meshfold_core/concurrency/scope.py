@@ -48,7 +48,7 @@ EXPECTED: Final = (MeshfoldError, OSError)
 BACKOFF: Final = Backoff(0.25, 1.0)
 
 #: A function or a coroutine function without arguments.
-Step = Callable[[], object]
+Callback = Callable[[], object]
 #: Takes the name of the task or callback that has failed, and its error.
 OnFailure = Callable[[str, BaseException], None]
 Errors = tuple[type[Exception], ...]
@@ -70,7 +70,7 @@ class ProblemSink(Protocol):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Cleanup:
-    step: Step
+    step: Callback
 
 
 def error_text(error: BaseException) -> str:
@@ -151,7 +151,7 @@ class Scope:
             self._held[child] = None
         return child
 
-    def defer(self, cleanup: Step) -> None:
+    def defer(self, cleanup: Callback) -> None:
         """Register a sync or async cleanup. Cleanups run at close, in reverse order of registration.
 
         :raises WiringError: if the scope is closed
@@ -219,7 +219,7 @@ class Scope:
     # Repeated work
 
     async def attempt(
-        self, name: str, step: Step, *, problem: str = "", quiet: Errors = ()
+        self, name: str, step: Callback, *, problem: str = "", quiet: Errors = ()
     ) -> MeshfoldError | OSError | None:
         """Run a step once, and return its expected error, if any.
 
@@ -238,12 +238,12 @@ class Scope:
         return None
 
     def retrying(
-        self, name: str, step: Step, backoff: Backoff = BACKOFF, *, problem: str = ""
+        self, name: str, step: Callback, backoff: Backoff = BACKOFF, *, problem: str = ""
     ) -> asyncio.Task[object]:
         """Spawn a task that retries an `attempt` until it succeeds."""
         return self.spawn(name, self._retry(name, step, backoff, problem, quiet=()))
 
-    async def _retry(self, name: str, step: Step, backoff: Backoff, problem: str, quiet: Errors) -> None:
+    async def _retry(self, name: str, step: Callback, backoff: Backoff, problem: str, quiet: Errors) -> None:
         for pause_s in backoff.delays():
             if await self.attempt(name, step, problem=problem, quiet=quiet) is None:
                 return
@@ -253,7 +253,7 @@ class Scope:
         self,
         name: str,
         seconds: float,
-        step: Step,
+        step: Callback,
         *,
         at_once: bool = True,
         problem: str = "",
@@ -277,7 +277,7 @@ class Scope:
         self,
         name: str,
         event: asyncio.Event,
-        step: Step,
+        step: Callback,
         *,
         backoff: Backoff | None = BACKOFF,
         problem: str = "",
@@ -301,19 +301,19 @@ class Scope:
 
     # Callbacks
 
-    def call_soon(self, callback: Step) -> asyncio.Handle:
+    def call_soon(self, callback: Callback) -> asyncio.Handle:
         """Like `loop.call_soon`, except that an error is a failure and a closed scope skips the callback."""
         return self.loop.call_soon(self._call, callback)
 
-    def call_later(self, seconds: float, callback: Step) -> asyncio.TimerHandle:
+    def call_later(self, seconds: float, callback: Callback) -> asyncio.TimerHandle:
         """Like `call_soon`, after a delay."""
         return self.loop.call_later(seconds, self._call, callback)
 
-    def call_at(self, when_s: float, callback: Step) -> asyncio.TimerHandle:
+    def call_at(self, when_s: float, callback: Callback) -> asyncio.TimerHandle:
         """Like `call_soon`, at a given loop time."""
         return self.loop.call_at(when_s, self._call, callback)
 
-    def call_soon_threadsafe(self, callback: Step) -> None:
+    def call_soon_threadsafe(self, callback: Callback) -> None:
         """Like `call_soon`, from any thread. It does nothing if the event loop is closed."""
         try:
             self.loop.call_soon_threadsafe(self._call, callback)
@@ -321,7 +321,7 @@ class Scope:
             if not self.loop.is_closed():
                 raise
 
-    def _call(self, callback: Step) -> None:
+    def _call(self, callback: Callback) -> None:
         if not self.closed:
             try:
                 callback()
@@ -439,12 +439,12 @@ class Scope:
         await self.close()
 
 
-async def _do(step: Step) -> None:
+async def _do(step: Callback) -> None:
     result = step()
     if inspect.isawaitable(result):
         await result
 
 
-def _name_of(step: Step) -> str:
+def _name_of(step: Callback) -> str:
     function = getattr(step, "func", step)
     return str(getattr(function, "__qualname__", function))

@@ -17,9 +17,9 @@ import httpx
 import msgspec
 
 from meshfold_actors.actor import Actor
-from meshfold_actors.catalog.bodies import read_body
-from meshfold_actors.catalog.http_client import NO_RESPONSE, HttpClient
 from meshfold_actors.ports import In, Out, Var
+from meshfold_actors.templates.bodies import read_body
+from meshfold_actors.templates.http_client import NO_RESPONSE, HttpClient
 from meshfold_actors.tick import Tick
 from meshfold_core.errors import WiringError
 from meshfold_library.parameters import VALUE_BYTES_MAX, Hertz, Seconds, Secret, Settings, effects_of

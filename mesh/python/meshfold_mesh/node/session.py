@@ -55,7 +55,7 @@ from meshfold_mesh.node.introspection.reporter import Reporter
 from meshfold_mesh.node.introspection.route_tables import RouteTables
 from meshfold_mesh.node.introspection.span_attributes import span_attributes
 from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
-from meshfold_mesh.node.startup import Step, start_in_background, start_within
+from meshfold_mesh.node.startup import StartupStep, start_in_background, start_within
 from meshfold_mesh.presence.contacts import Contacts
 from meshfold_mesh.presence.credentials import Credentials
 from meshfold_mesh.presence.discovery import Discovery
@@ -641,7 +641,7 @@ class Session:
         has_joined = bool(me.context.member or self.trust.policy.record.signatures)
         return has_joined and me.identity.tag not in self.trust.known_voters.replicas
 
-    def _steps(self, wait_s: float, needs_keys: bool) -> list[Step]:
+    def _steps(self, wait_s: float, needs_keys: bool) -> list[StartupStep]:
         """Return the startup steps that need the mesh."""
         return [
             partial(self._connect, wait_s),

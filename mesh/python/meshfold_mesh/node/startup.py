@@ -25,7 +25,7 @@ from meshfold_core.errors import (
 )
 from meshfold_core.logs import get_logger
 
-__all__ = ("Step", "start_in_background", "start_within")
+__all__ = ("StartupStep", "start_in_background", "start_within")
 
 #: Seconds after which a node starts offline, unless a step fails earlier.
 ALONE_S: Final = 4.0
@@ -33,12 +33,12 @@ BACKOFF: Final = Backoff(0.2, 2.0)
 PROBLEM: Final = "alone"
 
 #: A startup step. It may be called again after an error.
-Step = Callable[[], Awaitable[object]]
+StartupStep = Callable[[], Awaitable[object]]
 
 _log = get_logger("meshfold.mesh")
 
 
-async def start_in_background(name: str, scope: Scope, steps: Sequence[Step]) -> None:
+async def start_in_background(name: str, scope: Scope, steps: Sequence[StartupStep]) -> None:
     """Run the steps in order.
 
     Return when they are done, when one has to be retried, or after `ALONE_S`. The remaining steps run in the
@@ -80,7 +80,7 @@ async def start_in_background(name: str, scope: Scope, steps: Sequence[Step]) ->
         raise refusals[0]
 
 
-async def start_within(name: str, steps: Sequence[Step], wait_s: float) -> None:
+async def start_within(name: str, steps: Sequence[StartupStep], wait_s: float) -> None:
     """Run the steps in order, and retry for up to `wait_s` while the server is unreachable or unresponsive.
 
     :param name: the node's name, for messages
@@ -108,7 +108,7 @@ def _is_server_offline(error: MeshfoldError) -> bool:
     return isinstance(error, TransportClosed) and not error.fields.get("login")
 
 
-async def _repeat(step: Step, on_error: Callable[[MeshfoldError], None]) -> None:
+async def _repeat(step: StartupStep, on_error: Callable[[MeshfoldError], None]) -> None:
     for pause_s in BACKOFF.delays():
         try:
             await step()

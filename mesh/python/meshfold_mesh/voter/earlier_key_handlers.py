@@ -95,7 +95,7 @@ class EarlierKeyHandlers:
 
         No owner re-encrypts the values of such a route after a key rotation.
         """
-        from meshfold_mesh.voter.store.catalog import StoreCatalog
+        from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 
         if address.site is None:
             return False

@@ -22,7 +22,7 @@ __all__ = ("api_app", "api_of")
 
 
 def _server(settings: NodeSettings) -> HttpApi:
-    from meshfold_connectors.catalog import load_class
+    from meshfold_connectors.connector_classes import load_class
     from meshfold_connectors.tls import Tls
 
     server: HttpApi = load_class("HttpApi")(

@@ -10,9 +10,9 @@ import typer
 from msgspec import structs
 
 from meshfold_core.errors import ConfigError, MeshfoldError
-from meshfold_mesh.catalog.responses import require_response
 from meshfold_mesh.protocol.call import Record, Responses
 from meshfold_mesh.protocol.node_queries import AUDIT, AuditQuery, AuditTail
+from meshfold_mesh.route_lookup.responses import require_response
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
 

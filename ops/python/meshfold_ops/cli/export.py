@@ -13,7 +13,7 @@ import typer
 from meshfold_core.durations import bound_ns, text_ns
 from meshfold_core.errors import ConfigError, WiringError
 from meshfold_core.model.address import Address
-from meshfold_mesh.catalog.routes import stored_route
+from meshfold_mesh.route_lookup.routes import stored_route
 from meshfold_ops.cli.missing_responses import exit_code
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.cli.support import say

@@ -13,7 +13,6 @@ from types import ModuleType
 from typing import Any
 
 from meshfold_actors.actor import Actor, FunctionActor
-from meshfold_actors.catalog import effects_of
 from meshfold_actors.effects import Effects
 from meshfold_actors.files.document import read_network
 from meshfold_actors.files.loader import Loader
@@ -21,6 +20,7 @@ from meshfold_actors.files.placeholder import PLACEHOLDER
 from meshfold_actors.files.syntax import read_file, syntax_of
 from meshfold_actors.network import Network
 from meshfold_actors.spec import Placement
+from meshfold_actors.templates import effects_of
 from meshfold_core.errors import ConfigError, MeshfoldError
 from meshfold_core.graph import Graph
 from meshfold_mesh.base.user_modules import import_user_module

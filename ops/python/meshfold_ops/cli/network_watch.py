@@ -23,10 +23,10 @@ from rich.text import Text
 from meshfold_core.graph import Graph
 from meshfold_core.query.commands import PAGE_ROWS_MAX
 from meshfold_core.query.rows import EdgeRow, OperatorRow, Row
-from meshfold_mesh.catalog.responses import not_found, require_response
 from meshfold_mesh.protocol.call import Record, Responses
 from meshfold_mesh.protocol.node_queries import GRAPH
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
+from meshfold_mesh.route_lookup.responses import not_found, require_response
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation
 from meshfold_ops.lookup.graph_rows import WIRING, wiring_rows

@@ -22,19 +22,6 @@ from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
 from meshfold_mesh.base.durations import parse_duration
 from meshfold_mesh.base.sizes import parse_size
-from meshfold_mesh.catalog.responses import require_response
-from meshfold_mesh.catalog.routes import (
-    LOAD_S,
-    MeshRoute,
-    catalog_of,
-    current_values,
-    describe_route,
-    find_route,
-    latest_stored,
-    stored_if_known,
-    stored_state,
-    whole_catalog,
-)
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.flow_totals import (
     ACCOUNTING,
@@ -55,6 +42,19 @@ from meshfold_mesh.protocol.store import (
     RouteStateQuery,
     SetRetention,
     WantedRetention,
+)
+from meshfold_mesh.route_lookup.responses import require_response
+from meshfold_mesh.route_lookup.routes import (
+    LOAD_S,
+    MeshRoute,
+    catalog_of,
+    current_values,
+    describe_route,
+    find_route,
+    latest_stored,
+    stored_if_known,
+    stored_state,
+    whole_catalog,
 )
 from meshfold_ops.cli.confirmation import Yes, confirm
 from meshfold_ops.cli.export import export

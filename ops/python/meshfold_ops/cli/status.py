@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from meshfold_mesh.catalog.responses import require_response
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.leaders import GroupState, control_of, groups_of
 from meshfold_mesh.protocol.problem import Problem, lines_of
+from meshfold_mesh.route_lookup.responses import require_response
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.lookup.problems import mesh_problems, problem_lines

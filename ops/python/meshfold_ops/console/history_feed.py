@@ -13,11 +13,11 @@ from typing import Any, Final
 from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
-from meshfold_mesh.catalog.routes import LOAD_S, stored_route
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.history import selection_of
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.field_types import Int64
+from meshfold_mesh.route_lookup.routes import LOAD_S, stored_route
 from meshfold_ops.console.envelope import Envelope
 from meshfold_ops.console.event_rows import EventRow, Point, point_of, rows_of
 from meshfold_ops.console.schedule import STEP_S

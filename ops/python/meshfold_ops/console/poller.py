@@ -20,7 +20,6 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_mesh.base.clock_offset import ahead_ms
-from meshfold_mesh.catalog.routes import stored_routes
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.introspection.inspector import Peer
 from meshfold_mesh.protocol.call import Responses
@@ -30,6 +29,7 @@ from meshfold_mesh.protocol.links import LINK_SHOW, SiteQuery
 from meshfold_mesh.protocol.problem import Problem, ProblemKind, lines_of
 from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
 from meshfold_mesh.protocol.route_rows import ONLY_MAX, RowsQuery
+from meshfold_mesh.route_lookup.routes import stored_routes
 from meshfold_ops.console.parts import (
     CatalogPart,
     FlowPart,

@@ -16,10 +16,10 @@ from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
-from meshfold_mesh.catalog.routes import LOAD_S, ReadArguments, current_values, find_route
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.call import Record
+from meshfold_mesh.route_lookup.routes import LOAD_S, ReadArguments, current_values, find_route
 from meshfold_ops.console.event_rows import EventRow, Point, point_of, rows_of
 from meshfold_ops.console.schedule import next_step
 

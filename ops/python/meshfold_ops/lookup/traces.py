@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from meshfold_mesh.catalog.responses import require_response
 from meshfold_mesh.protocol.traces import TRACE, Trace, TraceQuery, merge_spans
+from meshfold_mesh.route_lookup.responses import require_response
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node

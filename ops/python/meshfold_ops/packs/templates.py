@@ -8,11 +8,11 @@ from typing import Any
 import msgspec
 
 from meshfold_actors.actor import Actor, Blueprint
-from meshfold_actors.catalog import effects_of
 from meshfold_actors.files.document import read_network
 from meshfold_actors.files.syntax import syntax_of
 from meshfold_actors.network import Network
 from meshfold_actors.spec import NetworkTemplate
+from meshfold_actors.templates import effects_of
 from meshfold_core.errors import ConfigError, PackRejected
 from meshfold_core.graph import Graph
 from meshfold_ops.packs.manifest import PackTemplate

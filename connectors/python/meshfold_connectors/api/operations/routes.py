@@ -13,8 +13,8 @@ from meshfold_connectors.route_entry import RouteEntry
 from meshfold_core.errors import MeshfoldError, TooLarge, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.schema.expanded_size import check_expanded_size
-from meshfold_mesh.catalog.routes import RouteCatalog, whole_catalog
 from meshfold_mesh.node.tokens.principal import ClientVerb, TokenPrincipal
+from meshfold_mesh.route_lookup.routes import RouteCatalog, whole_catalog
 
 __all__ = ("declare_route", "get_route", "list_routes")
 

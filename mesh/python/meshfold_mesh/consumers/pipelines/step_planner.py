@@ -20,7 +20,16 @@ import msgspec
 
 from meshfold_mesh.consumers.fair_scheduler import STEP_S
 
-__all__ = ("EVENTS_MAX", "GROWTH", "SLOW_S", "STEP_S", "TRIES_MAX", "CrashProbe", "Step", "StepPlanner")
+__all__ = (
+    "EVENTS_MAX",
+    "GROWTH",
+    "SLOW_S",
+    "STEP_S",
+    "TRIES_MAX",
+    "CrashProbe",
+    "PlannedStep",
+    "StepPlanner",
+)
 
 #: The most events in one step.
 EVENTS_MAX: Final = 4096
@@ -42,7 +51,7 @@ class CrashProbe(msgspec.Struct, array_like=True, frozen=True):
     tries: int
 
 
-class Step(NamedTuple):
+class PlannedStep(NamedTuple):
     """What to do next."""
 
     events: int
@@ -67,14 +76,14 @@ class StepPlanner:
         # An event that is too slow for the event loop has cost the last run its lease.
         self._is_slow = failed is not None
 
-    def next(self, waiting: int) -> Step:
+    def next(self, waiting: int) -> PlannedStep:
         """Return the step for some of the waiting events. It stays the same until `done`."""
         if self._tries >= TRIES_MAX:
-            return Step(1, is_dead_letter=True)
+            return PlannedStep(1, is_dead_letter=True)
         events = 1 if self._suspects else min(waiting, self._size)
         if not self._suspects and not self._probes_left:
-            return Step(events, in_thread=self._is_slow)
-        return Step(
+            return PlannedStep(events, in_thread=self._is_slow)
+        return PlannedStep(
             events, CrashProbe(max(events, self._suspects), self._tries + (events == 1)), self._is_slow
         )
 

@@ -30,8 +30,8 @@ from meshfold_mesh.voter.policy.policy_rules import topmost
 from meshfold_mesh.voter.policy.policy_store import NEXT_KEY, VOTERS_KEY
 from meshfold_mesh.voter.state.credential_renewal import is_revoked
 from meshfold_mesh.voter.state.link_registry import LinkRegistry, RemoteVoters
-from meshfold_mesh.voter.store.catalog import StoreCatalog
 from meshfold_mesh.voter.store.schemas import description_of
+from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 from meshfold_security import GrantStore, Identity
 from meshfold_security.capability import matches
 from meshfold_security.epochs import unpack_vector

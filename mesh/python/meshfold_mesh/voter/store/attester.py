@@ -16,7 +16,7 @@ from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import DeclareResponse
 from meshfold_mesh.protocol.subjects import Subjects
-from meshfold_mesh.voter.store.catalog import StoreCatalog, StreamHead
+from meshfold_mesh.voter.store.store_catalog import StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.stream import CALL_S, StoreStream
 from meshfold_security import Identity, tag_of
 from meshfold_security.stored import DIGESTS_MAX, Attestation

@@ -10,7 +10,7 @@ from typing import Final
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_mesh.protocol.consumers import InputCount, ListedTask, TaskProgress
-from meshfold_mesh.voter.store.catalog import StoreCatalog
+from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 from meshfold_mesh.voter.store.stream import StoreStream
 
 __all__ = ("BacklogTimes",)

@@ -14,8 +14,8 @@ from typing import Final
 from meshfold_core.errors import MeshfoldError, NotLeader, StoreUnavailable
 from meshfold_core.model.problems import Problems
 from meshfold_mesh.log.client.jetstream import NO_PLACEMENT
-from meshfold_mesh.voter.store.catalog import StoreCatalog
 from meshfold_mesh.voter.store.ledger import Ledger
+from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 from meshfold_mesh.voter.store.stream import StoreStream, StreamInfo
 from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
 

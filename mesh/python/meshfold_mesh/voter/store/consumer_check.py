@@ -16,7 +16,7 @@ from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.enrolment.link_grants import carries
 from meshfold_mesh.voter.state.credential_renewal import is_revoked, logged_grants
 from meshfold_mesh.voter.state.member_registry import PREFIX as MEMBERS
-from meshfold_mesh.voter.store.catalog import StoreCatalog
+from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 from meshfold_mesh.voter.store.stream import StoreStream
 from meshfold_security import Grant, GrantStore, Identity
 from meshfold_security.capability import pattern_covers

@@ -64,9 +64,9 @@ from meshfold_mesh.protocol.store import RouteState
 from meshfold_mesh.rpc.request_work import RequestWork
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.state.rules_log import RulesLog
-from meshfold_mesh.voter.store.catalog import PREFIX, TASK_RECORD, TaskRecord, task_key
 from meshfold_mesh.voter.store.listing import StoredRoutes
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas
+from meshfold_mesh.voter.store.store_catalog import PREFIX, TASK_RECORD, TaskRecord, task_key
 from meshfold_security import GrantStore, Identity
 
 __all__ = ("ConsumerRecords",)

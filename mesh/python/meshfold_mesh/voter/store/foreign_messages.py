@@ -16,7 +16,7 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import NotLeader
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.refusals import Refusals
-from meshfold_mesh.voter.store.catalog import StoreCatalog
+from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 from meshfold_mesh.voter.store.stream import StoreStream
 
 __all__ = ("ForeignMessages", "patterns_of")

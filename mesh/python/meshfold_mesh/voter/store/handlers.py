@@ -81,13 +81,6 @@ from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.backlog_times import BacklogTimes
 from meshfold_mesh.voter.store.capacity_probe import CapacityProbe
-from meshfold_mesh.voter.store.catalog import (
-    ROUTE_RECORD,
-    WRITER_RECORD,
-    RouteRecord,
-    StoreCatalog,
-    is_compacted,
-)
 from meshfold_mesh.voter.store.consumer_check import ConsumerCheck
 from meshfold_mesh.voter.store.consumer_quotas import ConsumerQuotas
 from meshfold_mesh.voter.store.consumer_records import ConsumerRecords
@@ -100,6 +93,13 @@ from meshfold_mesh.voter.store.retention_check import check_retention
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.schemas import admit_schema, description_of
 from meshfold_mesh.voter.store.scrubber import Scrubber
+from meshfold_mesh.voter.store.store_catalog import (
+    ROUTE_RECORD,
+    WRITER_RECORD,
+    RouteRecord,
+    StoreCatalog,
+    is_compacted,
+)
 from meshfold_mesh.voter.store.stream import StoreStream
 from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
 from meshfold_mesh.voter.store.usage import RouteUsage

@@ -25,13 +25,13 @@ from meshfold_mesh.protocol.site_names import is_mirror
 from meshfold_mesh.protocol.store import DeclareResponse, Quota
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.voter.store.attester import Attester
-from meshfold_mesh.voter.store.catalog import StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.foreign_messages import ForeignMessages
 from meshfold_mesh.voter.store.held_entries import HeldEntries, ResumePoint
 from meshfold_mesh.voter.store.owners import OwnershipHistory
 from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.route_usages import RouteUsages
+from meshfold_mesh.voter.store.store_catalog import StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.store_times import StoreTimes
 from meshfold_mesh.voter.store.stream import StoreStream, StreamInfo
 from meshfold_mesh.voter.store.usage import RouteUsage

@@ -29,8 +29,8 @@ from meshfold_mesh.protocol.store import (
 )
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.store.capacity_probe import CapacityProbe
-from meshfold_mesh.voter.store.catalog import StoreCatalog, is_compacted
 from meshfold_mesh.voter.store.quotas import Quotas
+from meshfold_mesh.voter.store.store_catalog import StoreCatalog, is_compacted
 from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
 from meshfold_security import GrantStore, Identity
 

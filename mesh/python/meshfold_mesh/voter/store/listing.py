@@ -12,7 +12,7 @@ from meshfold_core.model.address import Address
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold_mesh.protocol.store import ListedRoute, ListRoutes, RouteLayout, RoutePage, RouteState
 from meshfold_mesh.rpc.request_work import RequestWork
-from meshfold_mesh.voter.store.catalog import RouteRecord, StoreCatalog
+from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Identity
 

@@ -9,7 +9,7 @@ from meshfold_core.errors import StoreUnavailable, WiringError
 from meshfold_core.model.address import Address
 from meshfold_mesh.protocol.problem import ROUTES_LISTED_MAX, Problem, ProblemKind
 from meshfold_mesh.protocol.purge import PurgeResponse
-from meshfold_mesh.voter.store.catalog import StoreCatalog
+from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Identity

@@ -14,8 +14,8 @@ from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.log.client.proofs import record_writer
 from meshfold_mesh.log.entry import EntryLabel
 from meshfold_mesh.member.directory import Directory
-from meshfold_mesh.voter.store.catalog import StoreCatalog
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
+from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 from meshfold_security import Grant, GrantStore, Identity
 from meshfold_security.capability import matches
 from meshfold_security.identity import SKEW_MS

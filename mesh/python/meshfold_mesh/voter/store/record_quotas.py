@@ -21,7 +21,7 @@ from meshfold_mesh.protocol.limits import CONSUMERS, NO_ROLE_RECORD_BYTES, RECOR
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import account_of
 from meshfold_mesh.voter.state.rules_log import RulesLog
-from meshfold_mesh.voter.store.catalog import (
+from meshfold_mesh.voter.store.store_catalog import (
     PREFIX,
     ROUTE_RECORD,
     TASK_RECORD,

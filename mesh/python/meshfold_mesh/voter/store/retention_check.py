@@ -12,8 +12,8 @@ from meshfold_core.model.problems import Problems
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.protocol.store import Retention
-from meshfold_mesh.voter.store.catalog import is_compacted
 from meshfold_mesh.voter.store.ledger import Ledger
+from meshfold_mesh.voter.store.store_catalog import is_compacted
 from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
 
 __all__ = ("check_retention",)

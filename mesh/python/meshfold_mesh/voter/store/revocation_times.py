@@ -13,7 +13,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import NotLeader
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.voter.policy.policy_rules import ENDED_MS
-from meshfold_mesh.voter.store.catalog import StoreCatalog
+from meshfold_mesh.voter.store.store_catalog import StoreCatalog
 from meshfold_security import GrantStore
 
 __all__ = ("RevocationTimes",)

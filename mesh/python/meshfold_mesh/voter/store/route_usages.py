@@ -22,8 +22,8 @@ from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import account_of, is_mirror
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.subjects import Subjects
-from meshfold_mesh.voter.store.catalog import RouteRecord, StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.quotas import Quotas
+from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.stream import StoreStream
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Header, Identity

@@ -24,9 +24,9 @@ from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.store import FollowResponse, StreamOffset
-from meshfold_mesh.voter.store.catalog import StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
+from meshfold_mesh.voter.store.store_catalog import StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.stream import StoreStream
 
 __all__ = ("StreamMonitor",)

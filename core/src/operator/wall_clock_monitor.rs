@@ -8,7 +8,7 @@ const STEP_MIN: i64 = 1_000_000_000;
 
 /// Compares the wall clock with the steady clock, to detect that the wall clock was set back.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct TimeOfDay {
+pub(super) struct WallClockMonitor {
     /// The difference between the wall clock and the steady clock, ns. Not saved, because a new run has another steady
     /// clock.
     #[serde(skip)]
@@ -17,7 +17,7 @@ pub(super) struct TimeOfDay {
     last: Option<i64>,
 }
 
-impl TimeOfDay {
+impl WallClockMonitor {
     /// Return by how much the clock was set back since the last item, ns. 0 if it was not.
     pub(super) fn step(&mut self, now: i64, wall: i64) -> i64 {
         let ahead = wall.saturating_sub(now);

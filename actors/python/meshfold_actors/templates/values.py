@@ -8,9 +8,10 @@ import re
 import zlib
 from typing import Any, Final, Literal
 
-from meshfold_actors.catalog.entry import Seconds
-from meshfold_actors.catalog.native import native
-from meshfold_actors.catalog.program import (
+from meshfold_actors.ports import CAPACITY_EVENTS
+from meshfold_actors.templates.entry import Seconds
+from meshfold_actors.templates.native import native
+from meshfold_actors.templates.program import (
     Program,
     call,
     data,
@@ -18,7 +19,6 @@ from meshfold_actors.catalog.program import (
     record,
     require,
 )
-from meshfold_actors.ports import CAPACITY_EVENTS
 from meshfold_core.durations import positive_ns
 from meshfold_core.operators.expression_form import DEPTH_MAX
 from meshfold_core.operators.expression_text import select

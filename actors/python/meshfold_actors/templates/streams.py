@@ -7,14 +7,14 @@ from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
-from meshfold_actors.catalog.entry import Count, Seconds, Size
-from meshfold_actors.catalog.native import native
-from meshfold_actors.catalog.program import (
+from meshfold_actors.streams.frames import FRAME_BYTES_MAX
+from meshfold_actors.templates.entry import Count, Seconds, Size
+from meshfold_actors.templates.native import native
+from meshfold_actors.templates.program import (
     Program,
     formulas,
     require,
 )
-from meshfold_actors.streams.frames import FRAME_BYTES_MAX
 from meshfold_core.operators.expressions import (
     value,
 )

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from meshfold_actors.actor import Actor
-from meshfold_actors.catalog.bodies import JSON, body_of
-from meshfold_actors.catalog.draft import Draft, repair
-from meshfold_actors.catalog.entry import Entry, Size
-from meshfold_actors.catalog.port_types import port_type
 from meshfold_actors.effects import Effects
 from meshfold_actors.ports import In, Out
 from meshfold_actors.streams.frames import DATA, END, ERROR, STREAMS_MAX, Frame
 from meshfold_actors.streams.reader import ByteStream
+from meshfold_actors.templates.bodies import JSON, body_of
+from meshfold_actors.templates.draft import Draft, repair
+from meshfold_actors.templates.entry import Entry, Size
+from meshfold_actors.templates.port_types import port_type
 from meshfold_core.folder import open_to_read
 from meshfold_core.model.crossing import FRAMES
 from meshfold_core.schema.codec import VALUE_BYTES_MAX

@@ -9,8 +9,8 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from meshfold_actors.catalog.entry import Seconds, Size
 from meshfold_actors.effects import split_address
+from meshfold_actors.templates.entry import Seconds, Size
 
 __all__ = ("Exchanges", "Listening", "Method", "Response")
 

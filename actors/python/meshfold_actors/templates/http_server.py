@@ -20,9 +20,9 @@ from starlette import types as asgi
 from starlette.datastructures import Headers
 from starlette.requests import ClientDisconnect, Request
 
-from meshfold_actors.catalog.bodies import read_body, read_headers
-from meshfold_actors.catalog.certificate import Certificate
-from meshfold_actors.catalog.http_exchanges import Exchanges, Listening, Method, Response
+from meshfold_actors.templates.bodies import read_body, read_headers
+from meshfold_actors.templates.certificate import Certificate
+from meshfold_actors.templates.http_exchanges import Exchanges, Listening, Method, Response
 from meshfold_core.asgi import endpoints_of, serve_asgi
 from meshfold_core.budget import Budget, Limit
 from meshfold_core.concurrency.scope import Scope

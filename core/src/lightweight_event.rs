@@ -1,7 +1,8 @@
-//! Briefs: the short form of an event, which needs no allocation.
+//! Lightweight events: the short form of an event, which needs no allocation.
 //!
 //! Most events between operators have a value, one parent of the same graph, and no other field. As long as nobody
-//! reads such an event, its brief stands for it. The event that is made from it later is the same in every field.
+//! reads such an event, its lightweight form stands for it. The event that is made from it later is the same in every
+//! field.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ type Relative = (Tag, u64);
 
 /// See the module.
 #[derive(Clone, Debug)]
-pub struct Brief {
+pub struct LightweightEvent {
     pub(crate) id: EventId,
     /// The number 0 means that the event was published directly.
     parent: Relative,
@@ -37,8 +38,8 @@ pub(crate) fn related(one: &EventId, other: &EventId) -> bool {
     one.producer == other.producer && one.incarnation == other.incarnation
 }
 
-impl Brief {
-    /// Return the brief of an event that was published with only a value. None if its trace is recorded.
+impl LightweightEvent {
+    /// Return the lightweight form of an event that was published with only a value. None if its trace is recorded.
     #[inline]
     pub(crate) fn published(event: &Event) -> Option<Self> {
         Some(Self {
@@ -53,7 +54,7 @@ impl Brief {
         })
     }
 
-    /// Whether a brief can stand for the event `id` that is derived from an item.
+    /// Whether a lightweight event can stand for the event `id` that is derived from an item.
     #[inline]
     pub(crate) fn fits(item: &Item, id: &EventId) -> bool {
         let lineage = &item.lineage;
@@ -63,7 +64,7 @@ impl Brief {
         simple && local && !is_lazy && !lineage.sampled && item.key.is_none() && item.is_usual()
     }
 
-    /// Return the brief of the result of an item that `fits`.
+    /// Return the lightweight form of the result of an item that `fits`.
     #[inline]
     pub(crate) fn derived(item: &Item, id: EventId, payload: Payload, operator: Arc<str>) -> Self {
         Self {
@@ -78,7 +79,7 @@ impl Brief {
         }
     }
 
-    /// Return the brief of a `related` event whose only parent is this one.
+    /// Return the lightweight form of a `related` event whose only parent is this one.
     #[inline]
     pub(crate) fn child(&self, id: EventId, payload: Payload, operator: Option<Arc<str>>) -> Self {
         Self {

@@ -15,20 +15,20 @@ from urllib.parse import urlsplit
 import msgspec
 
 from meshfold_actors.actor import Actor
-from meshfold_actors.catalog.bodies import body_of, fill_url, headers_to_send, read_body, read_headers
-from meshfold_actors.catalog.certificate import Certificate
-from meshfold_actors.catalog.entry import Entry, Seconds, Size
-from meshfold_actors.catalog.http_exchanges import Exchanges, Listening, Method, Response
-from meshfold_actors.catalog.port_types import port_type
 from meshfold_actors.effects import Effects, split_url
 from meshfold_actors.ports import In, Out
+from meshfold_actors.templates.bodies import body_of, fill_url, headers_to_send, read_body, read_headers
+from meshfold_actors.templates.certificate import Certificate
+from meshfold_actors.templates.entry import Entry, Seconds, Size
+from meshfold_actors.templates.http_exchanges import Exchanges, Listening, Method, Response
+from meshfold_actors.templates.port_types import port_type
 from meshfold_core.errors import WiringError
 from meshfold_core.extras import require_extra
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from meshfold_actors.catalog.http_server import Server
+    from meshfold_actors.templates.http_server import Server
     from meshfold_actors.tick import Tick
 
 __all__ = ("HttpListen", "HttpReply", "HttpRequest")
@@ -113,7 +113,7 @@ class HttpRequest(Actor):
 
     def run(self, tick: Tick[State]) -> None:
         """Keep headers, or send a request."""
-        from meshfold_actors.catalog.http_client import NO_RESPONSE
+        from meshfold_actors.templates.http_client import NO_RESPONSE
 
         if tick.port == "headers":
             tick.state.headers = headers_to_send(tick[self.headers])
@@ -146,7 +146,7 @@ class HttpRequest(Actor):
         return ssl.create_default_context()
 
     async def _exchange(self, url: str, body: bytes | None, headers: dict[str, str]) -> dict[str, Any]:
-        from meshfold_actors.catalog.http_client import HttpClient
+        from meshfold_actors.templates.http_client import HttpClient
 
         config = self.config
         client = HttpClient(self.effects or Effects(), self._tls, config.timeout, config.bytes_max)
@@ -205,7 +205,7 @@ class HttpListen(Actor):
 
     def start(self, tick: Tick[None]) -> None:
         """Begin to listen."""
-        from meshfold_actors.catalog.http_server import Server
+        from meshfold_actors.templates.http_server import Server
 
         address = (self.effects or Effects()).check_listen(self.config.listen)
         sender = tick.sender(self.request)

@@ -7,9 +7,10 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from meshfold_actors.catalog.entry import Count, Expression, Number, Seconds
-from meshfold_actors.catalog.native import native
-from meshfold_actors.catalog.program import (
+from meshfold_actors.ports import CAPACITY_EVENTS
+from meshfold_actors.templates.entry import Count, Expression, Number, Seconds
+from meshfold_actors.templates.native import native
+from meshfold_actors.templates.program import (
     Formula,
     Program,
     call,
@@ -17,7 +18,6 @@ from meshfold_actors.catalog.program import (
     record,
     require,
 )
-from meshfold_actors.ports import CAPACITY_EVENTS
 from meshfold_core.durations import positive_ns
 from meshfold_core.operators.expressions import (
     expression,
@@ -109,7 +109,7 @@ def reduce_items(
     return formulas(call("length" if do == "count" else do, value))
 
 
-class Step(msgspec.Struct, forbid_unknown_fields=True):
+class ItemOperation(msgspec.Struct, forbid_unknown_fields=True):
     """A step of `query_items`. It has one operation."""
 
     map: Expression | None = None
@@ -138,7 +138,7 @@ class Step(msgspec.Struct, forbid_unknown_fields=True):
 
 
 @native("in list", "out value", steps=[{"filter": "stock > 0"}, {"sort": "price"}, {"map": "name"}])
-def query_items(steps: list[Step]) -> Program:
+def query_items(steps: list[ItemOperation]) -> Program:
     """Applies up to 64 steps to a list, in order. Each step is an object with one operation and its
     expression.
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import string
 from typing import Any, Literal
 
-from meshfold_actors.catalog.entry import Expression
-from meshfold_actors.catalog.native import native
-from meshfold_actors.catalog.program import (
+from meshfold_actors.ports import PORTS_MAX
+from meshfold_actors.templates.entry import Expression
+from meshfold_actors.templates.native import native
+from meshfold_actors.templates.program import (
     Formula,
     Program,
     call,
@@ -17,7 +18,6 @@ from meshfold_actors.catalog.program import (
     record,
     require,
 )
-from meshfold_actors.ports import PORTS_MAX
 from meshfold_core.operators.expressions import (
     Expr,
     expression,

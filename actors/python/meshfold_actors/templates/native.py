@@ -12,8 +12,9 @@ from typing import Any, ClassVar, Final, TypeAlias
 import msgspec
 
 from meshfold_actors.actor import Actor, Native, NativeActor
-from meshfold_actors.catalog.entry import Entry, port_words
-from meshfold_actors.catalog.port_types import (
+from meshfold_actors.ports import CAPACITY_EVENTS, In, Out, Var, schema_of
+from meshfold_actors.templates.entry import Entry, port_words
+from meshfold_actors.templates.port_types import (
     check_schema,
     gathered_schema,
     is_binary,
@@ -21,8 +22,7 @@ from meshfold_actors.catalog.port_types import (
     port_type,
     values_taken,
 )
-from meshfold_actors.catalog.program import Program, require
-from meshfold_actors.ports import CAPACITY_EVENTS, In, Out, Var, schema_of
+from meshfold_actors.templates.program import Program, require
 from meshfold_core.errors import SchemaMismatch, WiringError
 from meshfold_core.operators.expressions import form_of
 from meshfold_core.operators.message_fields import conversion_shape

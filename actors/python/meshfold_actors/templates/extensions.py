@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from meshfold_actors.actor import Actor
-from meshfold_actors.catalog.entry import Entry
 from meshfold_actors.ports import In, Out, Var, ports_of
+from meshfold_actors.templates.entry import Entry
 from meshfold_core.errors import SchemaMismatch, WiringError
 
 if TYPE_CHECKING:

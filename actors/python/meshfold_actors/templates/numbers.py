@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from meshfold_actors.catalog.entry import Expression, Number
-from meshfold_actors.catalog.native import native
-from meshfold_actors.catalog.program import (
+from meshfold_actors.templates.entry import Expression, Number
+from meshfold_actors.templates.native import native
+from meshfold_actors.templates.program import (
     Formula,
     Program,
     call,

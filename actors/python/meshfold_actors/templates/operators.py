@@ -13,11 +13,11 @@ from typing import Any, ClassVar, Final, NamedTuple, Self
 import msgspec
 
 from meshfold_actors.actor import Actor, Native, NativeActor
-from meshfold_actors.catalog.entry import Count, Entry, Expression, Number, Seconds, port_words
-from meshfold_actors.catalog.native import State, members_of
-from meshfold_actors.catalog.port_types import port_type
-from meshfold_actors.catalog.program import record, require
 from meshfold_actors.ports import In, Out, Var, schema_of
+from meshfold_actors.templates.entry import Count, Entry, Expression, Number, Seconds, port_words
+from meshfold_actors.templates.native import State, members_of
+from meshfold_actors.templates.port_types import port_type
+from meshfold_actors.templates.program import record, require
 from meshfold_core.durations import event_ns
 from meshfold_core.errors import SchemaMismatch
 from meshfold_core.graph import Graph

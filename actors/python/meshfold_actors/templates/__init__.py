@@ -12,9 +12,9 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from meshfold_actors.actor import Blueprint
-from meshfold_actors.catalog.entry import Entry, Parameter, TemplateInfo
-from meshfold_actors.catalog.extensions import extension, extension_names
 from meshfold_actors.names import check_type, unknown
+from meshfold_actors.templates.entry import Entry, Parameter, TemplateInfo
+from meshfold_actors.templates.extensions import extension, extension_names
 from meshfold_core.errors import WiringError
 
 __all__ = ("Parameter", "TemplateInfo", "effects_of", "template", "template_names", "templates")

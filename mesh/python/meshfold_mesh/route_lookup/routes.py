@@ -16,7 +16,6 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route, Secrecy
 from meshfold_core.schema import Schema
-from meshfold_mesh.catalog.responses import not_found, require_response
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.route_rows import RouteRow, Rows, RowsQuery
 from meshfold_mesh.protocol.store import (
@@ -29,6 +28,7 @@ from meshfold_mesh.protocol.store import (
     RouteStateQuery,
     list_routes,
 )
+from meshfold_mesh.route_lookup.responses import not_found, require_response
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from meshfold_actors.catalog.entry import Count, Seconds
-from meshfold_actors.catalog.native import native
-from meshfold_actors.catalog.program import (
+from meshfold_actors.ports import CAPACITY_EVENTS
+from meshfold_actors.templates.entry import Count, Seconds
+from meshfold_actors.templates.native import native
+from meshfold_actors.templates.program import (
     Program,
 )
-from meshfold_actors.ports import CAPACITY_EVENTS
 from meshfold_core.durations import positive_ns
 
 __all__ = ()

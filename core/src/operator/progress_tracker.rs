@@ -39,7 +39,7 @@ fn progress_of(item: &Item) -> Item {
 }
 
 /// Watches the items that enter a node.
-pub(crate) struct Lookout {
+pub(crate) struct ProgressTracker {
     /// The stage that it tells.
     pub(crate) stage: usize,
     beat: Beat,
@@ -47,7 +47,7 @@ pub(crate) struct Lookout {
     told: Option<((Tag, Tag), i64, i64)>,
 }
 
-impl Lookout {
+impl ProgressTracker {
     pub(crate) fn new(stage: usize, beat: Beat) -> Self {
         let told = None;
         Self { stage, beat, told }

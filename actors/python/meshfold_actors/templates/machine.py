@@ -7,17 +7,17 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from meshfold_actors.catalog.entry import Expression, Seconds
-from meshfold_actors.catalog.native import native
-from meshfold_actors.catalog.program import (
+from meshfold_actors.names import unknown
+from meshfold_actors.ports import CAPACITY_EVENTS
+from meshfold_actors.templates.entry import Expression, Seconds
+from meshfold_actors.templates.native import native
+from meshfold_actors.templates.program import (
     Program,
     call,
     data,
     record,
     require,
 )
-from meshfold_actors.names import unknown
-from meshfold_actors.ports import CAPACITY_EVENTS
 from meshfold_core.durations import positive_ns
 from meshfold_core.operators.expressions import (
     expression,
