@@ -151,20 +151,33 @@ class GraphDefinition(TaskDefinition):
     def _plan_rebuild(self, head: TaskHeader, new: NewOffset, now_ns: int) -> None:
         """Have a task with other keys rewind, up to the offset of the old tasks."""
         old = [TaskHeader.of(self._spec, saved, 0) for saved in new.previous]
+        # The task's own progress was about other keys, so it is replaced by that of all old tasks.
         head.marks = ResultMarks()
         head.offset = b""
         head.rewind = None
         if new.offset is None:
+            # There is no progress to catch up with, so the task begins like a new consumer.
             return
+        # Replay from where the old state began, so that the new state covers the same events. A task without
+        # an offset has read nothing, and does not know that place.
         head.start = next((other.start for other in old if other.offset), b"")
+        # An empty offset would mean a new task, which applies `since` again. The encoded empty `ReaderOffset`
+        # means the first stored event.
         head.offset = head.start or ReaderOffset().encode()
+        # The old tasks have published the results up to this offset, so the rewind publishes none.
         head.rewind = Rewind(new.offset, now_ns)
+        # An unfinished backfill continues after the rewind. It still withholds the results before `since`.
         head.backfill = next((other.backfill for other in old if other.backfill), None)
         for other in old:
+            # An interrupted rewind may still owe results, and any of its keys may now belong to this task.
             head.rewind.include(other.rewind)
             if other.offset and any(route.address not in other.inputs for route in self.inputs):
+                # The old task never read one of the inputs, so the rewind does not replay it. Results that
+                # depend on its past are tainted as partial.
                 head.rewind.add_gap(now_ns)
             for address, time_ns in other.marks.newest.items():
+                # Results up to this time are tainted as recomputed, and later pipelines skip them. Only the
+                # earliest time is safe, because a slower task has not published the results after it.
                 head.marks.newest[address] = min(time_ns, head.marks.newest.get(address, time_ns))
 
     def _follow(self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph) -> TaskInputs:

@@ -323,6 +323,8 @@ class GraphRunner(TaskRunner):
     async def _read_all(self) -> None:
         steps = self._steps
         while True:
+            # Backpressure: a full checkpoint has to be taken first, and a task without room has to pass on
+            # what it holds. A stopped runner waits here until its last checkpoint ends the run.
             while steps.has_stopped or self._is_full() or not self.task.has_room():
                 self._room.clear()
                 await self._room.wait()
@@ -337,16 +339,25 @@ class GraphRunner(TaskRunner):
             if item is not None:
                 was_probing |= await steps.work_on(item, self.commit, max(1, self._room_events()))
             elif self.inputs.caught_up:
+                # No event is left that could have caused a crash, so probing can end.
                 steps.caught_up()
             if self.state.rewind or self.state.backfill:
+                # Check without an item, too: the last events to replay may have expired.
                 async with steps.between_steps:
                     self._rewinder.end_if_replayed()
             has_passed_probe = was_probing and self.state.head.probe is None
             if steps.has_stopped or self._is_full() or has_passed_probe or self.inputs.needs_checkpoint:
+                # These cannot wait. A stopped or full task reads nothing until the checkpoint. A probe that
+                # stays in the saved state would be blamed for the next crash. And the inputs ask for a
+                # checkpoint when their offset has moved without an event, which a restart might not repeat.
                 self._commit_in(0.0)
             elif (item is not None and item.needs_checkpoint) or done_bytes != self.inputs.done_bytes:
+                # The inputs can be read again, so saving this progress only shortens a recovery. If there are
+                # outputs or dead letters, `_commit_all` chooses an earlier time.
                 self._commit_in(self._pace.postpone())
             elif item is not None and (self.state.has_outputs or self._has_new_dead_letters):
+                # The item itself need not be saved, but its results are released only by a checkpoint.
+                # `_commit_all` schedules one according to their linger.
                 self._wake.set()
 
     async def _commit_all(self) -> None:
