@@ -44,6 +44,7 @@ __all__ = (
     "PULL_UNUSED_S",
     "SIZE_BYTES",
     "SIZE_BYTES_MIN",
+    "STREAM_REPLICAS",
     "WRITERS_TOLD_MAX",
     "AcknowledgeRequest",
     "AcknowledgeResponse",
@@ -94,6 +95,8 @@ __all__ = (
 #: The default size limit of a route.
 SIZE_BYTES: Final = 256 * 1024 * 1024
 SIZE_BYTES_MIN: Final = 1024 * 1024
+#: Copies of the stream on a cluster.
+STREAM_REPLICAS: Final = 3
 #: The bytes that a node may store before it has received its quota.
 CREDIT_BYTES: Final = 4 * 1024 * 1024
 #: The maximum routes that one consumer reads.

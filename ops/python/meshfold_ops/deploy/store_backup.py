@@ -18,9 +18,9 @@ from meshfold_core.errors import ConfigError, StoreUnavailable, TransportTimeout
 from meshfold_core.ports.transport import Message
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.protocol.store import STREAM_REPLICAS
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.transport import NatsTransport
-from meshfold_mesh.voter.store.stream import REPLICAS
 
 __all__ = ("back_up_store", "restore_store")
 
@@ -184,7 +184,8 @@ async def restore_store(context: Context, file: IO[bytes]) -> int:
                 "the store still has the stream that this backup was made of, so nothing was restored",
                 fix="if the servers are being replaced, wait until all of them have restarted",
             )
-        config = head.config | {"num_replicas": REPLICAS if client.transport.server.get("cluster") else 1}
+        replicas = STREAM_REPLICAS if client.transport.server.get("cluster") else 1
+        config = head.config | {"num_replicas": replicas}
         # Under another subject, the mesh does not see the stream before it is complete.
         hidden = f"RESTORING_{name}"
         for unfinished in await client.streams(hidden):

@@ -33,7 +33,7 @@ from meshfold_mesh.log.client.jetstream import (
 )
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.store import PULL_UNUSED_S, PullEntries, StreamOffset
+from meshfold_mesh.protocol.store import PULL_UNUSED_S, STREAM_REPLICAS, PullEntries, StreamOffset
 
 __all__ = ("StoreStream", "StoredMessage", "StreamInfo")
 
@@ -45,8 +45,6 @@ CALL_S: Final = 3.0
 UNUSED_S: Final = 5
 #: Seconds after which the window of a consumer moves on, if all its acknowledgements were lost.
 UNACKNOWLEDGED_S: Final = 30
-#: Copies of the stream on a cluster.
-REPLICAS: Final = 3
 #: A replica that has been silent for this long counts as offline.
 OFFLINE_NS: Final = 5 * 10**9
 #: Consumers of the stream. Without a number, the server allows 1,000.
@@ -263,7 +261,7 @@ class StoreStream:
             "subjects": self._subjects,
             "storage": "file",
             "discard": "new",
-            "num_replicas": REPLICAS if self._connection.transport.server.get("cluster") else 1,
+            "num_replicas": STREAM_REPLICAS if self._connection.transport.server.get("cluster") else 1,
         }
         try:
             await self._call(
