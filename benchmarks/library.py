@@ -28,8 +28,8 @@ from scipy import signal as dsp
 from scipy.spatial.transform import Rotation
 
 from benchmarks.release_build import require_release_build
+from meshfold.actors import Network, template
 from meshfold.core import Graph, route
-from meshfold.core.actors import Network, template
 from meshfold.library import Image, Signal, Spectrum
 
 __all__ = ("main",)
