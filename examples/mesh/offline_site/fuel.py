@@ -19,7 +19,7 @@ async def measure() -> None:
 
 async def report() -> None:
     async with mf.Node.open("office") as node:
-        readings = node.pipe(fuel.at_site("ship")).stream()
+        readings = node.pipe(fuel.at_site("ship")).stream(since="first")
         litres = [await anext(readings) for _ in range(MINUTES)]
         print(f"the harbour has {len(litres)} readings: {sum(litres)} l")
 

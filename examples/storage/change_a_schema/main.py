@@ -38,8 +38,8 @@ async def main(mesh: SimulatedMesh) -> None:
     shop = await mesh.restart("shop")
     await shop.publish(with_note, WithNote(200, "gift"))
     for name, orders in (
-        ("old", old_reader.pipe(first).stream()),
-        ("new", new_reader.pipe(renamed).stream()),
+        ("old", old_reader.pipe(first).stream(since="first")),
+        ("new", new_reader.pipe(renamed).stream(since="first")),
     ):
         for _ in range(2):
             print(name, await asyncio.wait_for(anext(orders), 30))

@@ -10,7 +10,8 @@ import pytest
 import meshfold as mf
 from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.consumers.options import ConsumerOptions, Since
+from meshfold_core.model.position import Position
+from meshfold_mesh.consumers.options import ConsumerOptions
 
 SINCE = datetime(2029, 12, 4, tzinfo=UTC)
 SINCE_NS = int(SINCE.timestamp()) * 10**9
@@ -29,8 +30,8 @@ async def state_taints(plant: Plant) -> list[str]:
 @pytest.mark.parametrize(
     "since", [SINCE, SINCE_NS, date(2029, 12, 4), "2029-12-04", "2029-12-04T01:00+01:00"]
 )
-def test_it_takes_the_times_of_history(since: Since) -> None:
-    assert ConsumerOptions.of("sums", since=since).reading().event_time_ns == SINCE_NS
+def test_it_takes_the_times_of_history(since: Position) -> None:
+    assert ConsumerOptions.of("sums", since=since).start.event_time_ns == SINCE_NS
 
 
 @pytest.mark.parametrize(

@@ -75,7 +75,7 @@ async def test_since_names_the_first_event(mesh: LocalMesh) -> None:
         between = datetime.now(UTC)
         await store(edge, shared, (4, 5, 6))
         assert values(await read_all(mesh, since="last")) == [6]
-        assert values(await read_all(mesh, since=3)) == [3, 4, 5, 6]
+        assert values(await read_all(mesh, since="seq:3")) == [3, 4, 5, 6]
         assert values(await read_all(mesh, since=between)) == [4, 5, 6]
 
 
@@ -217,8 +217,8 @@ async def test_options_that_do_not_fit_are_refused(mesh: LocalMesh) -> None:
             (edge.on, LIVE_COUNTS, {"since": "last"}, "retention="),
             (edge.read, LATEST_COUNTS, {"since": "last"}, "latest values"),
             *(
-                (edge.read, COUNTS, {"since": since}, "not a valid starting point")
-                for since in ("yesterday", 0, datetime.now(UTC).replace(tzinfo=None))
+                (edge.read, COUNTS, {"since": since}, "not a valid position")
+                for since in ("yesterday", "seq:0", "3", True, datetime.now(UTC).replace(tzinfo=None))
             ),
         ]
         for call, r, options, message in cases:

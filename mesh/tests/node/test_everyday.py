@@ -123,7 +123,7 @@ async def test_a_pipeline_continues_with_its_state_after_a_crash(simulated_mesh:
         add_up(node)
 
     shop, _ = await simulated_mesh.start("shop", office_app)
-    totals = shop.pipe(TOTALS).stream()
+    totals = shop.pipe(TOTALS).stream(since="first")
     for cents in (1, 2, 4):
         await shop.publish(ORDERS, Order(cents), until="processed")
         simulated_mesh.kill("office")

@@ -30,8 +30,8 @@ async def test_a_stream_gets_all_stored_events_beside_a_consumer(simulated_mesh:
     office = await mesh.restart("office")
     await north.publish(FEES.of("north"), 20)
     with (
-        office.pipe(FEES.of("north")).stream() as later,
-        office.pipe(FEES).sample(trigger=ASKS).stream() as asked,
+        office.pipe(FEES.of("north")).stream(since="first") as later,
+        office.pipe(FEES).sample(trigger=ASKS).stream(since="first") as asked,
     ):
         await mesh.advance(3)
         await north.publish(ASKS, 0)

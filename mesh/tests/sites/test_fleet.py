@@ -126,7 +126,7 @@ async def test_handlers_pipelines_failover_history_and_commands_read_one_site_or
     of_all = handled(panel, FUEL.at_site("*"))
     of_north = handled(panel, FUEL.at_site("north"))
     totals = handled(panel, TOTALS)
-    doubled = panel.pipe(FUEL.at_site("south")).map(lambda litres: 2 * litres).stream()
+    doubled = panel.pipe(FUEL.at_site("south")).map(lambda litres: 2 * litres).stream(since="first")
 
     @office.pipeline("totals", failover=True)
     def add_up(graph: Graph) -> None:

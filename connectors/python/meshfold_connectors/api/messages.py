@@ -170,7 +170,7 @@ class LatestQuery(_Input):
 class HistoryQuery(LatestQuery):
     """Selects stored events."""
 
-    since: _Time | UnsetType = UNSET
+    since: Annotated[str, Meta(description="`first`, or an event time as in RFC 3339.")] = "first"
     until: _Time | UnsetType = UNSET
 
 
@@ -193,7 +193,7 @@ class FetchRequest(_Input):
         float, Meta(ge=1, le=43_200, description="The seconds until an unacknowledged event is retried.")
     ] = 30
     since: Annotated[
-        Literal["first", "last"], Meta(description="The stored event at which a new consumer starts.")
+        str, Meta(description="Where a new consumer starts: `first`, `last`, `seq:N`, or an event time.")
     ] = "first"
 
 

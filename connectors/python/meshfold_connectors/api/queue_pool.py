@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from meshfold_connectors.api.access import Access
 from meshfold_core.concurrency.scope import Scope
@@ -59,7 +59,7 @@ class QueuePool:
         scope.every("closing idle consumers", IDLE_S / 4, lambda: self._close_idle(IDLE_S), at_once=False)
 
     async def get(
-        self, principal: TokenPrincipal, name: str, route: Route[Any], since: Literal["first", "last"]
+        self, principal: TokenPrincipal, name: str, route: Route[Any], since: str
     ) -> WorkQueue[Any]:
         """Return a queue. This node offers to run it only for a principal that `runs` the name.
 
@@ -78,7 +78,7 @@ class QueuePool:
         principal: TokenPrincipal,
         name: str,
         route: Route[Any],
-        since: Literal["first", "last"],
+        since: str,
         *,
         as_host: bool,
     ) -> _Declared:

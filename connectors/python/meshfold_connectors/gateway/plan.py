@@ -26,10 +26,10 @@ from meshfold_core.actors.files.syntax import convert, located
 from meshfold_core.actors.names import unknown
 from meshfold_core.actors.network import Network
 from meshfold_core.actors.spec import ConnectionSpec, NetworkSpec
-from meshfold_core.durations import bound_ns
 from meshfold_core.errors import EffectDenied, MeshfoldError, WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.model.failure_policy import Retry
+from meshfold_core.model.position import consumer_start
 from meshfold_core.model.route import Route, path_parts, require_same_schema
 from meshfold_core.writes.binding import WriteBinding
 from meshfold_mesh.connectors.options import SinkOptions, SourceOptions, election_of
@@ -389,11 +389,8 @@ class Plan:
 
 
 def _since_of(since: str | None) -> str | None:
-    with contextlib.suppress(WiringError):
-        if since is None or since in ("first", "last") or bound_ns(since, "since") >= 0:
-            return since
-    fix = 'write "first", "last", or a time such as "2030-01-01T08:00Z"'
-    raise WiringError(f"since = {since!r:.100} is not valid", fix=fix, item="since")
+    consumer_start(since)
+    return since
 
 
 def _retry_of(given: int | dict[str, Any]) -> Retry:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from datetime import datetime
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypedDict
+from typing import TYPE_CHECKING, Any, Protocol, TypedDict
 
 if TYPE_CHECKING:
     from meshfold_core.durations import Duration
     from meshfold_core.model.failure_policy import Retry
+    from meshfold_core.model.position import ParsedPosition, Position
     from meshfold_core.model.route import Route
     from meshfold_core.operators.expressions import Expr
     from meshfold_core.operators.operator import Operator
@@ -22,7 +22,7 @@ class ConsumerArguments(TypedDict, total=False):
     """The options of a pipeline that is a consumer. `Node.pipeline` describes them."""
 
     retry: Retry | None
-    since: Literal["first", "last"] | int | datetime | None
+    since: Position | None
     failover: bool
     partitions: int | None
     by: (
@@ -58,6 +58,6 @@ class PipelineEnds(Protocol):
         """Run a pipeline whose results go to routes. Return its handle."""
         ...
 
-    def observe(self, pipeline: FinishedPipeline, *, is_stream: bool) -> Operator:
-        """Run a pipeline whose results go to a function, or to a stream."""
+    def observe(self, pipeline: FinishedPipeline, start: ParsedPosition | None) -> Operator:
+        """Run a pipeline whose results go to a stream with this start, or for None to a function."""
         ...

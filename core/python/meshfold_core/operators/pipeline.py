@@ -14,6 +14,7 @@ from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.durations import Duration, EventDuration, Instant, event_ns, positive_ns
 from meshfold_core.errors import WiringError
 from meshfold_core.model.arguments import check_choice
+from meshfold_core.model.position import ParsedPosition, Position, parse_position
 from meshfold_core.model.route import Route, require_same_schema
 from meshfold_core.operators.ends import ConsumerArguments, FinishedPipeline, PipelineEnds
 from meshfold_core.operators.engine_spec import (
@@ -1199,9 +1200,7 @@ class Pipeline(Generic[T, End]):
         :param name: the display name. The default is derived from the route
         :raises WiringError: if a stage has invalid settings, or `fn` is async
         """
-        return self._observe(
-            self._finish(name, f"{self._label} {self._source.text}", None, fn), is_stream=False
-        )
+        return self._observe(self._finish(name, f"{self._label} {self._source.text}", None, fn), None)
 
     def install(self, *, name: str | None = None, **options: Unpack[ConsumerArguments]) -> End:
         """Install the pipeline only for the side outputs of its stages.
@@ -1214,7 +1213,7 @@ class Pipeline(Generic[T, End]):
         """
         return self._publish(self._finish(name, f"{self._label} {self._source.text}", None, None), options)
 
-    def stream(self, *, capacity: int = 1024) -> Stream[T]:
+    def stream(self, *, since: Position = "now", capacity: int = 1024) -> Stream[T]:
         """Install the pipeline and return a stream of its results, for `async for` or `.blocking(timeout)`.
 
         >>> with graph.pipe(celsius).map(round).stream() as values:
@@ -1222,15 +1221,19 @@ class Pipeline(Generic[T, End]):
         ...     list(values.blocking(timeout=0))
         [21, 21]
 
+        :param since: in a pipeline of `Node.pipe`, the position at which its inputs with `retention` start,
+            as for `Node.stream`. The stages receive no earlier events
         :param capacity: the maximum number of queued results. When the queue is full, the reader of a durable
             route waits, and other results evict the oldest, which is counted
-        :raises WiringError: if a stage has invalid settings, or the capacity is below 1
+        :raises WiringError: if a stage has invalid settings, the capacity is below 1, or `since` is invalid
+            or has no input to apply to
         """
+        start = parse_position(since)
         name = f"{self._label} {self._source.text}"
         queue: ValueQueue[T] = ValueQueue(name, capacity)
         feed = ValueFeed(queue)
         finished = self._finish(None, name, None, feed.put, reader=feed, queue=queue)
-        return ValueStream(feed, self._observe(finished, is_stream=True))
+        return ValueStream(feed, self._observe(finished, start))
 
     def materialize(
         self, state: Route[T], *, name: str | None = None, **options: Unpack[ConsumerArguments]
@@ -1304,7 +1307,14 @@ class Pipeline(Generic[T, End]):
             )
         return cast("End", finished.install(self._graph))
 
-    def _observe(self, finished: FinishedPipeline, *, is_stream: bool) -> Operator:
+    def _observe(self, finished: FinishedPipeline, start: ParsedPosition | None) -> Operator:
+        is_stored = self._ends is not None and any(route.has_history for route in finished.inputs)
+        if start is not None and start.kind != "now" and not is_stored:
+            raise WiringError(
+                f"{finished.label} reads no stored events, so since= does not apply",
+                fix='use node.pipe, and declare the route with retention="7d"',
+                item="since",
+            )
         if self._ends is None:
             return finished.install(self._graph)
-        return self._ends.observe(finished, is_stream=is_stream)
+        return self._ends.observe(finished, start)

@@ -11,11 +11,12 @@ from meshfold_consensus import LEASE_S
 from meshfold_core.durations import Duration, Instant, instant_ns, positive_ns, to_seconds
 from meshfold_core.errors import WiringError
 from meshfold_core.model.failure_policy import Retry
+from meshfold_core.model.position import Position
 from meshfold_core.model.route import Route, check_route
 from meshfold_core.ports.connectors import Sink, Source, TakesSetpoints
 from meshfold_core.writes.binding import WriteBinding
 from meshfold_mesh.connectors.side_routes import quality_route
-from meshfold_mesh.consumers.options import ConsumerOptions, Since
+from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.live.handler_spec import HandlerSpec
 
 __all__ = ("SinkOptions", "SourceOptions", "election_of")
@@ -144,7 +145,7 @@ class SinkOptions:
         of: Route[Any],
         *,
         retry: Retry | None = None,
-        since: Since = None,
+        since: Position | None = None,
         failover: bool = False,
         lease: Duration = LEASE_S,
         batch: int | None = None,

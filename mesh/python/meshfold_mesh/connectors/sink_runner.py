@@ -264,7 +264,7 @@ class SinkRunner(HandlerRunner):
         head.overrules_until_ns = 0
         # Commit before the peer receives another offset.
         await self._state.commit()
-        if self.definition.options.since in (None, "first"):
+        if self.definition.options.start.kind == "first":
             self._has_started.set()
         await super()._read_all()
 

@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, Literal, TypeAlias
+from typing import Final
 
 from meshfold_consensus import LEASE_S
-from meshfold_core.durations import Duration, TimeBound, bound_ns, to_seconds
+from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import WiringError
 from meshfold_core.model.failure_policy import Retry
+from meshfold_core.model.position import ParsedPosition, Position, consumer_start
 from meshfold_mesh.log.options import ReadOptions
 from meshfold_mesh.member.consumer_names import is_valid_name
 
-__all__ = ("PARTITIONS_MAX", "STATE_BYTES_MAX", "ConsumerOptions", "Since", "name_in_use")
-
-#: Where a consumer without a checkpoint begins.
-Since: TypeAlias = Literal["first", "last"] | TimeBound | None
-#: An integer `since` from here on is a time in nanoseconds. A smaller one is a sequence number.
-TIME_NS_MIN: Final = 10**15
+__all__ = ("PARTITIONS_MAX", "STATE_BYTES_MAX", "ConsumerOptions", "name_in_use")
 
 #: The limit for a checkpoint at the broker: its default and its range.
 #: A checkpoint must fit the 64 MiB of a batch.
@@ -41,7 +37,7 @@ class ConsumerOptions:
     name: str
     #: None selects the default for the kind of consumer.
     retry: Retry | None
-    since: Since
+    start: ParsedPosition
     failover: bool
     partitions: int | None
     lease_s: float
@@ -54,7 +50,7 @@ class ConsumerOptions:
         name: str,
         *,
         retry: Retry | None = None,
-        since: Since = None,
+        since: Position | None = None,
         failover: bool = False,
         partitions: int | None = None,
         lease: Duration = LEASE_S,
@@ -85,24 +81,11 @@ class ConsumerOptions:
                 f"state_bytes of {name} is out of range", fix="use 1 to 60 MiB", item="state_bytes"
             )
         has_failover = failover or partitions is not None
-        options = cls(
-            name, retry, since, has_failover, partitions, to_seconds(lease, "lease"), state_bytes, same_keys
+        start = consumer_start(since)
+        return cls(
+            name, retry, start, has_failover, partitions, to_seconds(lease, "lease"), state_bytes, same_keys
         )
-        options.reading()
-        return options
 
     def reading(self) -> ReadOptions:
-        """Return the options for the store.
-
-        :raises WiringError: if `since` is invalid
-        """
-        since = self.since
-        if since is None or (isinstance(since, int) and since < TIME_NS_MIN):
-            return ReadOptions("at_least_once", since)
-        if since in ("first", "last"):
-            return ReadOptions("at_least_once", "first" if since == "first" else "last")
-        if not 0 <= (time_ns := bound_ns(since, "since")) < 2**63:
-            raise WiringError(
-                f"since={since!r} is out of range", fix="use a time from 1970 to 2261", item="since"
-            )
-        return ReadOptions("at_least_once", None, time_ns)
+        """Return the options for the store."""
+        return ReadOptions("at_least_once", self.start)

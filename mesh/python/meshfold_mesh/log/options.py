@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import datetime
-from typing import Any, Literal
+from typing import Any, Final
 
 from meshfold_consensus import Token
 from meshfold_core.durations import to_seconds
 from meshfold_core.errors import WiringError
+from meshfold_core.model.position import ParsedPosition
 from meshfold_core.model.route import Route
 from meshfold_mesh.protocol.store import SIZE_BYTES, SIZE_BYTES_MIN, Retention
 
 __all__ = ("ReadOptions", "ShareOptions", "require_durable")
+
+_FIRST: Final = ParsedPosition("first")
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,25 +72,14 @@ def require_durable(route: Route[Any], consequence: str) -> None:
 class ReadOptions:
     """How a route is read from the store.
 
-    :raises WiringError: if an option is invalid, or does not apply to the delivery guarantee
+    :raises WiringError: if the time of the position is out of range
     """
 
     delivery: str
-    since: Literal["first", "last"] | int | datetime | None
-    #: The event time at which a new consumer starts. The consumer applies it, not the reader.
-    event_time_ns: int | None = None
+    position: ParsedPosition = _FIRST
 
     def __post_init__(self) -> None:
-        since = self.since
-        if self.delivery == "latest" and since is not None:
-            raise WiringError("since= does not apply to latest values", fix="remove it", item="since")
-        if isinstance(since, datetime):
-            valid = since.tzinfo is not None and 0 <= since.timestamp() < 2**33
-        else:
-            valid = since in (None, "first", "last") or (type(since) is int and 0 < since < 2**63)
-        if not valid:
-            fix = 'use "first", "last", a sequence number of at least 1, or a datetime with a time zone'
-            raise WiringError(f"since={since!r} is not a valid starting point", fix=fix, item="since")
+        self.position.check_range()
 
     def check_fit(self, route: Route[Any]) -> None:
         """Check that a route can be read with these options.
@@ -104,7 +95,7 @@ class ReadOptions:
 
     @property
     def since_ns(self) -> int | None:
-        """As in `ReaderOffset`."""
-        if isinstance(self.since, datetime):
-            return int(self.since.timestamp() * 10**6) * 1000
-        return None if self.since == "last" else 0
+        """As in `ReaderOffset`. An event time starts at the first entry, because uploads can be late."""
+        if self.position.kind == "now":
+            return self.position.value
+        return None if self.position.kind == "last" else 0

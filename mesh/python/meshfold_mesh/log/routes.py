@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
-from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -17,6 +16,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.policy import FlowPolicy
+from meshfold_core.model.position import ParsedPosition
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.polling import poll_until
@@ -152,7 +152,7 @@ class DurableRoutes:
         known = self._shares.get(address)
         return None if known is None or known.state == "closed" else known
 
-    def tail(self, route: Route[Any], graph: Graph, since: datetime) -> Bridge | None:
+    def tail(self, route: Route[Any], graph: Graph, now: ParsedPosition) -> Bridge | None:
         """Read a route into a graph that has only streams.
 
         Return None if that is done already. Call it in the node's event loop.
@@ -160,7 +160,7 @@ class DurableRoutes:
         key = f"{route.address} for streams"
         known = self._bridges.stored.get(key)
         if not self._scope.closing and (not isinstance(known, StreamReader) or known.is_closing):
-            options = ReadOptions("at_least_once", since)
+            options = ReadOptions("at_least_once", now)
             bridge = self._bridges.stored[key] = StreamReader(
                 graph=graph,
                 clock=self._me.clock,
@@ -174,11 +174,8 @@ class DurableRoutes:
             return bridge
         return None
 
-    def replay(self, scope: Scope, route: Route[Any], graph: Graph) -> StreamReader:
-        """Read a route from its first stored event into a graph that has one pipeline,
-        until the scope closes.
-        """
-        options = ReadOptions("at_least_once", None)
+    def replay(self, scope: Scope, route: Route[Any], graph: Graph, options: ReadOptions) -> StreamReader:
+        """Read a route into a graph that has one stream or one pipeline, until the scope closes."""
         key = f"{route.address} for pipeline {next(self._replays)}"
         scope.defer(partial(self._bridges.stored.pop, key, None))
         bridge = self._bridges.stored[key] = StreamReader(
@@ -196,7 +193,7 @@ class DurableRoutes:
 
     def read_latest(self, scope: Scope, route: Route[Any], graph: Graph) -> Bridge:
         """Read the latest values of a route into a graph of one pipeline, until the scope closes."""
-        options = ReadOptions("latest", None)
+        options = ReadOptions("latest")
         options.check_fit(route)
         bridge = LatestReader(
             graph=graph,

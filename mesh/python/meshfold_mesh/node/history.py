@@ -13,6 +13,7 @@ from meshfold_core.durations import TimeBound, bound_ns
 from meshfold_core.errors import TooLarge, WiringError
 from meshfold_core.logs import get_logger
 from meshfold_core.model.event import Event
+from meshfold_core.model.position import Position, parse_position
 from meshfold_core.model.route import Route
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 
@@ -180,11 +181,11 @@ class _Chunks:
         self._waiting_bytes = 0
 
 
-def selection_of(since: TimeBound | None, until: TimeBound | None, key: object) -> Selection:
+def selection_of(since: Position | None, until: TimeBound | None, key: object) -> Selection:
     """Validate the conditions of a query."""
     from meshfold_mesh.log.history.selection import Selection
 
-    since_ns = None if since is None else bound_ns(since, "since")
+    since_ns = None if since is None else parse_position(since, ("first", "time")).event_time_ns
     until_ns = None if until is None else bound_ns(until, "until")
     if since_ns is not None and until_ns is not None and until_ns < since_ns:
         raise WiringError(f"until={until} is before since={since}", fix="swap them", item="until")

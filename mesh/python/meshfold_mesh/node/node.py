@@ -18,7 +18,6 @@ import contextlib
 import os
 import signal
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from datetime import datetime
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -41,6 +40,7 @@ from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.policy import FlowPolicy
+from meshfold_core.model.position import Position, parse_position
 from meshfold_core.model.route import Route, check_route
 from meshfold_core.operators.pipeline import Pipeline
 from meshfold_mesh.base.reply import Reply
@@ -87,7 +87,6 @@ if TYPE_CHECKING:
     from meshfold_core.shapes.join_plan import JoinInput
     from meshfold_core.writes.binding import WriteBinding
     from meshfold_mesh.base.partition_key import Key
-    from meshfold_mesh.consumers.options import Since
     from meshfold_mesh.consumers.partitions.keys import PartitionBy
     from meshfold_mesh.consumers.pipelines.join import MeshJoinPlan
     from meshfold_mesh.consumers.pipelines.operators_task import Build
@@ -458,7 +457,7 @@ class Node:
         batch: int | None = None,
         linger: Duration | None = None,
         name: str | None = None,
-        since: Since = None,
+        since: Position | None = None,
         failover: bool = False,
         partitions: int | None = None,
         by: Key = None,
@@ -546,21 +545,31 @@ class Node:
 
         return cast("OnDecorator[Any, Any]", decorate)
 
-    def stream(self, r: Route[T], *, capacity: int = 1024) -> EventStream[T]:
-        """Return the future events of a route as an async iterator: `async for event in node.stream(orders)`.
+    def stream(self, r: Route[T], *, since: Position = "now", capacity: int = 1024) -> EventStream[T]:
+        """Return the events of a route as an async iterator: `async for event in node.stream(orders)`.
 
         The node subscribes to the route automatically, and reads a durable route from the broker's store. On
-        a `latest` route, the stream starts with the current values.
+        a `latest` route, the stream starts with the current values. A stream saves no offset, and it
+        unsubscribes when it is garbage collected.
 
-        A stream never applies backpressure. If its buffer is full, the oldest event is dropped and counted.
-        It unsubscribes when it is garbage collected. It is therefore safe to open one stream for each client
-        of a web application.
+        A stream that starts `now` never applies backpressure. If its buffer is full, the oldest event is
+        dropped and counted. It is therefore safe to open one for each client of a web application. A stream
+        from another position has its own reader, which waits while the buffer is full.
 
+        :param since: the position at which to start. `"now"`: the events that are stored from now on, which
+            can include those of the last moment. The other positions need a route with `retention`. `"first"`
+            and `"last"`: the oldest and the newest stored event. `"seq:42"`: the first event with at least
+            this sequence number. An event time, written as for `history`: events with earlier times are
+            skipped, until that time has passed and the reader has caught up
         :param capacity: the size of the buffer, in events
         :raises GrantDenied: if this node has no permission to read the route
-        :raises WiringError: if `capacity` is less than 1
+        :raises WiringError: if `capacity` is less than 1, or `since` is invalid or does not apply
         """
-        return self._routes.stream(r, capacity)
+        route = check_route(r)
+        start = parse_position(since)
+        if start.kind == "now":
+            return self._routes.stream(route, start, capacity)
+        return self._consumers.stream(route, start, capacity)
 
     def follow(
         self, r: Route[T], *, since: Literal["first", "now"] = "now", cursor: str | None = None
@@ -591,8 +600,9 @@ class Node:
 
         If an input is durable, `into` creates a consumer, and accepts the same options as `Node.pipeline`.
         The consumer is named after its output by default. After a restart it resumes from its checkpoint, and
-        stores each result exactly once. In contrast, `stream` reads from the first stored event and saves no
-        offset. If all inputs are live, the pipeline runs in the node's graph without checkpoints.
+        stores each result exactly once. In contrast, `stream` saves no offset, and starts at its `since`,
+        which defaults to `"now"` as for `Node.stream`. If all inputs are live, the pipeline runs in the
+        node's graph without checkpoints.
 
         If the node has replicas, only one of them at a time runs the pipelines that end with `into`.
 
@@ -607,7 +617,7 @@ class Node:
         name: str,
         *,
         retry: Retry | None = None,
-        since: Since = None,
+        since: Position | None = None,
         failover: bool = False,
         partitions: int | None = None,
         by: PartitionBy = None,
@@ -635,10 +645,9 @@ class Node:
         :param retry: the retry policy for functions, windows, timers and actors that have none of their own.
             When the retries are exhausted, the event becomes a dead letter. The state changes and outputs of
             a failed attempt are rolled back. Defaults to `Retry(3)`
-        :param since: where to start if there is no checkpoint: at the `first` (default) or `last` stored
-            event, at the first event with at least this sequence number, or at an event time as for
-            `history` (an integer from 10**15 on is a time). Earlier events only build the state. Results
-            whose state lacks some of them are tainted `STATE_PARTIAL`
+        :param since: where to start if there is no checkpoint: a position as for `stream`, except `"now"`.
+            Defaults to `"first"`. Events before an event time only build the state. Results whose state
+            lacks some of them are tainted `STATE_PARTIAL`
         :param failover: run the consumer on only one of the nodes that declare this name, and store its
             checkpoints at the broker. By default it runs on this node, with checkpoints on the local disk. If
             a new version of your program changes this option, the checkpoint is migrated
@@ -701,7 +710,7 @@ class Node:
         within: EventDuration | None = None,
         partitions: int = 16,
         retry: Retry | None = None,
-        since: Since = None,
+        since: Position | None = None,
         lease: Duration = LEASE_S,
         state_bytes: int | None = None,
         reset_state: bool = False,
@@ -734,7 +743,7 @@ class Node:
         jobs: Route[T],
         *,
         retry: Retry | None = None,
-        since: Since = None,
+        since: Position | None = None,
         results: Route[Any] | None = None,
         dead_letter_route: Route[T] | None = None,
         groups: Iterable[str] | None = None,
@@ -800,7 +809,7 @@ class Node:
         self,
         r: Route[Any],
         *,
-        since: Literal["first", "last"] | int | datetime | None = None,
+        since: Position | None = None,
         latest: bool = False,
     ) -> Bridge:
         """Subscribe to a route of another node, and publish its events in the local graph.
@@ -816,9 +825,8 @@ class Node:
         call this method. The node can read the events that were stored since it received its permission.
         Reading older events requires `reads_since` in the rules.
 
-        :param since: for a route with `retention`, where to start: at the `first` (default) or `last` stored
-            event, at the first event with at least this sequence number, or at the first event that the
-            broker stored at or after this time
+        :param since: for a route with `retention`, where to start: a position as for `stream`. Defaults to
+            `"first"`
         :param latest: start with the newest stored value of each key. This works on any durable route, and is
             implied if the route has `latest=True`
         :raises GrantDenied: if this node has no grant with META_READ on the route
@@ -1052,7 +1060,7 @@ class Node:
         *,
         of: Route[Any],
         retry: Retry | None = None,
-        since: Since = None,
+        since: Position | None = None,
         failover: bool = False,
         lease: Duration = LEASE_S,
         batch: int | None = None,
@@ -1113,7 +1121,7 @@ class Node:
         self,
         r: Route[T],
         *,
-        since: TimeBound | None = None,
+        since: Position | None = None,
         until: TimeBound | None = None,
         key: str | None = None,
         limit: int = EVENTS_MAX,
@@ -1125,13 +1133,14 @@ class Node:
         uploaded late. The events are sorted by event time, and are not published in the local graph. If
         events are missing, the result lists them in `gaps`, and the node logs a warning.
 
-        :param since, until: a `datetime` with a time zone, a `date` (midnight UTC), either as ISO 8601 text,
-            or nanoseconds since the Unix epoch
+        :param since, until: an event time, which is a `datetime` with a time zone, a `date` (midnight UTC),
+            either as ISO 8601 text, or nanoseconds since the Unix epoch. `since` can also be `"first"`, but
+            no other position
         :param key: selects only the events with this key
         :param limit: the maximum number of events to hold in memory. Use `history_page` or `export` for more
         :param timeout: how long to wait for each batch of events
-        :raises WiringError: if the route is live or retains only its latest values, or if `until` is before
-            `since`
+        :raises WiringError: if the route is live or retains only its latest values, if `since` is invalid,
+            or if `until` is before it
         :raises GrantDenied: if this node has no permission to read the route, or if all events in the range
             were stored before it received that permission
         :raises SchemaMismatch, DecodeError: if no event in the range matches the schema
@@ -1147,7 +1156,7 @@ class Node:
         self,
         r: Route[T],
         *,
-        since: TimeBound | None = None,
+        since: Position | None = None,
         until: TimeBound | None = None,
         key: str | None = None,
         cursor: str | None = None,
@@ -1193,7 +1202,7 @@ class Node:
         r: Route[Any],
         path: str | Path,
         *,
-        since: TimeBound | None = None,
+        since: Position | None = None,
         until: TimeBound | None = None,
         key: str | None = None,
         progress: Callable[[int, float], object] | None = None,

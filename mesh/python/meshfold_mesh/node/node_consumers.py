@@ -12,6 +12,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from meshfold_core.errors import WiringError
+from meshfold_core.graph import Graph
+from meshfold_core.kernel.stream import EventStream
+from meshfold_core.model.position import ParsedPosition
 from meshfold_core.model.route import Route
 from meshfold_core.operators.pipeline import Pipeline
 from meshfold_mesh.consumers.consumer import Consumer
@@ -100,6 +103,32 @@ class NodeConsumers:
             lambda session: self._connectors(session).sink(sink, options, session.start_handler),
             consumer=name,
         )
+
+    def stream(self, r: Route[T], start: ParsedPosition, capacity: int) -> EventStream[T]:
+        """See `Node.stream`, for a position other than `now`. Like a pipeline, it has a reader of its own."""
+        from meshfold_mesh.log.options import ReadOptions
+
+        if not r.has_history:
+            raise WiringError(
+                f"{r.text} does not store its events, so since= does not apply",
+                fix='declare the route with retention="7d"',
+                item="since",
+            )
+        options = ReadOptions("at_least_once", start)
+        label = f"the stream of {r.text}"
+        graph = Graph(name=self._lifecycle.graph.name)
+        try:
+            stream = graph.stream(r, capacity=capacity)
+            self._lifecycle.declare(
+                label,
+                lambda session: self.pipes(session).replay(
+                    label, [r], graph, options, lambda: not graph.flow.edges()
+                ),
+            )
+        except BaseException:
+            graph.close()
+            raise
+        return stream
 
     def pipes(self, session: Session) -> PipelineRunner:
         """Return the runner of this node's pipelines."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import AsyncGenerator, Sequence
-from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
@@ -18,10 +17,10 @@ from meshfold_core.errors import TransportTimeout, WiringError, WouldBlock
 from meshfold_core.graph import Graph
 from meshfold_core.kernel.stream import EventStream
 from meshfold_core.model.arguments import check_choice
-from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
 from meshfold_core.model.policy import FlowPolicy
+from meshfold_core.model.position import ParsedPosition, Position, parse_position
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route, check_route
 from meshfold_mesh.base.reply import Reply, iterate_in
@@ -165,20 +164,19 @@ class NodeRoutes:
         follower = Follower(session.store.routes.log, session.diagnostics.refusals, r, is_shared=is_shared)
         return iterate_in(session.scope.loop, follower.batches(since, cursor))
 
-    def read(
-        self,
-        r: Route[Any],
-        *,
-        since: Literal["first", "last"] | int | datetime | None = None,
-        latest: bool = False,
-    ) -> Bridge:
+    def read(self, r: Route[Any], *, since: Position | None = None, latest: bool = False) -> Bridge:
         """See `Node.read`."""
         options = None
         if check_route(r).is_durable or latest or since is not None:
             from meshfold_mesh.log.options import ReadOptions, require_durable
 
             require_durable(r, "since= and latest= do not apply")
-            options = ReadOptions("latest" if latest or r.latest else "at_least_once", since)
+            if not (latest or r.latest):
+                options = ReadOptions("at_least_once", parse_position("first" if since is None else since))
+            elif since is None:
+                options = ReadOptions("latest")
+            else:
+                raise WiringError("since= does not apply to latest values", fix="remove it", item="since")
         return self._lifecycle.declare(f"the bridge of {r.text}", lambda session: session.read(r, options))
 
     def ensure_read(self, r: Route[Any], session: Session) -> None:
@@ -196,16 +194,15 @@ class NodeRoutes:
 
         return self._lifecycle.declare(f"the merge into {into.text}", start)
 
-    def stream(self, r: Route[T], capacity: int) -> EventStream[T]:
-        """See `Node.stream`."""
-        since_ns = SystemClock.wall_ns()
-        has_history = check_route(r).has_history
+    def stream(self, r: Route[T], now: ParsedPosition, capacity: int) -> EventStream[T]:
+        """See `Node.stream`, for the position `now`. All such streams of a route share one reader."""
+        has_history = r.has_history
         graph = self._tail_graph(r) if has_history else self._lifecycle.graph
         stream = graph.stream(r, replay_latest=r.latest, capacity=capacity, overflow="drop_oldest")
         if not r.is_durable:
-            stream.exclude(partial(self._is_retained, since_ns))
+            stream.exclude(partial(self._is_retained, now.value))
         try:
-            read = partial(self._tail, r, since_ns) if has_history else partial(self.ensure_read, r)
+            read = partial(self._tail, r, now) if has_history else partial(self.ensure_read, r)
             self._lifecycle.declare(f"the stream of {r.text}", read)
         except BaseException:
             stream.close()
@@ -224,10 +221,9 @@ class NodeRoutes:
                 self._tail_graphs[name] = Graph()
             return self._tail_graphs[name]
 
-    def _tail(self, r: Route[Any], since_ns: int, session: Session) -> None:
+    def _tail(self, r: Route[Any], now: ParsedPosition, session: Session) -> None:
         session.trust.require(Action.META_READ, r)
-        since = datetime.fromtimestamp(since_ns / 1e9, UTC)
-        session.scope.call_soon_threadsafe(lambda: session.tail(r, self._tail_graph(r), since))
+        session.scope.call_soon_threadsafe(lambda: session.tail(r, self._tail_graph(r), now))
 
     def _is_retained(self, since_ns: int, event: Event[Any]) -> bool:
         """Return whether an event is an old retained value, which the bridge fetched when it started.

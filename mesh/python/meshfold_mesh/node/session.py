@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 from meshfold_core.concurrency.scope import Scope, error_text
 from meshfold_core.errors import ConfigError, MeshfoldError
 from meshfold_core.graph import Graph
+from meshfold_core.model.position import ParsedPosition
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_mesh.live import Bridge, Publisher
@@ -78,8 +79,6 @@ from meshfold_mesh.voter.voter_parts import VoterParts
 from meshfold_mesh.voter.voter_role import VoterRole
 
 if TYPE_CHECKING:
-    from datetime import datetime
-
     from meshfold_consensus import Fence
     from meshfold_core.model.policy import FlowPolicy
     from meshfold_mesh.consumers.consumer import Consumer
@@ -535,9 +534,9 @@ class Session:
         )
         return self._checked("reads", bridge)
 
-    def tail(self, route: Route[Any], graph: Graph, since: datetime) -> None:
+    def tail(self, route: Route[Any], graph: Graph, now: ParsedPosition) -> None:
         """See `DurableRoutes.tail`."""
-        if (bridge := self.store.routes.tail(route, graph, since)) is not None:
+        if (bridge := self.store.routes.tail(route, graph, now)) is not None:
             self._checked("reads", bridge)
 
     def _checked(self, use: Literal["reads", "publishes"], bridge: B) -> B:
@@ -567,7 +566,7 @@ class Session:
         from meshfold_mesh.node.processing.live_handler import LiveHandler
 
         def read() -> Bridge | None:
-            latest = ReadOptions("latest", None) if route.latest else None
+            latest = ReadOptions("latest") if route.latest else None
             return None if self.bridges.store_reader_for(route) else self.read(route, latest)
 
         self.presence.hints.look_soon()

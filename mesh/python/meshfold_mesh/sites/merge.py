@@ -58,7 +58,7 @@ class _SiteValues(LatestReader):
             scope=scope,
             log=log,
             route=route,
-            options=ReadOptions("latest", None),
+            options=ReadOptions("latest"),
         )
         self._wake = wake
         self._decoding_graph = Graph()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -25,7 +26,7 @@ from meshfold_mesh.protocol.consumers import (
 )
 from meshfold_ops.cli.confirmation import Yes, confirm
 from meshfold_ops.cli.options import Invocation, on_mesh
-from meshfold_ops.cli.seek_time import time_ns
+from meshfold_ops.cli.positions import position_option
 from meshfold_ops.lookup.consumers import (
     ConsumerRow,
     change_letters,
@@ -316,7 +317,11 @@ def skip(
 
 def _seek_target(to: str, *, forward: bool, backward: bool) -> tuple[SeekAction, int | None]:
     """Return the action and the event time in ns for the options of `seek`."""
-    since_ns = None if to in ("now", "first") else time_ns(to)
+    since_ns = position_option(to, ("first", "now", "time"), "--to").event_time_ns
+    if since_ns is not None and not 0 <= since_ns <= time.time_ns():
+        raise ConfigError(
+            f"--to {to} is in the future or before 1970", fix="check its time zone", item="--to"
+        )
     forward |= to == "now"
     backward |= to == "first"
     # The two directions lose different things, so the direction is never guessed from the offset.
@@ -335,7 +340,10 @@ def seek(
     call: Invocation,
     name: Name,
     to: Annotated[
-        str, typer.Option("--to", help="`first`, `now`, or an event time such as 2030-01-31T08:00Z")
+        str,
+        typer.Option(
+            "--to", help="`first`, `now`, or an event time such as 2030-01-31T08:00Z, or 2h for two hours ago"
+        ),
     ],
     forward: Annotated[
         bool, typer.Option("--forward", help="with a time: skip the stored events from before it")

@@ -10,12 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from meshfold_core.durations import bound_ns, text_ns
-from meshfold_core.errors import ConfigError, WiringError
 from meshfold_core.model.address import Address
 from meshfold_mesh.catalog.routes import stored_route
 from meshfold_ops.cli.missing_responses import exit_code
 from meshfold_ops.cli.options import Invocation, on_mesh
+from meshfold_ops.cli.positions import position_option
 from meshfold_ops.cli.support import say
 
 if TYPE_CHECKING:
@@ -29,22 +28,7 @@ TERMINAL_S: Final = 0.2
 LOG_S: Final = 5.0
 #: The maximum number of gaps to print. `--json` includes all of them.
 GAPS_MAX: Final = 20
-_TIME_HELP: Final = "in event time: a date (UTC), a timestamp such as 2030-01-31T08:00Z, or an age such as 2h"
-
-
-def _instant(text: str | None, option: str) -> int | None:
-    if text is None:
-        return None
-    if (ago_ns := text_ns(text)) is not None:
-        return time.time_ns() - ago_ns
-    try:
-        return bound_ns(text, option)
-    except WiringError:
-        raise ConfigError(
-            f"{option} {text!r} is not a time with a zone",
-            fix="write it as 2030-01-31 or 2030-01-31T08:00Z, or as 2h for two hours ago",
-            item=option,
-        ) from None
+_TIME_HELP: Final = "an event time: a date (UTC), a timestamp such as 2030-01-31T08:00Z, or an age such as 2h"
 
 
 class _Progress:
@@ -79,7 +63,7 @@ def export(
     path: Annotated[
         Path, typer.Argument(help="output file: .parquet, .csv, .jsonl, or .arrow for History.load")
     ],
-    since: Annotated[str | None, typer.Option("--since", help=f"start of the range, {_TIME_HELP}")] = None,
+    since: Annotated[str, typer.Option("--since", help=f"`first`, or {_TIME_HELP}")] = "first",
     until: Annotated[str | None, typer.Option("--until", help="end of the range, exclusive")] = None,
     key: Annotated[str | None, typer.Option("--key", help="export only the events with this key")] = None,
 ) -> None:
@@ -90,8 +74,8 @@ def export(
     Example: meshfold route export '{vehicle}/gps/position' positions.parquet --since 1d
     """
     address = Address.parse(route)
-    since_time = _instant(since, "--since")
-    until_time = _instant(until, "--until")
+    since_time = position_option(since, ("first", "time"), "--since").event_time_ns
+    until_time = None if until is None else position_option(until, ("time",), "--until").value
     progress = _Progress()
 
     async def operation(node: Node) -> Exported:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from meshfold_connectors.api.context import RequestContext
 from meshfold_connectors.api.messages import (
@@ -17,6 +17,7 @@ from meshfold_connectors.api.messages import (
 from meshfold_connectors.api.queue_pool import authorize_consumer
 from meshfold_connectors.api.values import event_message, or_none
 from meshfold_core.errors import WiringError
+from meshfold_core.model.position import consumer_start
 from meshfold_mesh.consumers.queues.work_queue import WorkQueue
 from meshfold_mesh.protocol.receipts import group_receipts
 
@@ -26,8 +27,10 @@ __all__ = ("ack", "fetch", "reject")
 BATCH_WORK: Final = 40
 
 
-async def _queue(context: RequestContext, since: Literal["first", "last"] = "first") -> WorkQueue[Any]:
+async def _queue(context: RequestContext, since: str = "first") -> WorkQueue[Any]:
     route = await context.route("reads")
+    # The position is also checked if the consumer exists, and therefore ignores it.
+    consumer_start(since)
     if not route.has_history:
         raise WiringError(
             f"{route.text} has no retention, so it has no consumers", fix="follow it", item=route.text

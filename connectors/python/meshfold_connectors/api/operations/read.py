@@ -18,6 +18,7 @@ from meshfold_core.errors import GrantDenied, NoQuorum, TransportClosed, Transpo
 from meshfold_core.history.gap import Gap, time_text
 from meshfold_core.history.writer import write_events
 from meshfold_core.model.event import Event
+from meshfold_core.model.position import parse_position
 from meshfold_core.model.route import Route
 
 __all__ = ("TABLE_TYPES", "history", "latest", "latest_events")
@@ -78,7 +79,7 @@ async def history(context: RequestContext, query: HistoryQuery) -> EventPage | R
     route = await context.route("reads")
     if cursor := or_none(query.cursor):
         context.charge(len(cursor))
-    bounds = (time_ns(query.since), context.principal.reads_since_ns)
+    bounds = (parse_position(query.since, ("first", "time")).event_time_ns, context.principal.reads_since_ns)
     since = max((bound for bound in bounds if bound is not None), default=None)
     until = time_ns(query.until)
     if since is not None and until is not None and since != bounds[0] and until <= since:

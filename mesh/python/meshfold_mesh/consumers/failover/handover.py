@@ -315,11 +315,10 @@ class Handover:
 
     def _with_beginning(self, offsets: Sequence[ReaderOffset | None]) -> list[ReaderOffset]:
         """Give an offset to the partitions that have none yet."""
-        since = self._options.reading()
-        if since.since == "last" or isinstance(since.since, int):
+        if self._options.start.kind in ("last", "seq"):
             beginning = common_offset([offset for offset in offsets if offset is not None])
         else:
-            beginning = ReaderOffset(since_ns=since.since_ns)
+            beginning = ReaderOffset(since_ns=self._options.reading().since_ns)
         return [beginning if offset is None else offset for offset in offsets]
 
     def _usable(

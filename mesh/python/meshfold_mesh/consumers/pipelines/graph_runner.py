@@ -148,7 +148,7 @@ class GraphRunner(TaskRunner):
 
         Otherwise a later one could take its place.
         """
-        if self.spec.start is not None and self.spec.start.since == "last":
+        if self.spec.start is not None and self.spec.start.position.kind == "last":
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(SEEK_S):
                     await poll_until(lambda: not self.inputs.is_seeking)

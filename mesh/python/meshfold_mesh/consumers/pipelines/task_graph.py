@@ -215,7 +215,7 @@ class TaskGraph:
 
     def _apply_since(self, now_ns: int) -> int | None:
         """Start a new task at its event time, if any. Return that time if it skips the earlier events."""
-        since_ns = None if self.spec.start is None else self.spec.start.event_time_ns
+        since_ns = None if self.spec.start is None else self.spec.start.position.event_time_ns
         backfills = since_ns is not None and self.spec.backfills
         self.head.backfill = Rewind(ReaderOffset(), now_ns, since_ns) if backfills else None
         skips_until_ns = None if backfills else since_ns

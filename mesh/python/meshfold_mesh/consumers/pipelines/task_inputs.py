@@ -189,7 +189,7 @@ class TaskInputs(ABC):
         if self._is_new and not self.is_seeking:
             self._is_new = False
             start = self._graph.spec.start
-            if start is not None and start.since not in (None, "first"):
+            if start is not None and start.position.kind in ("last", "seq"):
                 self._graph.head.start = self.offset().encode()
 
     def _replayed_part(self, batch: Batch, item: WorkItem) -> WorkItem | None:

@@ -1,4 +1,4 @@
-"""Finds the first event for a reader that starts at the `last` event or at a sequence number."""
+"""Finds the first event for a reader that starts at a position which the broker cannot find."""
 
 from __future__ import annotations
 
@@ -6,16 +6,27 @@ from typing import Literal
 
 from msgspec.structs import replace
 
+from meshfold_core.model.clocks import SystemClock
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log.options import ReadOptions
 from meshfold_mesh.log.reading.log_reader import LogReader
 from meshfold_mesh.protocol.store import StreamOffset
 
-__all__ = ("Seeker",)
+__all__ = ("Seeker", "has_passed")
+
+
+def has_passed(time_ns: int, log_reader: LogReader, *, is_online: bool) -> bool:
+    """Return whether a reader that starts at an event time stops skipping earlier events.
+
+    From then on, a late upload is an event like any other, as it is for a consumer.
+
+    :param is_online: whether the broker is reachable. Without it, there may be further stored events
+    """
+    return log_reader.caught_up and is_online and time_ns <= SystemClock.wall_ns()
 
 
 class Seeker:
-    """One search."""
+    """One search for the `last` event or for a sequence number."""
 
     def __init__(self, since: Literal["last"] | int) -> None:
         self._since: Literal["last"] | int = since
@@ -26,10 +37,9 @@ class Seeker:
     @classmethod
     def of(cls, options: ReadOptions) -> Seeker | None:
         """Return the search for `since`, or None if the broker finds that place by itself."""
-        since = options.since
-        if isinstance(since, int):
-            return cls(since)
-        return cls("last") if since == "last" else None
+        if options.position.kind == "seq":
+            return cls(options.position.value)
+        return cls("last") if options.position.kind == "last" else None
 
     async def poll(self, log_reader: LogReader) -> bool:
         """Continue reading. Return whether the search is over. It raises the errors of `LogReader.poll`."""

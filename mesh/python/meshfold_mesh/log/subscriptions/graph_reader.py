@@ -19,9 +19,10 @@ from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.reading.log_reader import LogReader
-from meshfold_mesh.log.reading.seeker import Seeker
+from meshfold_mesh.log.reading.seeker import Seeker, has_passed
 from meshfold_mesh.log.subscriptions.incoming import DurableReader
 from meshfold_mesh.protocol.route_rows import FlowRow
+from meshfold_native import runs_since
 
 __all__ = ("GraphReader", "StreamReader")
 
@@ -43,12 +44,15 @@ class GraphReader(DurableReader):
     #: it has delivered all that was stored before this time of the event loop. None until it has caught up
     read_until_s: float | None = None
     _seeker: Seeker | None = None
+    #: the event time before which it still skips events
+    _skips_until_ns: int | None = None
     _step_events = 1
     _worked_s = 0.0
 
     async def _read(self) -> None:
         if self._log_reader is None:
             self._seeker = Seeker.of(self.options)
+            self._skips_until_ns = self.options.position.event_time_ns
             self._log_reader = self._log.follow(
                 [self.route], ReaderOffset(since_ns=self.options.since_ns), own=True
             )
@@ -61,6 +65,9 @@ class GraphReader(DurableReader):
             if log_reader.caught_up:
                 self._working()
                 self.read_until_s = log_reader.read_until_s or self.read_until_s
+            time_ns = self._skips_until_ns
+            if time_ns is not None and has_passed(time_ns, log_reader, is_online=self._log.reachable):
+                self._skips_until_ns = None
             await self._wait_for_room()
             batch = await self._next(log_reader)
             if batch is not None and batch.schema_id != SNAPSHOT_SCHEMA:
@@ -86,11 +93,13 @@ class GraphReader(DurableReader):
             self._drop(batch, "link_loss", -batch.count)
         done = batch.seen
         try:
-            while done < batch.count:
-                await self._wait_for_room()
-                stop = min(batch.count, done + self._step_events)
-                await self._step(batch.part(done, stop))
-                done = stop
+            for start, end in self._selected(batch):
+                done = max(done, start)
+                while done < end:
+                    await self._wait_for_room()
+                    stop = min(end, done + self._step_events)
+                    await self._step(batch.part(done, stop))
+                    done = stop
         except SchemaMismatch as error:
             if not self.route.placeholders:
                 raise
@@ -100,6 +109,15 @@ class GraphReader(DurableReader):
         except DecodeError:
             self._refusals.reject("batch", self.route.text)
             self._drop(batch, "link_loss", batch.count - done)
+
+    def _selected(self, batch: Batch) -> list[tuple[int, int]]:
+        """Return the ranges of indices whose events are not before the position."""
+        if self._skips_until_ns is None:
+            return [(0, batch.count)]
+        runs = runs_since(batch.meta, self._skips_until_ns)
+        return [
+            (first - batch.first_seq, min(batch.count, last + 1 - batch.first_seq)) for first, last in runs
+        ]
 
     async def _step(self, part: Batch) -> None:
         began_s = self._loop.time()

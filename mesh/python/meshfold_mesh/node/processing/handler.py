@@ -18,6 +18,7 @@ from typing import (
 
 from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.model.failure_policy import Retry
+from meshfold_core.model.position import Position
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.base.supervised import State
@@ -26,7 +27,6 @@ from meshfold_mesh.live import Bridge
 
 if TYPE_CHECKING:
     from meshfold_mesh.base.partition_key import Key
-    from meshfold_mesh.consumers.options import Since
 
 __all__ = ("Handler", "OnDecorator", "OnOptions", "ServeDecorator", "handler_name")
 
@@ -134,7 +134,7 @@ class OnOptions(TypedDict, total=False):
     retry: Retry | None
     linger: Duration | None
     name: str | None
-    since: Since
+    since: Position | None
     failover: bool
     partitions: int | None
     by: Key

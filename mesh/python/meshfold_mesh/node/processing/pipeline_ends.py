@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from meshfold_core.errors import WiringError
 from meshfold_core.graph import Graph
+from meshfold_core.model.position import ParsedPosition
 from meshfold_core.operators.ends import ConsumerArguments, FinishedPipeline
 from meshfold_core.operators.operator import Operator
 from meshfold_mesh.consumers.consumer import Consumer
@@ -84,14 +85,14 @@ class NodePipelineEnds(NamedTuple):
             lambda _: options.partitions is None,
         )
 
-    def observe(self, pipeline: FinishedPipeline, *, is_stream: bool) -> Operator:
+    def observe(self, pipeline: FinishedPipeline, start: ParsedPosition | None) -> Operator:
         """Run a pipeline that ends with `observe` or `stream`. It raises the errors of `Node.pipe`."""
         stored = [route for route in pipeline.inputs if route.has_history]
         if not stored:
             operator = pipeline.install(self.graph)
             self.declare(pipeline.label, lambda pipes: pipes.start_live(pipeline, operator))
             return operator
-        if not is_stream:
+        if start is None:
             raise WiringError(
                 f"{stored[0].text} is durable, but `observe` has no offset, no retries and no dead letters",
                 fix="end the pipeline with .into(route) and handle that route with `node.on`,"
@@ -100,15 +101,25 @@ class NodePipelineEnds(NamedTuple):
             )
         if pipeline.outputs:
             raise WiringError(
-                f"a stream reads {stored[0].text} from its beginning,"
-                f" so each run would publish on {pipeline.outputs[0].text} again",
+                f"a stream reads {stored[0].text} without an offset,"
+                f" so each run could publish on {pipeline.outputs[0].text} again",
                 fix="end the pipeline with .into(route), and stream that route",
                 item=pipeline.outputs[0].text,
             )
+        from meshfold_mesh.log.options import ReadOptions
+
+        options = ReadOptions("at_least_once", start)
         graph = Graph(name=self.graph.name)
         operator = pipeline.install(graph)
+
+        def is_closed() -> bool:
+            return all(info.id != operator.id for info in graph.operators())
+
         try:
-            self.declare(pipeline.label, lambda pipes: pipes.replay(pipeline, graph, operator))
+            self.declare(
+                pipeline.label,
+                lambda pipes: pipes.replay(pipeline.label, pipeline.inputs, graph, options, is_closed),
+            )
         except BaseException:
             graph.close()
             raise

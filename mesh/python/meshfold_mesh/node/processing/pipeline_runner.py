@@ -3,7 +3,7 @@
 | a pipeline with | runs |
 |---|---|
 | a durable input and outputs | as a consumer (`consumers/pipelines`) |
-| a durable input and a stream | in a separate graph, from the first stored event |
+| a durable input and a stream | in a separate graph, from the position `since` |
 | only live inputs | in the node's graph |
 """
 
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.options import ConsumerOptions
     from meshfold_mesh.consumers.pipelines.graph_definition import GraphDefinition
     from meshfold_mesh.consumers.task_consumer import TaskConsumer
+    from meshfold_mesh.log.options import ReadOptions
     from meshfold_mesh.log.subscriptions.graph_reader import GraphReader
 
 __all__ = ("PipelineRunner", "is_private", "withhold_retained")
@@ -166,55 +167,66 @@ class PipelineRunner:
         if not self._scope.closing and route.address not in self._written:
             self._read(route)
 
-    def replay(self, pipeline: FinishedPipeline, graph: Graph, operator: Operator) -> None:
-        """Feed a graph that has only this pipeline, until it is closed.
+    def replay(
+        self,
+        label: str,
+        routes: Sequence[Route[Any]],
+        graph: Graph,
+        options: ReadOptions,
+        is_closed: Callable[[], bool],
+    ) -> None:
+        """Feed routes to a graph that has only one stream, with or without a pipeline, until that is closed.
 
         It raises the errors of `Pipeline.stream` of `Node.pipe`.
         """
         from meshfold_mesh.consumers.pipelines.read_time import is_read_time
 
-        inputs = [route for route in dict.fromkeys(pipeline.inputs) if not is_read_time(route)]
+        inputs = [route for route in dict.fromkeys(routes) if not is_read_time(route)]
         stored = [route for route in inputs if route.is_durable]
         live = [route for route in inputs if not route.is_durable]
         for route in stored:
             self._trust.require(Action.META_READ, route)
         self._connect(live, ())
-        scope = self._scope.child(pipeline.label)
+        scope = self._scope.child(label)
         scope.defer(graph.close)
         for route in stored:
             self._check(route, lambda: scope.closing)
         for route in live:
             scope.defer(self._me.graph.observe(route, partial(_push, graph)).close)
-        read_times = [route for route in pipeline.inputs if is_read_time(route)]
-        scope.call_soon_threadsafe(partial(self._read_stored, scope, graph, operator, stored, read_times))
+        read_times = [route for route in routes if is_read_time(route)]
+
+        def close_if_unread() -> None:
+            if is_closed():
+                scope.close_soon()
+
+        def start() -> None:
+            scope.every("waiting for its end", CLOSED_S, close_if_unread, at_once=False)
+            self._read_stored(scope, graph, options, stored, read_times)
+
+        scope.call_soon_threadsafe(start)
 
     def _read_stored(
         self,
         scope: Scope,
         graph: Graph,
-        operator: Operator,
+        options: ReadOptions,
         stored: Sequence[Route[Any]],
         read_times: Sequence[Route[int]],
     ) -> None:
         from meshfold_mesh.consumers.pipelines.read_time import publish_read_time
-
-        def close_if_removed() -> None:
-            if all(info.id != operator.id for info in graph.operators()):
-                scope.close_soon()
 
         def tell(read_ns: int) -> None:
             for route in read_times:
                 with contextlib.suppress(WouldBlock):
                     graph.try_publish(route, read_ns)
 
-        scope.every("waiting for its end", CLOSED_S, close_if_removed, at_once=False)
         FailureLog(self._me.name, graph).start(scope)
         readers: list[GraphReader] = []
         for route in stored:
             if route.latest:
                 self._store.routes.read_latest(scope, route, graph)
             elif not any(other != route and other.addr.covers(route.addr) for other in stored):
-                readers.append(self._store.routes.replay(scope, route, graph))
+                readers.append(self._store.routes.replay(scope, route, graph, options))
         if read_times:
             scope.spawn("publishing the read time", publish_read_time(tell, partial(_read_until_s, readers)))
 
