@@ -56,11 +56,11 @@ class Ours(Member):
         return (await self.node.diagnostics.why(event_id)).stored
 
     async def by_key(self) -> int:
-        page = await self.node.history_page(READINGS, key=KEY)
-        rows = len(page.events)
+        page = await self.node.history(READINGS, key=KEY, limit=10_000)
+        rows = len(page)
         while page.cursor is not None:
-            page = await self.node.history_page(READINGS, key=KEY, cursor=page.cursor)
-            rows += len(page.events)
+            page = await self.node.history(READINGS, key=KEY, limit=10_000, cursor=page.cursor)
+            rows += len(page)
         return rows
 
     async def latest(self) -> int:

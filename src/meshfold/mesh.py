@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.queues.settlements import Settlement as Settlement
     from meshfold_mesh.consumers.queues.work_queue import WorkQueue
     from meshfold_mesh.live import Bridge, Publisher
-    from meshfold_mesh.log.subscriptions.follower import FollowedBatch as FollowedBatch
+    from meshfold_mesh.log.subscriptions.follower import StreamBatch as StreamBatch
     from meshfold_mesh.member.context import Context
     from meshfold_mesh.node import Member as Member
     from meshfold_mesh.node import Node
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from meshfold_mesh.node.admin import NodeAdmin as NodeAdmin
     from meshfold_mesh.node.diagnostics import NodeDiagnostics as NodeDiagnostics
     from meshfold_mesh.node.history import Exported as Exported
-    from meshfold_mesh.node.history import HistoryPage as HistoryPage
     from meshfold_mesh.node.local_mesh import LocalMesh
     from meshfold_mesh.node.node_tokens import NodeTokens as NodeTokens
     from meshfold_mesh.node.placement import NodePlacement
@@ -77,9 +76,8 @@ _HOMES = {
     "Effect": "meshfold_mesh.protocol.event_search",
     "Election": "meshfold_mesh.rpc.election",
     "Exported": "meshfold_mesh.node.history",
-    "HistoryPage": "meshfold_mesh.node.history",
     "FetchedJob": "meshfold_mesh.consumers.queues.fetching",
-    "FollowedBatch": "meshfold_mesh.log.subscriptions.follower",
+    "StreamBatch": "meshfold_mesh.log.subscriptions.follower",
     "NodeTokens": "meshfold_mesh.node.node_tokens",
     "TokenPrincipal": "meshfold_mesh.node.tokens.principal",
     "TokenInfo": "meshfold_mesh.protocol.tokens",

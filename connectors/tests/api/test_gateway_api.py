@@ -50,7 +50,7 @@ async def test_it_waits_for_its_port_and_serves_its_routes_after_an_offline_rest
         ApiClient(f"http://{address}") as client,
     ):
         await until(server.answers)
-        async with client.follow("gateway/line/alarms", since="latest") as messages:
+        async with client.follow("gateway/line/alarms", latest="true") as messages:
             assert values_of(await anext(messages)) == [1]
             await nodes[0].publish(RAW, 2, key="kiln")
             assert values_of(await anext(messages)) == [2]

@@ -6,7 +6,6 @@ import asyncio
 import base64
 import contextlib
 import csv
-import zlib
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -22,6 +21,7 @@ from connectors.tests.support.api_mesh import LIGHT, RULES, ApiMesh, Order, api_
 from connectors.tests.support.certificates import Certificates
 from meshfold.connectors import HttpApi
 from meshfold_mesh.catalog.routes import stored_state
+from meshfold_mesh.log.cursor_text import cursor_text
 from meshfold_mesh.log.history.cursor import Cursor
 from meshfold_mesh.log.history.selection import Selection
 from meshfold_mesh.protocol.limits import API_OPEN_REQUESTS, API_WORK
@@ -104,7 +104,7 @@ async def test_routes_without_retention(api: ApiMesh, latest: bool) -> None:
     await a.submit(path, 400, events=[{"value": "AA=="}], producer="p", sequence=1)
     await a.submit(path, 422, events=[{"value": "AQ=="}, {"value": "?"}])
     seen: list[str] = []
-    async with b.follow(route.text, since="latest") as messages:
+    async with b.follow(route.text, latest="true") as messages:
         while not seen:
             seen += values_of(await anext(messages))
         assert (await a.submit(path, events=[{"value": "AA=="}]))["stored"] == latest
@@ -221,7 +221,7 @@ async def test_history_and_latest_values_come_in_pages_and_formats(api: ApiMesh)
     )
     assert pyarrow.ipc.open_file(table.content).read_all()["value"].to_pylist() == [7]
     # This node has seen none of the events, as after a restart.
-    async with b.follow("shop/sales/past", since="latest") as messages:
+    async with b.follow("shop/sales/past", latest="true") as messages:
         assert sorted(values_of(await anext(messages))) == [6, 7]
 
 
@@ -249,8 +249,8 @@ async def test_a_token_reads_nothing_before_reads_since(api: ApiMesh) -> None:
         assert values_of(await client.read(f"{path}/latest")) == [3]
         assert [(await client.read(f"events/{event}/why"))["known"] for event in (old, new)] == [False, True]
         await client.submit(f"{path}/consumers/billing/fetch", 403)
-        for since in ("first", "latest"):
-            async with client.follow("shop/sales/audited", since=since) as messages:
+        for query in ({"since": "first"}, {"latest": "true"}):
+            async with client.follow("shop/sales/audited", **query) as messages:
                 assert (values_of(await anext(messages)) or values_of(await anext(messages))) == [3]
 
 
@@ -340,13 +340,14 @@ async def test_each_batch_of_receipts_is_charged(api: ApiMesh, monkeypatch: pyte
 async def test_a_cursor_cannot_be_a_decompression_bomb(api: ApiMesh) -> None:
     path = await numbers(api, "bombed", 1) + "/events"
     cursor = Cursor(ranges=[(1, 1)] * 10_000)
-    bomb = base64.urlsafe_b64encode(zlib.compress(msgspec.msgpack.encode(cursor))).decode()
+    padded = cursor.encode(mf.route("shop/sales/bombed", int), Selection())
+    bomb = base64.urlsafe_b64encode(base64.urlsafe_b64decode(padded + "==").rstrip(b"\0")).decode()
     await api.clients[0].read(path, 400, cursor=bomb)
-    await api.clients[0].read(path, cursor=cursor.encode(mf.route("shop/sales/bombed", int), Selection()))
+    await api.clients[0].read(path, cursor=padded)
 
 
 async def test_a_cursor_of_an_unknown_format_level_is_a_client_error(api: ApiMesh) -> None:
-    cursor = base64.urlsafe_b64encode(zlib.compress(b"\xc1L\xff")).decode()
+    cursor = cursor_text(b"\xc1L\xff", (mf.route("shop/sales/bombed", int).address, *Selection()))
     await api.clients[0].read(await numbers(api, "bombed", 1) + "/events", 400, cursor=cursor)
 
 

@@ -1,4 +1,4 @@
-"""The cursors of `Node.follow`."""
+"""The cursors of `Node.stream`."""
 
 from __future__ import annotations
 

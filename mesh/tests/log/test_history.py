@@ -62,8 +62,13 @@ async def test_events_are_selected_by_their_own_times_also_if_they_were_stored_l
     assert (exported.events, shares[-1]) == (5, 1)
     assert not mf.History.load(tmp_path / "all.arrow", TRIPS).differences(await lab.history(TRIPS))
 
-    with pytest.raises(TooLarge):
-        await lab.history(TRIPS, limit=4)
+    page = await lab.history(TRIPS, limit=4)
+    rest = await lab.history(TRIPS, cursor=page.cursor)
+    assert (len(page), len(rest), rest.cursor) == (4, 1, None)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("meshfold_mesh.node.history.EVENTS_MAX", 4)
+        with pytest.raises(TooLarge):
+            await lab.history(TRIPS)
     with pytest.raises(SchemaMismatch):
         await lab.history(mf.route(TRUCK.text, bool))
     with pytest.raises(WiringError, match="before"):

@@ -67,11 +67,11 @@ def ids(events: Iterable[mf.Event[Any]]) -> list[str]:
 
 
 async def in_pages(node: mf.Node, route: mf.Route[bytes], limit: int, **conditions: Any) -> list[str]:
-    pages = [await node.history_page(route, limit=limit, **conditions)]
+    pages = [await node.history(route, limit=limit, **conditions)]
     while pages[-1].cursor is not None:
-        assert len(pages[-1].events) == limit
-        pages.append(await node.history_page(route, limit=limit, cursor=pages[-1].cursor, **conditions))
-    return ids(event for page in pages for event in page.events)
+        assert len(pages[-1]) == limit
+        pages.append(await node.history(route, limit=limit, cursor=pages[-1].cursor, **conditions))
+    return ids(event for page in pages for event in page)
 
 
 _RANGES = st.lists(st.tuples(st.integers(0, 40), st.integers(0, 40)))
@@ -104,11 +104,11 @@ async def test_a_query_fetches_a_small_part_of_a_long_route(simulated_mesh: Simu
     assert ([event.time for event in rare], rare.gaps) == ([9], ())
     latest, latest_bytes = await fetched(mesh, lab.latest(NOTES))
     assert {key: event.time for key, event in latest.items()} == dict.fromkeys(keys, 30) | {"rare": 9}
-    page, page_bytes = await fetched(mesh, lab.history_page(NOTES, limit=10))
+    page, page_bytes = await fetched(mesh, lab.history(NOTES, limit=10))
     assert max(range_bytes, key_bytes, latest_bytes, page_bytes) < 1_000_000
     for cursor in (page.cursor, "", "no cursor"):
         with pytest.raises(WiringError, match="cursor"):
-            await lab.history_page(NOTES, key="rare", cursor=cursor)
+            await lab.history(NOTES, key="rare", cursor=cursor)
 
 
 async def test_batches_in_chunks_are_indexed_and_paged(simulated_mesh: SimulatedMesh) -> None:

@@ -1,4 +1,4 @@
-"""What lets any node serve a client: `append`, `follow`, fetched jobs and tokens."""
+"""What lets any node serve a client: `append`, cursors, fetched jobs and tokens."""
 
 from __future__ import annotations
 
@@ -53,7 +53,9 @@ async def read(node: Node, cursor: str | None = None) -> tuple[list[int], str, i
     """Return the values up to the end of the route, the cursor there, and the number of missed events."""
     values: list[int] = []
     missed = 0
-    async with contextlib.aclosing(node.follow(ORDERS, since="first", cursor=cursor)) as batches:
+    async with contextlib.aclosing(
+        node.stream(ORDERS, since="first", batches=True, cursor=cursor)
+    ) as batches:
         async for batch in batches:
             values += (event.value for event in batch.events)
             missed += batch.missed

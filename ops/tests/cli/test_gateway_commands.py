@@ -100,7 +100,7 @@ async def test_the_new_gateway_shows_the_means_of_the_demonstration_device(
             url = f"http://127.0.0.1:{gateway.port}"
             assert "Line 7" in (await client.get(url)).text
             async with client.stream(
-                "GET", f"{url}/v1/routes/gateway/line-7/means/follow?since=latest&key=load"
+                "GET", f"{url}/v1/routes/gateway/line-7/means/follow?latest=true&key=load"
             ) as answer:
                 async for line in answer.aiter_lines():
                     if '"key":"load"' in line:

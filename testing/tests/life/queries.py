@@ -43,7 +43,7 @@ async def _check_index(
 
 async def _check_why(node: mf.Node, consumer: str, readings: list[mf.Event[Any]]) -> AsyncIterator[str]:
     stored = {event.id for event in readings}
-    for result in (await node.history_page(results_of(consumer), limit=5)).events[-1:]:
+    for result in (await node.history(results_of(consumer), limit=5)).in_storage_order[-1:]:
         causes = [await node.diagnostics.why(result.id)]
         for cause in causes:
             causes += cause.causes

@@ -178,10 +178,8 @@ class FollowQuery(_Input):
     """Selects the events of a stream."""
 
     key: _Key | UnsetType = UNSET
-    since: Annotated[
-        Literal["now", "latest", "first"],
-        Meta(description="Start with new events, the latest event of each key, or the first stored event."),
-    ] = "now"
+    since: Annotated[str, Meta(description="Where to start: `now`, `first`, or an event time.")] = "now"
+    latest: Annotated[bool, Meta(description="Begin with the latest event of each key.")] = False
 
 
 class FetchRequest(_Input):

@@ -50,7 +50,9 @@ class OfflineLatest:
 
     async def _restart_after_eviction(self) -> None:
         """Start again if the outboxes now begin elsewhere, because only the broker has the evicted rows."""
-        async with contextlib.aclosing(self._node.follow(self._route, since="first")) as batches:
+        async with contextlib.aclosing(
+            self._node.stream(self._route, since="first", batches=True)
+        ) as batches:
             start = (await anext(batches)).cursor
         if start != self._start:
             self._start = self._cursor = start
@@ -58,7 +60,9 @@ class OfflineLatest:
 
     async def _catch_up(self) -> None:
         await self._restart_after_eviction()
-        async with contextlib.aclosing(self._node.follow(self._route, cursor=self._cursor)) as batches:
+        async with contextlib.aclosing(
+            self._node.stream(self._route, batches=True, cursor=self._cursor)
+        ) as batches:
             async for batch in batches:
                 if len(self._events) > KEYS_MAX:
                     raise TooLarge(

@@ -51,8 +51,12 @@ class History(Generic[T]):
     :param events: the events, in order of arrival
     """
 
-    def __init__(self, route: Route[T], events: Iterable[Event[T]], gaps: Iterable[Gap] = ()) -> None:
+    def __init__(
+        self, route: Route[T], events: Iterable[Event[T]], gaps: Iterable[Gap] = (), cursor: str | None = None
+    ) -> None:
         self.route = route
+        #: if this is a page and more events follow, pass it to `Node.history` to get them. Otherwise None
+        self.cursor = cursor
         #: what is missing, or may be. Each has `route`, `reason`, `events`, `since` and `until`
         self.gaps = tuple(gaps)
         self._arrived = list(events)
@@ -75,6 +79,11 @@ class History(Generic[T]):
     def values(self) -> list[T]:
         """The value of each event."""
         return [event.value for event in self._events]
+
+    @property
+    def in_storage_order(self) -> list[Event[T]]:
+        """The events in the order in which they were stored, which differs if some were uploaded late."""
+        return list(self._arrived)
 
     def to_arrow(self) -> Any:
         """Return a `pyarrow.Table` with the columns `time` and `key`, plus one column for each field.

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from meshfold_core.concurrency.tasks import uninterrupted
 from meshfold_core.durations import TimeBound, bound_ns
@@ -22,20 +22,11 @@ if TYPE_CHECKING:
     from meshfold_core.history.history import History
     from meshfold_mesh.log.history.selection import Selection
 
-__all__ = (
-    "EVENTS_MAX",
-    "Exported",
-    "HistoryPage",
-    "export_history",
-    "read_history",
-    "read_latest",
-    "read_page",
-    "selection_of",
-)
+__all__ = ("Exported", "export_history", "read_history", "read_latest", "selection_of")
 
 T = TypeVar("T")
 
-#: The default limit of `Node.history`. Each event needs a few hundred bytes in addition to its value.
+#: The maximum size of a history without pages. Each event needs a few hundred bytes in addition to its value.
 EVENTS_MAX: Final = 2_000_000
 #: An export writes a chunk when it has buffered this many events, or this many bytes of values.
 CHUNK_EVENTS: Final = 65_536
@@ -51,47 +42,6 @@ class Exported:
     events: int
     #: as in `History`
     gaps: tuple[Gap, ...]
-
-
-@dataclass(frozen=True)
-class HistoryPage(Generic[T]):
-    """The result of `Node.history_page`."""
-
-    #: in the order in which they were stored, which can differ from the order of their event times
-    events: list[Event[T]]
-    #: pass it to get the next page; None on the last page
-    cursor: str | None
-    #: the gaps of the whole query, as in `History`. Only the last page has them
-    gaps: tuple[Gap, ...]
-    #: the estimated fraction of the query that is done, from 0 to 1
-    progress: float
-
-
-async def read_page(
-    lifecycle: NodeLifecycle,
-    route: Route[T],
-    selection: Selection,
-    cursor: str | None,
-    limit: int,
-    timeout_s: float,
-) -> HistoryPage[T]:
-    """See `Node.history_page`."""
-    from meshfold_mesh.log.history.cursor import Cursor
-    from meshfold_mesh.log.history.reader import HistoryReader
-
-    if type(limit) is not int or limit < 1:
-        raise WiringError(f"limit cannot be {limit!r}", fix="use a positive int", item="limit")
-    events: list[Event[T]] = []
-
-    async def take(more: list[Event[Any]], progress: float) -> None:
-        events.extend(more)
-
-    position = Cursor() if cursor is None else Cursor.decode(cursor, route, selection)
-    scanner = await lifecycle.running().store.routes.value_scanner(route, timeout_s)
-    gaps = await HistoryReader(scanner, selection, position, limit).run(take)
-    if gaps is None:
-        return HistoryPage(events, position.encode(route, selection), (), position.progress)
-    return HistoryPage(events, None, tuple(gaps), 1.0)
 
 
 async def read_latest(
@@ -112,24 +62,38 @@ async def read_latest(
 
 
 async def read_history(
-    lifecycle: NodeLifecycle, route: Route[T], selection: Selection, limit: int, timeout_s: float
+    lifecycle: NodeLifecycle,
+    route: Route[T],
+    selection: Selection,
+    cursor: str | None,
+    limit: int | None,
+    timeout_s: float,
 ) -> History[T]:
-    """Collect the events of a time span in memory. See `Node.history`."""
+    """Collect the events of a time span, or one page of them, in memory. See `Node.history`."""
     from meshfold_core.history.history import History
+    from meshfold_mesh.log.history.cursor import Cursor
+    from meshfold_mesh.log.history.reader import HistoryReader
 
+    if limit is not None and (type(limit) is not int or limit < 1):
+        raise WiringError(f"limit cannot be {limit!r}", fix="use a positive int", item="limit")
     events: list[Event[T]] = []
 
     async def take(more: list[Event[Any]], share: float) -> None:
         events.extend(more)
-        if len(events) > limit:
+        if limit is None and len(events) > EVENTS_MAX:
             raise TooLarge(
-                f"{route.text} has more than {limit} events in this time range",
-                fix="request a shorter range, pass a higher limit=, or use `history_page` or `export`",
+                f"{route.text} has more than {EVENTS_MAX} events in this time range",
+                fix="request a shorter range, read it in pages with limit=, or use `export`",
                 item=route.text,
             )
 
-    gaps = await lifecycle.running().inspector.read_history(route, selection, take, timeout_s)
-    if gaps:
+    progress = Cursor() if cursor is None else Cursor.decode(cursor, route, selection)
+    scanner = await lifecycle.running().store.routes.value_scanner(route, timeout_s)
+    gaps = await HistoryReader(scanner, selection, progress, limit).run(take)
+    if gaps is None:
+        return History(route, events, cursor=progress.encode(route, selection))
+    # The HTTP API reads pages, and its clients must not fill the log.
+    if gaps and limit is None:
         more = f", and there are {len(gaps) - 1} more gaps" if len(gaps) > 1 else ""
         _log.warning("the history of %s may be incomplete: %s%s", route.text, gaps[0], more)
     return History(route, events, gaps)

@@ -51,13 +51,10 @@ from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold_mesh.node.diagnostics import NodeDiagnostics
 from meshfold_mesh.node.history import (
-    EVENTS_MAX,
     Exported,
-    HistoryPage,
     export_history,
     read_history,
     read_latest,
-    read_page,
     selection_of,
 )
 from meshfold_mesh.node.lifecycle import NodeLifecycle
@@ -91,7 +88,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.pipelines.join import MeshJoinPlan
     from meshfold_mesh.consumers.pipelines.operators_task import Build
     from meshfold_mesh.consumers.queues.work_queue import WorkQueue
-    from meshfold_mesh.log.subscriptions.follower import FollowedBatch
+    from meshfold_mesh.log.subscriptions.follower import StreamBatch
     from meshfold_mesh.node.admin import NodeAdmin
     from meshfold_mesh.node.node_tokens import NodeTokens
     from meshfold_mesh.node.replica_consumers import CompanionNode
@@ -545,7 +542,23 @@ class Node:
 
         return cast("OnDecorator[Any, Any]", decorate)
 
-    def stream(self, r: Route[T], *, since: Position = "now", capacity: int = 1024) -> EventStream[T]:
+    @overload
+    def stream(self, r: Route[T], *, since: Position = "now", capacity: int = 1024) -> EventStream[T]: ...
+
+    @overload
+    def stream(
+        self, r: Route[T], *, since: Position = "now", batches: Literal[True], cursor: str | None = None
+    ) -> AsyncGenerator[StreamBatch[T]]: ...
+
+    def stream(
+        self,
+        r: Route[T],
+        *,
+        since: Position = "now",
+        capacity: int = 1024,
+        batches: bool = False,
+        cursor: str | None = None,
+    ) -> EventStream[T] | AsyncGenerator[StreamBatch[T]]:
         """Return the events of a route as an async iterator: `async for event in node.stream(orders)`.
 
         The node subscribes to the route automatically, and reads a durable route from the broker's store. On
@@ -556,42 +569,37 @@ class Node:
         dropped and counted. It is therefore safe to open one for each client of a web application. A stream
         from another position has its own reader, which waits while the buffer is full.
 
+        With `batches=True`, the iterator yields the events of a route with `retention` in batches, each with
+        a cursor from which any node can resume. It has no buffer and drops nothing. The first batch is empty,
+        and has the cursor of the starting point. Close the iterator before the node stops, for example with
+        `contextlib.aclosing`. The events of each producer are in order. Resuming leaves no gap. It repeats an
+        event only if that was stored twice, and its producer is not among the 32 most recent ones of the
+        cursor. A node that shares the route reads its own events even while it is offline, as far back as its
+        outbox has them.
+
         :param since: the position at which to start. `"now"`: the events that are stored from now on, which
             can include those of the last moment. The other positions need a route with `retention`. `"first"`
             and `"last"`: the oldest and the newest stored event. `"seq:42"`: the first event with at least
             this sequence number. An event time, written as for `history`: events with earlier times are
             skipped, until that time has passed and the reader has caught up
         :param capacity: the size of the buffer, in events
+        :param batches: yield batches with cursors. `since` cannot then be `"last"` or a sequence number
+        :param cursor: with `batches`, resume after the batch that had this cursor. Pass the same `since`
         :raises GrantDenied: if this node has no permission to read the route
-        :raises WiringError: if `capacity` is less than 1, or `since` is invalid or does not apply
+        :raises WiringError: if `capacity` is less than 1; if `since` or `cursor` is invalid or does not
+            apply; or, with `batches`, if the route has placeholders or no `retention`
+        :raises SchemaMismatch: with `batches`, at the first event of a newer schema version
+        :raises TransportTimeout, NoQuorum: with `batches`, if the voters do not respond at the start
         """
         route = check_route(r)
+        if batches:
+            return self._routes.stream_batches(route, since, cursor)
+        if cursor is not None:
+            raise WiringError("only batches have cursors", fix="pass batches=True", item="cursor")
         start = parse_position(since)
         if start.kind == "now":
             return self._routes.stream(route, start, capacity)
         return self._consumers.stream(route, start, capacity)
-
-    def follow(
-        self, r: Route[T], *, since: Literal["first", "now"] = "now", cursor: str | None = None
-    ) -> AsyncGenerator[FollowedBatch[T]]:
-        """Read a route with `retention` in batches, each with a cursor from which any node can resume.
-
-        Unlike `stream`, it drops nothing when you are slow, and unlike `on`, it saves no offset. Use it for
-        clients that keep their own position. Close the iterator before the node stops, for example with
-        `contextlib.aclosing`. The first batch is empty, and has the cursor of the starting point.
-
-        The events of each producer are in order. Resuming leaves no gap. It repeats an event only if that was
-        stored twice, and its producer is not among the 32 most recent ones of the cursor. A node that shares
-        the route reads its own events even while it is offline, as far back as its outbox has them.
-
-        :param since: where to start without a cursor. `now` can include the events of the last moment
-        :param cursor: the cursor of the last batch that the client has processed
-        :raises WiringError: if the route has placeholders or no `retention`, or the cursor is invalid
-        :raises GrantDenied: if this node has no permission to read the route
-        :raises SchemaMismatch: at the first event of a newer schema version
-        :raises TransportTimeout, NoQuorum: if the voters do not respond at the start
-        """
-        return self._routes.follow(check_route(r), since, cursor)
 
     def pipe(self, r: Route[T]) -> Pipeline[T, Consumer]:
         """Start building a pipeline whose inputs and outputs are routes of the mesh. See `Graph.pipe`.
@@ -1124,60 +1132,40 @@ class Node:
         since: Position | None = None,
         until: TimeBound | None = None,
         key: str | None = None,
-        limit: int = EVENTS_MAX,
+        limit: int | None = None,
+        cursor: str | None = None,
         timeout: Duration = "2m",
     ) -> Reply[History[T]]:
         """Return the stored events of a durable route whose event times are in the range [`since`, `until`).
 
         An index limits the query to the parts of the store that can match, including those that a producer
         uploaded late. The events are sorted by event time, and are not published in the local graph. If
-        events are missing, the result lists them in `gaps`, and the node logs a warning.
+        events are missing, the result lists them in `gaps`, and without `limit` the node logs a warning.
+
+        With `limit`, the result is one page, and has a `cursor` unless it is the last. Pages follow the order
+        of storage and have each event once. They can include events that were stored after the first page was
+        read. Only the last page has the gaps.
 
         :param since, until: an event time, which is a `datetime` with a time zone, a `date` (midnight UTC),
             either as ISO 8601 text, or nanoseconds since the Unix epoch. `since` can also be `"first"`, but
             no other position
         :param key: selects only the events with this key
-        :param limit: the maximum number of events to hold in memory. Use `history_page` or `export` for more
+        :param limit: the maximum number of events in a page. A page also ends at about 32 MiB of values
+        :param cursor: from the previous page of the same query. It does not expire, and works on any node
         :param timeout: how long to wait for each batch of events
         :raises WiringError: if the route is live or retains only its latest values, if `since` is invalid,
-            or if `until` is before it
+            if `until` is before it, if `limit` is not positive, or if the cursor belongs to another query
         :raises GrantDenied: if this node has no permission to read the route, or if all events in the range
             were stored before it received that permission
         :raises SchemaMismatch, DecodeError: if no event in the range matches the schema
-        :raises TooLarge: if the range has more than `limit` events
+        :raises TooLarge: without `limit`, if the range has more than two million events. With it, if the
+            query covers more than about 20,000 runs of producers
         :raises TransportTimeout, NoQuorum: if the broker or the voters do not respond
         """
         selection = selection_of(since, until, key)
         route = check_route(r)
         timeout_s = positive_ns(timeout, "timeout") / 1e9
-        return self._reply(read_history(self._lifecycle, route, selection, limit, timeout_s))
-
-    def history_page(
-        self,
-        r: Route[T],
-        *,
-        since: Position | None = None,
-        until: TimeBound | None = None,
-        key: str | None = None,
-        cursor: str | None = None,
-        limit: int = 10_000,
-        timeout: Duration = "2m",
-    ) -> Reply[HistoryPage[T]]:
-        """Return one page of the events that `history` would return, to read them in bounded memory.
-
-        The pages have each event once, in the order of storage. They can include events that were stored
-        after the first page was read. The last page has the gaps, and no cursor.
-
-        :param since, until, key, timeout: as for `history`
-        :param cursor: from the previous page of the same query. It does not expire, and works on any node
-        :param limit: the maximum number of events. A page also ends at about 32 MiB of values
-        :raises WiringError: if the cursor belongs to another query, or `limit` is not positive
-        :raises TooLarge: if the query covers more than about 20,000 runs of producers
-        :raises MeshfoldError: the other errors of `history`
-        """
-        selection = selection_of(since, until, key)
-        timeout_s = positive_ns(timeout, "timeout") / 1e9
-        return self._reply(read_page(self._lifecycle, check_route(r), selection, cursor, limit, timeout_s))
+        return self._reply(read_history(self._lifecycle, route, selection, cursor, limit, timeout_s))
 
     def latest(
         self, r: Route[T], *, key: str | None = None, timeout: Duration = "2m"

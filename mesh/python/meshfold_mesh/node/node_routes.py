@@ -9,7 +9,7 @@ import contextlib
 import threading
 from collections.abc import AsyncGenerator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from meshfold_consensus import Fence, Token
 from meshfold_core.durations import Duration, to_seconds
@@ -31,7 +31,7 @@ from meshfold_mesh.node.session import Session
 from meshfold_mesh.telemetry.app_spans import active_traceparent
 
 if TYPE_CHECKING:
-    from meshfold_mesh.log.subscriptions.follower import FollowedBatch
+    from meshfold_mesh.log.subscriptions.follower import StreamBatch
 
 __all__ = ("NodeRoutes",)
 
@@ -147,22 +147,22 @@ class NodeRoutes:
 
         return self._lifecycle.reply(append())
 
-    def follow(
-        self, r: Route[T], since: Literal["first", "now"], cursor: str | None
-    ) -> AsyncGenerator[FollowedBatch[T]]:
-        """See `Node.follow`."""
+    def stream_batches(
+        self, r: Route[T], since: Position, cursor: str | None
+    ) -> AsyncGenerator[StreamBatch[T]]:
+        """See `Node.stream`, with `batches=True`."""
         from meshfold_mesh.log.subscriptions.follower import Follower
 
-        check_choice("since", since, ("first", "now"))
+        start = parse_position(since, ("first", "now", "time"))
         if not r.has_history or r.placeholders:
-            fix = 'use a route with retention="7d" and without placeholders, or use `stream`'
-            raise WiringError(f"{r.text} cannot be followed with a cursor", fix=fix, item=r.text)
+            fix = 'use a route with retention="7d" and without placeholders, or remove batches=True'
+            raise WiringError(f"{r.text} cannot be read with a cursor", fix=fix, item=r.text)
         session = self._lifecycle.running()
         if not session.trust.allows(Action.OWN, r):
             session.trust.require(Action.PAYLOAD_OPEN, r)
         is_shared = session.store.shared(r.address) is not None
         follower = Follower(session.store.routes.log, session.diagnostics.refusals, r, is_shared=is_shared)
-        return iterate_in(session.scope.loop, follower.batches(since, cursor))
+        return iterate_in(session.scope.loop, follower.batches(start, cursor))
 
     def read(self, r: Route[Any], *, since: Position | None = None, latest: bool = False) -> Bridge:
         """See `Node.read`."""

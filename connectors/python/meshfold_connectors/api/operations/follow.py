@@ -36,6 +36,9 @@ async def follow(context: RequestContext, query: FollowQuery) -> EventStreamResp
 
 async def _items(context: RequestContext, query: FollowQuery) -> AsyncGenerator[StreamItem]:
     route = await context.route("reads")
+    if query.since != "now" and (query.latest or not route.has_history):
+        reason = "latest=true starts now" if query.latest else f"{route.text} has no retention"
+        raise WiringError(f"{reason}, so since does not apply", fix="remove it", item="since")
     key = or_none(query.key)
     async with contextlib.aclosing((_stored if route.has_history else _live)(context, route, query)) as items:
         async for item in items:
@@ -61,7 +64,7 @@ class _Snapshot:
 
 
 async def _snapshot(context: RequestContext, route: Route[Any], query: FollowQuery) -> _Snapshot:
-    if query.since != "latest":
+    if not query.latest:
         return _Snapshot([])
     context.charge(LATEST_WORK)
     return _Snapshot(await latest_events(context, route, or_none(query.key)))
@@ -71,7 +74,9 @@ async def _stored(
     context: RequestContext, route: Route[Any], query: FollowQuery
 ) -> AsyncGenerator[StreamItem]:
     cursor = context.request.headers.get("last-event-id") or None
-    following = context.node.follow(route, since="first" if query.since == "first" else "now", cursor=cursor)
+    if cursor:
+        context.charge(len(cursor))
+    following = context.node.stream(route, since=query.since, batches=True, cursor=cursor)
     async with contextlib.aclosing(following) as batches:
         start = await anext(batches)
         snapshot = _Snapshot([]) if cursor else await _snapshot(context, route, query)
@@ -82,8 +87,6 @@ async def _stored(
 
 
 async def _live(context: RequestContext, route: Route[Any], query: FollowQuery) -> AsyncGenerator[StreamItem]:
-    if query.since == "first":
-        raise WiringError(f"{route.text} has no retention", fix="use since=now or since=latest", item="since")
     context.hold(route)
     with contextlib.closing(context.node.stream(route, capacity=BUFFER_EVENTS)) as stream:
         # The stream of a `latest` route begins with the latest values itself.

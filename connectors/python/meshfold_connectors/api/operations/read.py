@@ -85,7 +85,7 @@ async def history(context: RequestContext, query: HistoryQuery) -> EventPage | R
     if since is not None and until is not None and since != bounds[0] and until <= since:
         fix = "select a later time, or change `reads_since` in its role"
         raise GrantDenied(f"{context.principal.name} may only read events since {time_text(since)}", fix=fix)
-    page = await context.node.history_page(
+    page = await context.node.history(
         route,
         since=since,
         until=until,
@@ -94,8 +94,8 @@ async def history(context: RequestContext, query: HistoryQuery) -> EventPage | R
         limit=query.limit,
         timeout=TIMEOUT_S,
     )
-    context.count(events=len(page.events))
-    return await _page(route, page.events, page.gaps, page.cursor, query.format)
+    context.count(events=len(page))
+    return await _page(route, page.in_storage_order, page.gaps, page.cursor, query.format)
 
 
 async def _page(

@@ -1,20 +1,15 @@
-"""`Cursor`: the state of a history query between two pages.
-
-It is not authenticated, because it grants nothing: a forged cursor only changes which events its user gets.
-"""
+"""`Cursor`: the state of a history query between two pages."""
 
 from __future__ import annotations
 
-import base64
-import hashlib
-import zlib
 from typing import Any, Final
 
 import msgspec
 
-from meshfold_core.errors import FrameRejected, TooLarge, WiringError
+from meshfold_core.errors import TooLarge
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.log.cursor_text import CURSOR_BYTES_MAX, cursor_record, cursor_text
 from meshfold_mesh.log.history.gaps import HistoryGaps
 from meshfold_mesh.log.history.index import RANGES_MAX
 from meshfold_mesh.log.history.selection import Selection
@@ -22,11 +17,6 @@ from meshfold_mesh.log.ranges import coalesce, difference, union
 from meshfold_mesh.protocol.call import Count
 
 __all__ = ("Cursor",)
-
-#: The size limit of a cursor before compression.
-CURSOR_BYTES_MAX: Final = 1024 * 1024
-#: The maximum compression ratio, so that the work for a forged cursor is proportional to its length.
-RATIO_MAX: Final = 16
 
 
 class Cursor(msgspec.Struct, array_like=True):
@@ -68,10 +58,7 @@ class Cursor(msgspec.Struct, array_like=True):
                 fix="select a key or a shorter time range, or use `export`",
                 item=route.text,
             )
-        # Decompression ignores the padding.
-        compressed = zlib.compress(encoded).ljust(len(encoded) // RATIO_MAX + 1, b"\0")
-        data = _fingerprint(route, selection) + compressed
-        return base64.urlsafe_b64encode(data).decode().rstrip("=")
+        return cursor_text(encoded, (route.address, *selection))
 
     @classmethod
     def decode(cls, text: str, route: Route[Any], selection: Selection) -> Cursor:
@@ -79,23 +66,9 @@ class Cursor(msgspec.Struct, array_like=True):
 
         :raises WiringError: if it is malformed, or belongs to another query
         """
-        try:
-            # With another fingerprint in front, it is not valid zlib data.
-            data = base64.urlsafe_b64decode(text + "==").removeprefix(_fingerprint(route, selection))
-            size_max = min(CURSOR_BYTES_MAX, RATIO_MAX * len(data))
-            cursor = _CURSOR.decode_untrusted(zlib.decompressobj().decompress(data, size_max))
-        except (ValueError, TypeError, FrameRejected, zlib.error):
-            raise WiringError(
-                "the cursor is not valid for this query",
-                fix="pass the cursor of the previous page, with the same route, since, until and key",
-                item="cursor",
-            ) from None
+        cursor = cursor_record(text, _CURSOR, (route.address, *selection))
         cursor.ranges = coalesce(union(cursor.ranges), RANGES_MAX)
         return cursor
 
 
 _CURSOR: Final = Codec("log.history_cursor", Cursor)
-
-
-def _fingerprint(route: Route[Any], selection: Selection) -> bytes:
-    return hashlib.sha256(repr((route.address, *selection)).encode()).digest()[:6]

@@ -1,20 +1,19 @@
 """Cursors: reader offsets that a client holds, and that are small enough for an HTTP header.
 
 The position in the stream prevents gaps. The sequence numbers only prevent duplicates, so a cursor keeps
-just the newest of them. A cursor grants no access, so it is validated but not signed.
+just the newest of them.
 """
 
 from __future__ import annotations
 
-import base64
 from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import structs
 
-from meshfold_core.errors import FrameRejected, WiringError
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.log.cursor_text import cursor_record, cursor_text, invalid_cursor
 from meshfold_mesh.log.offset import TIMES, PassedCount, ReaderOffset, SequenceRanges
 from meshfold_mesh.protocol.call import Count
 from meshfold_mesh.protocol.store import StreamOffset
@@ -41,8 +40,11 @@ class _Cursor(msgspec.Struct, array_like=True):
 _CURSOR: Final = Codec("log.follow_cursor", _Cursor)
 
 
-def encode_cursor(route: Route[Any], offset: ReaderOffset) -> str:
-    """Return the cursor of an offset."""
+def encode_cursor(route: Route[Any], offset: ReaderOffset, skips_until_ns: int | None = None) -> str:
+    """Return the cursor of an offset.
+
+    :param skips_until_ns: the event time before which the reader still skips events
+    """
     sources = [(name[8:], seen) for name, seen in offset.sources.items() if name[8:16] != TIMES]
     cursor = _Cursor(
         route.addr.tag,
@@ -56,24 +58,23 @@ def encode_cursor(route: Route[Any], offset: ReaderOffset) -> str:
         max(0, offset.ahead.get(route.address, 0)),
         offset.rows,
     )
-    return base64.urlsafe_b64encode(_CURSOR.encode(cursor)).decode().rstrip("=")
+    return cursor_text(_CURSOR.encode(cursor), (route.address, skips_until_ns))
 
 
-def decode_cursor(route: Route[Any], text: str) -> ReaderOffset:
+def decode_cursor(route: Route[Any], text: str, skips_until_ns: int | None = None) -> ReaderOffset:
     """Return the offset of a cursor.
 
-    :raises WiringError: if it is not a cursor of the route
+    :raises WiringError: if it is not a cursor of the route with this `skips_until_ns`
     """
-    try:
-        cursor = _CURSOR.decode_untrusted(base64.urlsafe_b64decode(text + "=="))
-        if cursor.passed is not None:
+    cursor = cursor_record(text, _CURSOR, (route.address, skips_until_ns))
+    if cursor.route != route.addr.tag:
+        raise invalid_cursor()
+    if cursor.passed is not None:
+        try:
             # `PassedCount` has no bounds of its own, because a checkpoint must always be readable.
             msgspec.convert(structs.astuple(cursor.passed), list[str | Count | list[_Clock] | None])
-    except (ValueError, FrameRejected):
-        cursor = None
-    if cursor is None or cursor.route != route.addr.tag:
-        fix = "pass a cursor that you received for this route, unchanged"
-        raise WiringError(f"this is not a cursor of {route.text}", fix=fix, item="cursor")
+        except ValueError:
+            raise invalid_cursor() from None
     return ReaderOffset(
         cursor.stream_offset,
         cursor.since_ns,

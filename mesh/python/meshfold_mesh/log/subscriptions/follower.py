@@ -1,4 +1,4 @@
-"""Implements `Node.follow`, which reads a durable route for a caller that keeps the offset itself."""
+"""Implements `Node.stream` with `batches=True`, for a caller that keeps the offset itself."""
 
 from __future__ import annotations
 
@@ -6,21 +6,29 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Literal, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
-from meshfold_core.errors import DecodeError, NoQuorum, SchemaMismatch, TransportClosed, TransportTimeout
-from meshfold_core.model.clocks import SystemClock
+from meshfold_core.errors import (
+    DecodeError,
+    NoQuorum,
+    SchemaMismatch,
+    TransportClosed,
+    TransportTimeout,
+    WiringError,
+)
 from meshfold_core.model.event import Event
+from meshfold_core.model.position import ParsedPosition
 from meshfold_core.model.route import Route
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.live.intake import Intake
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.log.offset import ReaderOffset
+from meshfold_mesh.log.reading.seeker import has_passed
 from meshfold_mesh.log.subscriptions.cursor import decode_cursor, encode_cursor
 from meshfold_mesh.member.refusals import Refusals
 
-__all__ = ("FollowedBatch", "Follower")
+__all__ = ("Follower", "StreamBatch")
 
 T = TypeVar("T")
 
@@ -29,11 +37,11 @@ VOTERS_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class FollowedBatch(Generic[T]):
-    """Consecutive events from `Node.follow`."""
+class StreamBatch(Generic[T]):
+    """Consecutive events from `Node.stream` with `batches=True`."""
 
     events: list[Event[T]]
-    #: pass it to `Node.follow`, on any node, to resume after these events
+    #: pass it to `Node.stream`, on any node, to resume after these events
     cursor: str
     #: the events since the previous batch that have expired, are lost, or cannot be decrypted or decoded
     missed: int
@@ -42,7 +50,7 @@ class FollowedBatch(Generic[T]):
 
 
 class Follower(Generic[T]):
-    """Reads a route for one call of `Node.follow`.
+    """Reads a route for one call of `Node.stream`.
 
     :param is_shared: whether this node shares the route, in which case its outboxes are read too
     """
@@ -53,13 +61,14 @@ class Follower(Generic[T]):
         self._intake = Intake(route, refusals)
         self._is_shared = is_shared
 
-    async def batches(
-        self, since: Literal["first", "now"], cursor: str | None
-    ) -> AsyncGenerator[FollowedBatch[T]]:
-        """See `Node.follow`."""
+    async def batches(self, start: ParsedPosition, cursor: str | None) -> AsyncGenerator[StreamBatch[T]]:
+        """See `Node.stream`."""
         route = self._route
-        offset = await self._start(since) if cursor is None else decode_cursor(route, cursor)
-        yield FollowedBatch([], encode_cursor(route, offset), 0, False)
+        time_ns = start.event_time_ns
+        offset, time_ns = (
+            (await self._start(start), time_ns) if cursor is None else self._resume(cursor, time_ns)
+        )
+        yield StreamBatch([], encode_cursor(route, offset, time_ns), 0, False)
         missed = 0
         was_caught_up = False
         async with self._log.follow([route], offset, own=self._is_shared) as reader:
@@ -69,22 +78,32 @@ class Follower(Generic[T]):
                 if batch is not None and batch.schema_id != SNAPSHOT_SCHEMA:
                     events = await self._valid_events(batch)
                     offset.missed += batch.count - batch.seen - len(events)
+                if time_ns is not None:
+                    events = [event for event in events if event.time >= time_ns]
+                    if has_passed(time_ns, reader, is_online=self._log.reachable):
+                        time_ns = None
                 if events or offset.missed > missed or (reader.caught_up and not was_caught_up):
                     was_caught_up = reader.caught_up
-                    yield FollowedBatch(
-                        events, encode_cursor(route, offset), offset.missed - missed, was_caught_up
+                    yield StreamBatch(
+                        events, encode_cursor(route, offset, time_ns), offset.missed - missed, was_caught_up
                     )
                     missed = offset.missed
 
-    async def _start(self, since: Literal["first", "now"]) -> ReaderOffset:
-        if self._is_shared and since == "now":
-            return ReaderOffset(since_ns=SystemClock.wall_ns())
+    def _resume(self, cursor: str, time_ns: int | None) -> tuple[ReaderOffset, int | None]:
+        """Return the offset of a cursor, and the event time if its reader was still skipping events."""
+        with contextlib.suppress(WiringError):
+            return decode_cursor(self._route, cursor), None
+        return decode_cursor(self._route, cursor, time_ns), time_ns
+
+    async def _start(self, start: ParsedPosition) -> ReaderOffset:
+        if self._is_shared and start.kind == "now":
+            return ReaderOffset(since_ns=start.value)
         if self._is_shared and not await self._is_online():
             # Evicted rows are only at the broker.
             outboxes = [rows for rows in self._log.outboxes.readable if rows.address == self._route.addr]
             evicted_ms = max((rows.evicted[1] + 1 for rows in outboxes if rows.evicted[0]), default=0)
             return ReaderOffset(since_ns=evicted_ms * 10**6)
-        state = await self._log.state(self._route) if since == "now" else None
+        state = await self._log.state(self._route) if start.kind == "now" else None
         return ReaderOffset() if state is None else ReaderOffset(state.newest)
 
     async def _is_online(self) -> bool:
