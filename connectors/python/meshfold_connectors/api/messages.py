@@ -170,7 +170,7 @@ class LatestQuery(_Input):
 class HistoryQuery(LatestQuery):
     """Selects stored events."""
 
-    since: _Time | UnsetType = UNSET
+    since: Annotated[str, Meta(description="`first`, or an event time as in RFC 3339.")] = "first"
     until: _Time | UnsetType = UNSET
 
 
@@ -178,10 +178,8 @@ class FollowQuery(_Input):
     """Selects the events of a stream."""
 
     key: _Key | UnsetType = UNSET
-    since: Annotated[
-        Literal["now", "latest", "first"],
-        Meta(description="Start with new events, the latest event of each key, or the first stored event."),
-    ] = "now"
+    since: Annotated[str, Meta(description="Where to start: `now`, `first`, or an event time.")] = "now"
+    latest: Annotated[bool, Meta(description="Begin with the latest event of each key.")] = False
 
 
 class FetchRequest(_Input):
@@ -193,7 +191,7 @@ class FetchRequest(_Input):
         float, Meta(ge=1, le=43_200, description="The seconds until an unacknowledged event is retried.")
     ] = 30
     since: Annotated[
-        Literal["first", "last"], Meta(description="The stored event at which a new consumer starts.")
+        str, Meta(description="Where a new consumer starts: `first`, `last`, `seq:N`, or an event time.")
     ] = "first"
 
 

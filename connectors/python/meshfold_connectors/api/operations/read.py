@@ -18,6 +18,7 @@ from meshfold_core.errors import GrantDenied, NoQuorum, TransportClosed, Transpo
 from meshfold_core.history.gap import Gap, time_text
 from meshfold_core.history.writer import write_events
 from meshfold_core.model.event import Event
+from meshfold_core.model.position import parse_position
 from meshfold_core.model.route import Route
 
 __all__ = ("TABLE_TYPES", "history", "latest", "latest_events")
@@ -78,13 +79,13 @@ async def history(context: RequestContext, query: HistoryQuery) -> EventPage | R
     route = await context.route("reads")
     if cursor := or_none(query.cursor):
         context.charge(len(cursor))
-    bounds = (time_ns(query.since), context.principal.reads_since_ns)
+    bounds = (parse_position(query.since, ("first", "time")).event_time_ns, context.principal.reads_since_ns)
     since = max((bound for bound in bounds if bound is not None), default=None)
     until = time_ns(query.until)
     if since is not None and until is not None and since != bounds[0] and until <= since:
         fix = "select a later time, or change `reads_since` in its role"
         raise GrantDenied(f"{context.principal.name} may only read events since {time_text(since)}", fix=fix)
-    page = await context.node.history_page(
+    page = await context.node.history(
         route,
         since=since,
         until=until,
@@ -93,8 +94,8 @@ async def history(context: RequestContext, query: HistoryQuery) -> EventPage | R
         limit=query.limit,
         timeout=TIMEOUT_S,
     )
-    context.count(events=len(page.events))
-    return await _page(route, page.events, page.gaps, page.cursor, query.format)
+    context.count(events=len(page))
+    return await _page(route, page.in_storage_order, page.gaps, page.cursor, query.format)
 
 
 async def _page(
