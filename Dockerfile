@@ -29,7 +29,7 @@ RUN python3 -m venv .venv \
 COPY --from=engine-sources /src .
 RUN .venv/bin/maturin build --release --locked --strip --compatibility linux --manifest-path native/Cargo.toml --out /engine && rm -r target
 COPY . .
-RUN MESHFOLD_ENGINE_WHEEL=$(echo /engine/*.whl) .venv/bin/hatchling build --target wheel --directory /dist
+RUN ENGINE_WHEEL=$(echo /engine/*.whl) .venv/bin/hatchling build --target wheel --directory /dist
 
 # Create the virtual environment on BASE, because it refers to the Python interpreter there.
 FROM ${BASE} AS environment

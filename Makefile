@@ -116,7 +116,7 @@ test-library: $(UV)
 
 INSTALL_PROFILE ?= release
 test-install: bootstrap
-	MESHFOLD_BUILD_PROFILE=$(INSTALL_PROFILE) tools/check_install.sh
+	ENGINE_PROFILE=$(INSTALL_PROFILE) tools/check_install.sh
 
 lint: $(UV)
 	$(UV) sync --inexact --only-group lint

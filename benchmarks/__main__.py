@@ -7,10 +7,10 @@ import json
 import sys
 from collections.abc import Callable, Iterable
 
-from benchmarks.release_build import require_release_build
 from benchmarks import actors, durable, failover, fleet, growth, latency, local, operators, seal, sites, wire
 from benchmarks.peers import with_peers
 from benchmarks.reference import Case, Result, run_cases, run_measurements
+from benchmarks.release_build import require_release_build
 
 __all__ = ("main",)
 

@@ -9,9 +9,9 @@ import sys
 from collections.abc import Callable
 from time import process_time
 
-from benchmarks.release_build import require_release_build
 from benchmarks.growth import apart, resident
 from benchmarks.reference import Case, Measurement
+from benchmarks.release_build import require_release_build
 from meshfold.actors import Actor, In, Network, Out, Tick, actor, template
 from meshfold.core import Graph
 from meshfold_actors.actor import Run

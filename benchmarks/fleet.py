@@ -21,8 +21,8 @@ from typing import NamedTuple
 import psutil
 
 import meshfold as mf
-from benchmarks.release_build import require_release_build
 from benchmarks.reference import ROOT, SYNC_INTERVAL, Result
+from benchmarks.release_build import require_release_build
 from meshfold.core import SystemClock
 from meshfold_core.concurrency.scope import Scope
 from meshfold_mesh.base.clocks import HybridClock

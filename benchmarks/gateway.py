@@ -26,8 +26,8 @@ import psutil
 from paho.mqtt import client as paho
 from paho.mqtt.enums import CallbackAPIVersion
 
-from benchmarks.release_build import require_release_build
 from benchmarks.reference import SYNC_INTERVAL
+from benchmarks.release_build import require_release_build
 from meshfold.mesh import LocalMesh
 
 SUPPORT: Final = Path(__file__).parents[1] / "connectors/tests/support"

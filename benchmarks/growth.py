@@ -16,8 +16,8 @@ from collections.abc import Callable
 from pathlib import Path
 from time import perf_counter_ns
 
-from benchmarks.release_build import require_release_build
 from benchmarks.reference import ROOT, Measurement
+from benchmarks.release_build import require_release_build
 from meshfold.core import Event, Graph, Route, Schema, route
 
 __all__ = ("GROWTH_MEASUREMENTS", "apart", "resident")

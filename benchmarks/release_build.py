@@ -17,5 +17,5 @@ def require_release_build() -> None:
     if meshfold_native.OPT_LEVEL != "3" and not os.environ.get(ANY_BUILD):
         raise SystemExit(
             "the engine is not a release build, so the results would be misleading;"
-            " run `make bootstrap MESHFOLD_BUILD_PROFILE=release` first"
+            " run `make bootstrap ENGINE_PROFILE=release` first"
         )

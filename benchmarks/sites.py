@@ -21,8 +21,8 @@ from time import monotonic
 from typing import NamedTuple
 
 import meshfold as mf
-from benchmarks.release_build import require_release_build
 from benchmarks.reference import ROOT, SYNC_INTERVAL, Result
+from benchmarks.release_build import require_release_build
 from benchmarks.shaped_link import Direction, Shape, ip, open_tun
 from meshfold.mesh import Node
 from meshfold_mesh.node.local_mesh import LocalMesh

@@ -2,9 +2,9 @@
 
 Two environment variables control it:
 
-- `MESHFOLD_BUILD_PROFILE` is the Cargo profile. The default is `release`, or `editable` for an editable
+- `ENGINE_PROFILE` is the Cargo profile. The default is `release`, or `editable` for an editable
   install.
-- `MESHFOLD_ENGINE_WHEEL` is the path of a wheel from `maturin build`, whose engine is used instead. It serves
+- `ENGINE_WHEEL` is the path of a wheel from `maturin build`, whose engine is used instead. It serves
   cross-compilation, and builds in a manylinux container.
 """
 
@@ -29,11 +29,11 @@ class EngineHook(BuildHookInterface):
         """Build the engine. `version` is `standard` or `editable`."""
         self._folder = Path(tempfile.mkdtemp(prefix="meshfold-engine-"))
         is_editable = version == "editable"
-        if prebuilt := os.environ.get("MESHFOLD_ENGINE_WHEEL"):
+        if prebuilt := os.environ.get("ENGINE_WHEEL"):
             wheel = Path(prebuilt)
         else:
             default = "editable" if is_editable else "release"
-            wheel = self._compile(os.environ.get("MESHFOLD_BUILD_PROFILE") or default)
+            wheel = self._compile(os.environ.get("ENGINE_PROFILE") or default)
         _, engine_version, *tag = wheel.stem.split("-")
         if engine_version != self.metadata.version:
             raise SystemExit(f"{wheel} is not the engine of Meshfold {self.metadata.version}; build it again")

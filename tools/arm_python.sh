@@ -24,7 +24,7 @@ rm -rf "$cache/engine"
 PATH=$cache/rust-$rust/bin:$PATH CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
     "$uv" tool run 'maturin<2' build --release --locked --strip --manifest-path native/Cargo.toml --compatibility linux \
     --target "$target" --target-dir "$cache/target" --out "$cache/engine"
-MESHFOLD_ENGINE_WHEEL=$(echo "$cache"/engine/*.whl) "$uv" build --wheel --clear --out-dir "$cache/dist"
+ENGINE_WHEEL=$(echo "$cache"/engine/*.whl) "$uv" build --wheel --clear --out-dir "$cache/dist"
 "$uv" pip install --reinstall --no-sources --compile-bytecode --python-version 3.11 --python-platform aarch64-manylinux_2_36 \
     --target "$cache/python/lib/python3.11/site-packages" "$cache"/dist/*.whl 'meshfold[arrow,modbus]'
 

@@ -34,7 +34,7 @@ jobs:
           manylinux: "2_28"
           args: --locked --release --strip --manifest-path native/Cargo.toml --out engine
       - run: pip install --require-hashes --requirement tools/requirements/build.txt
-      - run: MESHFOLD_ENGINE_WHEEL=$(echo engine/*.whl) hatchling build --target wheel
+      - run: ENGINE_WHEEL=$(echo engine/*.whl) hatchling build --target wheel
       - name: Install the wheel, and run a mesh
         run: |
           pip install --require-hashes --requirement tools/requirements/run.txt

@@ -19,8 +19,8 @@ import meshfold as mf
 from connectors.tests.support.api_client import ApiClient, values_of
 from connectors.tests.support.running_gateway import running
 from mesh.tests.support.lying import command
+from meshfold.actors import Effects
 from meshfold.connectors import HttpApi, Setup
-from meshfold.core.actors import Effects
 from meshfold.core.errors import WiringError
 from meshfold_connectors.conformance.harness import WAIT_S, Harness, until
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
