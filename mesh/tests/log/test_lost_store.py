@@ -164,11 +164,14 @@ async def test_the_next_leader_reports_the_loss(simulated_mesh: SimulatedMesh) -
         await mesh.start(voter)
 
 
+@pytest.mark.parametrize("is_accepted", [False, True])
 async def test_state_that_is_built_from_a_store_with_lost_events_is_tainted(
-    simulated_mesh: SimulatedMesh,
+    simulated_mesh: SimulatedMesh, is_accepted: bool
 ) -> None:
     mesh = simulated_mesh
     office = await lose_twenty_events(mesh)
+    if is_accepted:
+        await mesh.command("route purge --lost --yes")
     await mesh.command(f"grant issue office {ENERGY.text} --action publishes")
     await mesh.advance("2s")
     totals = mf.route("office/power/totals", int, retention="7d")
@@ -180,7 +183,7 @@ async def test_state_that_is_built_from_a_store_with_lost_events_is_tainted(
     assert "STATE_PARTIAL" in total.taints
 
 
-async def test_confirmations_say_how_a_loss_affects_a_rewind(simulated_mesh: SimulatedMesh) -> None:
+async def test_the_confirmation_says_how_a_loss_affects_a_rewind(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     office = await lose_twenty_events(mesh)
     totals = mf.route("office/power/totals", int, retention="7d")
@@ -188,5 +191,3 @@ async def test_confirmations_say_how_a_loss_affects_a_rewind(simulated_mesh: Sim
     await mesh.advance("10s")
     seek = await mesh.command("consumer seek totals --to first", check=False)
     assert f"were lost (20 of {ENERGY.text})" in seek.err and "STATE_PARTIAL" in seek.err
-    accept = await mesh.command("route purge --lost", check=False)
-    assert "can lack the taint STATE_PARTIAL" in accept.err

@@ -287,6 +287,8 @@ class RouteState(Record, frozen=True):
     #: the events that were stored and have not expired, but that the stream no longer has. They count until
     #: they are stored again, or an administrator accepts their loss
     lost_events: Count = 0
+    #: whether there are such events, even if their loss has been accepted
+    is_incomplete: bool = False
 
     def declare(self, route: Route[Any]) -> Route[Any]:
         """Return a route with the options that a reader needs. A reader does not use the retention."""

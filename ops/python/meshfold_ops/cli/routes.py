@@ -295,7 +295,7 @@ def purge(
 
     With --lost, the stored events are kept, and those that the store has lost are no longer reported. The
     route may then have placeholders. Without a route, the losses of all routes are accepted. Results that a
-    pipeline later recomputes without these events can lack the taint STATE_PARTIAL.
+    pipeline later recomputes without these events are still tainted STATE_PARTIAL.
 
     Example: meshfold route purge edge/line/counts --yes
     """
@@ -304,11 +304,7 @@ def purge(
     elif not lost:
         raise ConfigError("the route is missing", fix="name it; `meshfold route ls` lists all", item="ROUTE")
     if lost:
-        confirm(
-            f"the lost events of {route or 'all routes'} will no longer be reported, and results that a"
-            " pipeline recomputes without them can lack the taint STATE_PARTIAL",
-            yes=yes,
-        )
+        confirm(f"the lost events of {route or 'all routes'} will no longer be reported", yes=yes)
     else:
         confirm(f"this removes every stored event of {route}", yes=yes)
     done = "accepted the loss of" if lost else "removed about"

@@ -86,7 +86,7 @@ class Rewind(msgspec.Struct, array_like=True):
                 and count.seq < state.newest.seq
                 and count.events > state.events
             )
-            if state.lost_events:
+            if state.is_incomplete:
                 self.add_gap(self.began_ns)
             if state.expired_events or is_purged:
                 self.expired[address] = min(self.began_ns, state.newest.time_ns or self.began_ns)

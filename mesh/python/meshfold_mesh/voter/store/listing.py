@@ -39,6 +39,7 @@ def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
         generation=usage.generation,
         expired_run=usage.expired_run,
         lost_events=usage.lost_events,
+        is_incomplete=usage.recorded.is_incomplete,
     )
 
 
@@ -89,6 +90,7 @@ class StoredRoutes:
             expired_seq=max(usage.expired_seq for usage in usages),
             expired_events=sum(usage.expired_events for usage in usages),
             lost_events=min(sum(usage.lost_events for usage in usages), 2**62),
+            is_incomplete=any(usage.recorded.is_incomplete for usage in usages),
         )
 
     def _state_of_single(self, address: str, layout: bool) -> RouteState | None:

@@ -53,11 +53,15 @@ class _Group(msgspec.Struct, array_like=True):
         return self.missing == [(self.rows.first, self.rows.last)]
 
     @property
+    def lost_rows(self) -> list[SeqRange]:
+        """The missing rows, except those that may have expired."""
+        has_expired_rows = self.is_expiring and self.missing and self.missing[0][0] == self.rows.first
+        return self.missing[1:] if has_expired_rows and not self.is_absent else self.missing
+
+    @property
     def lost_events(self) -> int:
         """The events to report. Every row counts as at least one."""
-        has_expired_rows = self.is_expiring and self.missing and self.missing[0][0] == self.rows.first
-        missing = self.missing[1:] if has_expired_rows and not self.is_absent else self.missing
-        rows = _size(difference(missing, self.accepted))
+        rows = _size(difference(self.lost_rows, self.accepted))
         return rows and max(rows, self.missing_events * rows // _size(self.missing))
 
     def shorten(self, count: int) -> None:
@@ -114,6 +118,11 @@ class RecordedRows(msgspec.Struct, array_like=True):
             for writer, groups in self.writers.items()
         )
         return {writer: events for writer, events in counts if events}
+
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether rows are lost, even if that has been accepted."""
+        return any(group.missing and group.lost_rows for group in self._groups())
 
     def begin_generation(self) -> None:
         """Mark all rows as missing."""
