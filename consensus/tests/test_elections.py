@@ -13,6 +13,7 @@ from meshfold.core.errors import ConfigError, Fenced, NoQuorum, QueueFull, Trans
 from meshfold_consensus import Busy, LeaseHolder
 from meshfold_consensus.candidate import Candidate, ElectionClient, Granted
 from meshfold_consensus.elections import Elections
+from meshfold_consensus.lease_table import LeaseTable, Vacant
 from meshfold_consensus.timing import LeaseTiming, check_lease
 
 MS = 1_000_000
@@ -56,6 +57,17 @@ async def test_a_lease_is_busy_until_it_ran_out_and_the_next_token_is_higher(tmp
     with pytest.raises(Fenced):
         await elections.keep_alive("x", "aa", first.number)
     await log.close()
+
+
+def test_a_lease_is_not_renewed_while_the_grant_to_its_successor_is_being_written() -> None:
+    table = LeaseTable(LeaseTiming(), 0)
+    assert table.campaign("x", A, 0) == Vacant()
+    first = table.granted("x", 1, 0)
+    expired_ns = table.timing_of(A).kept_ns
+    assert table.campaign("x", B, expired_ns) == Vacant()
+    with pytest.raises(Fenced):
+        table.keep_alive("x", A.id, first.number, expired_ns)
+    assert table.current("x", expired_ns) is None
 
 
 async def test_a_slow_response_does_not_extend_a_lease_beyond_that_at_the_voters(tmp_path: Path) -> None:

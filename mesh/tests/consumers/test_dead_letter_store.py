@@ -48,6 +48,20 @@ def test_a_checkpoint_of_a_full_store_has_only_its_changes() -> None:
     assert (letter.id, letter.at_ms, letter.attempts, letter.reason) == (earlier[0].id, 1234, 4, "a bug")
 
 
+def test_a_discarded_letter_stays_away_when_the_store_is_again_as_it_was_last_saved_in_full() -> None:
+    kept, *discarded = events(4)
+    state = ChangelogState()
+    store = restored(state)
+    store.add(kept, SCHEMA, "a bug")
+    checkpoint(state, store)
+    for event in discarded:
+        store.add(event, SCHEMA, "a bug")
+        checkpoint(state, store)
+        store.remove(store.find([event.id]))
+        checkpoint(state, store)
+        assert [letter.id for letter in restored(state).find()] == [kept.id]
+
+
 @pytest.mark.parametrize("seed", range(5))
 def test_a_restored_store_equals_the_saved_one_and_its_size_follows_its_letters(seed: int) -> None:
     chance = random.Random(seed)

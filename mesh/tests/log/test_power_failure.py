@@ -112,6 +112,55 @@ async def test_an_outbox_that_needs_room_keeps_the_rows_that_no_voter_has_confir
     assert len(seen) == len(published) and seen == published
 
 
+@pytest.mark.parametrize("idle_s", [15, 17.5])
+async def test_a_nearly_full_outbox_refills_events_that_are_lost_as_soon_as_they_are_confirmed(
+    simulated_mesh: SimulatedMesh, idle_s: float
+) -> None:
+    """It asks for attestations early, but the voter notices a loss only after it has saved them.
+
+    The idle times put the events at different times between two checkpoints of the voter.
+    """
+    mesh = simulated_mesh
+    photos = mf.route("meter/line/photos", bytes, retention="1d")
+    meter = await mesh.start("meter")
+    shared = await meter.share(photos, outbox_bytes=2**20).ready()
+    await mesh.advance(idle_s)
+    synced_s = mesh.elapsed_s
+    published = [mesh.random.randbytes(100_000) for _ in range(10)]
+    for photo in published:
+        await meter.publish(photos, photo, until="broker")
+    await mesh.until(lambda: not shared.counters["unconfirmed"])
+    mesh.cut_power("broker", "hub", unsynced=mesh.elapsed_s - synced_s + 1)
+    await mesh.restart("broker")
+    await mesh.start("hub")
+    await mesh.advance(15)
+    seen: list[bytes] = []
+    office = await mesh.start("office")
+    office.on(photos, name="save")(seen.append)
+    await mesh.until(lambda: published[-1] in seen)
+    # The outbox may have evicted confirmed rows down to three quarters of its size.
+    assert len(seen) >= 7 and seen == published[-len(seen) :]
+
+
+async def test_a_run_that_begins_with_an_emptied_outbox_sends_its_events(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    """Only the saved progress still knows the numbers of the expired rows."""
+    mesh = simulated_mesh
+    brief = mf.route("meter/line/brief", int, retention="20s")
+    seen: list[int] = []
+    meter, office = await mesh.start("meter", "office")
+    office.on(brief, name="save")(seen.append)
+    shared = await meter.share(brief).ready()
+    for number in range(3):
+        await meter.publish(brief, number, until="broker")
+    await mesh.until(lambda: not shared.counters["outbox_bytes"])
+    meter = await mesh.restart("meter")
+    await meter.publish(brief, 3, until="broker")
+    await mesh.until(lambda: 3 in seen)
+    assert seen == [0, 1, 2, 3]
+
+
 async def test_a_restart_stores_nothing_twice(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     meter = await mesh.start("meter")
