@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -128,6 +129,30 @@ async def test_a_new_leader_extends_what_it_finds(tmp_path: Path) -> None:
     await elections.keep_alive("x", "aa", first.number)
     leads = await elections.current("x")
     assert leads is not None and leads.token == first
+    await log.close()
+
+
+async def test_a_voter_that_leads_again_does_not_renew_a_lease_that_has_moved_meanwhile(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Hands()
+    log = RaftLog.alone(tmp_path)
+
+    def begin_term() -> None:
+        status = log.status()
+        monkeypatch.setattr(log, "status", lambda: replace(status, term=status.term + 1))
+
+    voter = Elections(log, clock)
+    first = await voter.campaign("x", A)
+    begin_term()
+    other_voter = Elections(log, clock)
+    clock.forward(1000)
+    second = await other_voter.campaign("x", B)
+    assert isinstance(first, Token) and isinstance(second, Token)
+    begin_term()
+    with pytest.raises(Fenced):
+        await voter.keep_alive("x", A.id, first.number)
+    await voter.keep_alive("x", B.id, second.number)
     await log.close()
 
 

@@ -108,6 +108,14 @@ def test_an_older_policy_is_refused_and_changes_nothing(voters: Voters) -> None:
     assert again.record.policy_epoch == 50
 
 
+@pytest.mark.parametrize("epoch", [1, JUMP_MAX + 3], ids=["older", "too far ahead"])
+def test_a_rejected_policy_does_not_extend_the_grace_period(voters: Voters, epoch: int) -> None:
+    keeper = keeper_of(voters)
+    keeper.accept(voters.record(2, 2), 0)
+    assert refused_as(lambda: keeper.accept(voters.record(epoch, epoch), GRACE_MS)) == "policy"
+    assert not keeper.in_grace(GRACE_MS + 1)
+
+
 def test_a_far_jump_needs_the_answer_to_a_nonce(voters: Voters) -> None:
     keeper = keeper_of(voters)
     far = voters.record(JUMP_MAX + 1, 1)

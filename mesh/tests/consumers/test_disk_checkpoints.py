@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import shutil
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,8 @@ import pytest
 
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.consumers.checkpoints import disk
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.log.disk.local_store import LocalStore
 from meshfold_mesh.log.disk.write_ahead_log import Row
@@ -83,6 +85,57 @@ async def test_a_crash_after_any_transaction_repeats_no_result(
     await feed.publish(NUMBERS, 1000)
     await mesh.until(lambda: 1123 in sums)
     assert sums == [100, 120, 123, 1123]
+
+
+async def test_a_checkpoint_that_is_loaded_in_several_pages_repeats_no_result(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(disk, "LOAD_BYTES", 1)
+    mesh = simulated_mesh
+    feed, sums = await start(mesh)
+    for number in (100, 20):
+        await feed.publish(NUMBERS, number)
+        await mesh.advance(1)
+    await mesh.restart("worker")
+    await feed.publish(NUMBERS, 3)
+    await mesh.until(lambda: 123 in sums)
+    assert sums == [100, 120, 123]
+
+
+async def test_a_run_that_ends_while_its_checkpoint_waits_for_the_disk_repeats_no_result(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests: list[str] = []
+
+    async def end_on_request(checkpoints: disk.DiskCheckpoints, request: Callable[[], object]) -> None:
+        await poll_until(lambda: bool(requests))
+        requests.clear()
+
+    monkeypatch.setattr(disk.DiskCheckpoints, "maintain", end_on_request)
+    mesh = simulated_mesh
+    feed, sums = await start(mesh)
+    await mesh.advance(3)
+    folder = mesh.folder("worker")
+    write = LocalStore.write
+
+    async def slow_write(store: LocalStore, rows: Sequence[Row], values: Mapping[str, bytes]) -> None:
+        if store._path.is_relative_to(folder):
+            await asyncio.sleep(5)
+        await write(store, rows, values)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(LocalStore, "write", slow_write)
+        await feed.publish(NUMBERS, 100)
+        await mesh.advance(1)
+        requests.append("end the run")
+        await mesh.until(lambda: sums)
+        # Only the first checkpoint of the next run reaches the disk.
+        await mesh.advance(7)
+        mesh.kill("worker")
+    await mesh.restart("worker")
+    await feed.publish(NUMBERS, 3)
+    await mesh.until(lambda: 103 in sums)
+    assert sums == [100, 103]
 
 
 async def test_consumers_share_their_transactions(
