@@ -503,7 +503,7 @@ async def test_with_failover_what_a_handler_has_published_survives_its_node(mesh
     await mesh.start(("second", worker))
     log = parts_of(first).store.routes.log
     store = log.store
-    log.store = lambda r, *rest: never_store() if r == notices else store(r, *rest)  # type: ignore[method-assign, assignment]
+    log.store = lambda r, *rest, **named: never_store() if r == notices else store(r, *rest, **named)  # type: ignore[method-assign, assignment]
     await stored(edge, range(1))
     await mesh.advance(3)
     mesh.kill("first")
