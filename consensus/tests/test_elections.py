@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -13,6 +14,7 @@ from meshfold.core.errors import ConfigError, Fenced, NoQuorum, QueueFull, Trans
 from meshfold_consensus import Busy, LeaseHolder
 from meshfold_consensus.candidate import Candidate, ElectionClient, Granted
 from meshfold_consensus.elections import Elections
+from meshfold_consensus.lease_table import LeaseTable, Vacant
 from meshfold_consensus.timing import LeaseTiming, check_lease
 
 MS = 1_000_000
@@ -56,6 +58,17 @@ async def test_a_lease_is_busy_until_it_ran_out_and_the_next_token_is_higher(tmp
     with pytest.raises(Fenced):
         await elections.keep_alive("x", "aa", first.number)
     await log.close()
+
+
+def test_a_lease_is_not_renewed_while_the_grant_to_its_successor_is_being_written() -> None:
+    table = LeaseTable(LeaseTiming(), 0)
+    assert table.campaign("x", A, 0) == Vacant()
+    first = table.granted("x", 1, 0)
+    expired_ns = table.timing_of(A).kept_ns
+    assert table.campaign("x", B, expired_ns) == Vacant()
+    with pytest.raises(Fenced):
+        table.keep_alive("x", A.id, first.number, expired_ns)
+    assert table.current("x", expired_ns) is None
 
 
 async def test_a_slow_response_does_not_extend_a_lease_beyond_that_at_the_voters(tmp_path: Path) -> None:
@@ -116,6 +129,30 @@ async def test_a_new_leader_extends_what_it_finds(tmp_path: Path) -> None:
     await elections.keep_alive("x", "aa", first.number)
     leads = await elections.current("x")
     assert leads is not None and leads.token == first
+    await log.close()
+
+
+async def test_a_voter_that_leads_again_does_not_renew_a_lease_that_has_moved_meanwhile(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Hands()
+    log = RaftLog.alone(tmp_path)
+
+    def begin_term() -> None:
+        status = log.status()
+        monkeypatch.setattr(log, "status", lambda: replace(status, term=status.term + 1))
+
+    voter = Elections(log, clock)
+    first = await voter.campaign("x", A)
+    begin_term()
+    other_voter = Elections(log, clock)
+    clock.forward(1000)
+    second = await other_voter.campaign("x", B)
+    assert isinstance(first, Token) and isinstance(second, Token)
+    begin_term()
+    with pytest.raises(Fenced):
+        await voter.keep_alive("x", A.id, first.number)
+    await voter.keep_alive("x", B.id, second.number)
     await log.close()
 
 
