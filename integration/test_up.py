@@ -321,5 +321,5 @@ def test_the_tour_explains_encryption_a_denial_a_takeover_and_the_causes_of_a_va
     assert "The node outsider tried to read edge/host/cpu" in text
     takeover = re.search(r"elected (\S+) as their leader.* (\S+) took over after [\d.]+ s", text)
     assert takeover and set(takeover.groups()) == {"worker-1", "worker-2"}
-    assert re.search("hub/host/pressure = .* edge/host/cpu = ", text)
+    assert re.search("hub/host/pressure on hub .* edge/host/cpu on edge", text)
     assert "meshfold ui" in text and "meshfold up --otlp" in text

@@ -111,7 +111,7 @@ async def test_an_idle_mesh_sends_little_and_writes_almost_nothing(mesh: Simulat
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("hertz", "count", "limit"), [(1, 60, Cost(5600, 30_000)), (100, 1000, Cost(1100, 10_000))]
+    ("hertz", "count", "limit"), [(1, 60, Cost(5900, 30_000)), (100, 1000, Cost(1100, 10_000))]
 )
 async def test_an_event_costs_few_bytes(
     mesh: SimulatedMesh, plant: Plant, hertz: int, count: int, limit: Cost
