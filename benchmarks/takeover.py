@@ -80,7 +80,7 @@ async def _leader(hub: Node) -> str:
 
 async def _first_write(hub: Node) -> float:
     """Try a write every 20 ms, and return when the first one was accepted. The voter removes it again."""
-    subject = hub._running().connection.subjects.route("s", READINGS.addr)
+    subject = hub._running().connection.subjects.entries(READINGS.address)
     accepted = list[float]()
 
     async def write() -> None:

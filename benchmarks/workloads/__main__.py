@@ -54,6 +54,7 @@ WORKLOADS: Final[dict[str, _Workload]] = {
     "nexmark-failover": nexmark.measure_failover,
     "fleet": jobs.measure_fleet,
     "fleet-workers": jobs.measure_workers,
+    "fleet-saturation": jobs.measure_saturation,
     "steady": jobs.measure_steady,
     "bulk": jobs.measure_bulk,
     "defaults": jobs.measure_defaults,

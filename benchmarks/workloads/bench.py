@@ -169,6 +169,16 @@ class Bench(contextlib.ExitStack):
         del self._pids[name]
         role.kill()
 
+    @contextlib.contextmanager
+    def paused(self, name: str) -> Generator[None]:
+        """Suspend a process during a block."""
+        process = psutil.Process(self._pids[name])
+        process.suspend()
+        try:
+            yield
+        finally:
+            process.resume()
+
     def program(self, name: str, command: list[str], *, folder: Path | None = None, port: int = 0) -> None:
         """Start a command, by default in the folder.
 

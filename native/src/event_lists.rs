@@ -26,6 +26,7 @@ use crate::convert::taint_bits;
 use crate::errors::error;
 use crate::event::Event;
 use crate::graph::GraphBase;
+use crate::keys::slot_of;
 use crate::route::RouteBase;
 use crate::turn::Full;
 
@@ -197,22 +198,39 @@ pub(crate) fn join_batches(
 }
 
 /// Deliver events of other producers on their route. Return how many were refused because of their taints.
+///
+/// * `stored_ns`: when each was stored, if they are from several batches. Each then goes to its own route instead of `r`
 #[pyfunction]
+#[pyo3(signature = (graph, r, events, stored_ns=Vec::new()))]
 pub(crate) fn push_events(
     graph: &GraphBase,
     r: &Bound<'_, RouteBase>,
     events: Vec<PyRef<'_, Event>>,
+    stored_ns: Vec<i64>,
 ) -> PyResult<usize> {
     let py = r.py();
-    let (now, index) = (graph.clock.now(py)?, graph.index(py, r)?);
-    let events: Vec<_> = events.iter().map(|event| event.inner.clone()).collect();
-    let mut refused = 0;
-    for slice in events.chunks(RUN_MAX) {
-        graph.submit(py, &r.get().text, Full::Wait, |engine| {
+    let now = graph.clock.now(py)?;
+    let batch_of = |at: usize| {
+        stored_ns
+            .get(at)
+            .map(|time| (*time, events[at].inner.route))
+    };
+    let (mut start, mut refused) = (0, 0);
+    while start < events.len() {
+        let batch = batch_of(start);
+        let same = (start..events.len()).take_while(|at| batch_of(*at) == batch);
+        let run: Vec<_> = (same.take(RUN_MAX).map(|at| events[at].inner.clone())).collect();
+        let route = batch.map_or(r, |_| events[start].route.bind(py));
+        let index = graph.index(py, route)?;
+        graph.submit(py, &route.get().text, Full::Wait, |engine| {
             engine.read_clocks(now);
-            refused += engine.push_untracked(index, slice, now.steady)?;
+            if let Some((time, _)) = batch {
+                engine.set_storage_time(Some(time));
+            }
+            refused += engine.push_untracked(index, &run, now.steady)?;
             Ok(())
         })?;
+        start += run.len();
     }
     // These events have reserved no credit, so the ends of their turns have resumed nothing. But they may have been the
     // partners of waiting events, whose senders have room now.
@@ -247,22 +265,28 @@ pub(crate) fn expression_keys(
 /// Split events by the hash of their keys. Return the events of each partition, and then those that have no key.
 ///
 /// The keys are `keys`, else the values of the expression `by` for values of the schema kind `kind`, else the first of the
-/// `parts` that an event has, which are `device` and `key`.
+/// `parts` that an event has, which are `device` and `key`. With `by_slot`, the hash slot of that decides.
 #[pyfunction]
+#[pyo3(signature = (events, partitions, kind, by, keys, parts, by_slot=false))]
 pub(crate) fn split_by_key<'py>(
-    py: Python<'py>,
     events: Vec<Bound<'py, Event>>,
     partitions: std::num::NonZeroUsize,
     kind: &str,
     by: Option<&str>,
     keys: Option<Vec<Option<String>>>,
     parts: Vec<String>,
+    by_slot: bool,
 ) -> PyResult<Vec<Vec<Bound<'py, Event>>>> {
     let is_device: Vec<bool> = parts.iter().map(|part| part == "device").collect();
-    let by = by.map(|form| compile_key(py, form)).transpose()?;
+    let by = by.zip(events.first());
+    let by = (by.map(|(form, event)| compile_key(event.py(), form))).transpose()?;
     let codec = Codec::named(kind);
     let count = partitions.get();
-    let owner = |key: Option<&str>| key.map_or(count, |key| partition_of(key, count));
+    let owner = |key: Option<&str>| match key {
+        None => count,
+        Some(key) if by_slot => slot_of(key) % count,
+        Some(key) => partition_of(key, count),
+    };
     let mut parts = vec![Vec::new(); count + 1];
     for (at, object) in events.into_iter().enumerate() {
         let event = &object.get().inner;

@@ -1,10 +1,26 @@
 //! The parts of a full key, for the Python code that gets one as a text.
 
+use meshfold_core::engine::device_of;
 use meshfold_core::key::{self, FullKey, SEPARATOR};
+use meshfold_core::operator::partition_of;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
 use crate::errors::error;
+
+/// The number of hash slots. Most numbers of partitions divide it.
+pub(crate) const HASH_SLOTS: usize = 192;
+
+/// Return the hash slot of a device or a key. What follows a `/` does not count, so a gateway and its devices have one slot.
+pub(crate) fn slot_of(name: &str) -> usize {
+    partition_of(name.split('/').next().unwrap_or(name), HASH_SLOTS)
+}
+
+/// Return the hash slot of the routes of an owner, which is an escaped token.
+#[pyfunction]
+pub(crate) fn hash_slot(owner: &str) -> usize {
+    slot_of(device_of("{owner}", owner).as_deref().unwrap_or(owner))
+}
 
 /// Return the full key of an event that is published.
 pub(crate) fn full_key(py: Python<'_>, device: Option<&str>, key: FullKey) -> PyResult<FullKey> {

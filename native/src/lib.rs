@@ -116,7 +116,9 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::job_table::JobTable;
     #[pymodule_export]
-    use crate::keys::{describe_key, split_key};
+    use crate::keys::{describe_key, hash_slot, split_key};
+    #[pymodule_export]
+    const HASH_SLOTS: usize = crate::keys::HASH_SLOTS;
     #[pymodule_export]
     use crate::lineage::{parent_ranges, set_intermediate};
     #[pymodule_export]

@@ -23,6 +23,7 @@ __all__ = (
     "measure_bulk",
     "measure_defaults",
     "measure_fleet",
+    "measure_saturation",
     "measure_steady",
     "measure_workers",
 )
@@ -44,16 +45,23 @@ class Cost(NamedTuple):
     worker_bytes: float = 0.0
 
 
-def cost_of(case: Case, start: Callable[[Bench, Case, int], tuple[Role, Role]] = with_meshfold.start) -> Cost:
-    """Run a job in one of the systems."""
+_Start = Callable[[Bench, Case, int], tuple[Role, Role]]
+
+
+def _started(bench: Bench, case: Case, start: _Start) -> tuple[Role, Role]:
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    return start(bench, case, (time.time_ns() // 10**6 // WINDOW_MS - 360) * WINDOW_MS)
+
+
+def cost_of(case: Case, start: _Start = with_meshfold.start) -> Cost:
+    """Run a job in one of the systems."""
     # One more event of each machine closes the last window.
     closing = case.machines if case.job == "window" else 0
     warm = case.window_events
     end = warm + case.windows * case.window_events
     with Bench() as bench:
-        producer, checker = start(bench, case, (time.time_ns() // 10**6 // WINDOW_MS - 360) * WINDOW_MS)
+        producer, checker = _started(bench, case, start)
 
         def check(events: int) -> None:
             count, total = checker.call("reach", events)
@@ -115,6 +123,35 @@ def measure_workers(*, quick: bool) -> list[Comparison]:
         Comparison(f"200 devices: each of {count} workers", unit, cost[place], "one worker", costs[1][place])
         for count, cost in costs.items()
         for unit, place in (("µs", Cost._fields.index("worker")), ("B", Cost._fields.index("worker_bytes")))
+    ]
+
+
+def measure_saturation(*, quick: bool) -> list[Comparison]:
+    """Measure the worker and the voter while each catches up with ten seconds of that fleet."""
+    case = _fleet(quick=quick)
+    step = case.window_events
+    with Bench() as bench:
+        producer, checker = _started(bench, case, with_meshfold.start)
+
+        def send(first: int, end: int) -> None:
+            producer.call("prepare", first, end)
+            producer.call("send", case.rate)
+
+        send(0, step + case.machines)
+        checker.call("reach", step)
+        with bench.measuring("a worker catches up") as worker:
+            with bench.paused("worker-0"):
+                send(step + case.machines, 2 * step + case.machines)
+            checker.call("reach", 2 * step)
+        with bench.measuring("a voter catches up") as voter:
+            with bench.paused("hub"):
+                send(2 * step + case.machines, 3 * step + case.machines)
+            checker.call("counted", case, 3 * step + case.machines)
+    return [
+        Comparison(
+            "200 devices: the worker at saturation", "µs", worker.processor_s["worker-0"] / step * 1e6
+        ),
+        Comparison("200 devices: the voter at saturation", "µs", voter.processor_s["hub"] / step * 1e6),
     ]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import Awaitable
 from dataclasses import dataclass
@@ -13,6 +14,8 @@ from benchmarks.workloads.bench import WAIT_S, Bench, Member, Role
 from benchmarks.workloads.jobs.model import LIMIT, Case, Checker, Margin, Producer, Summary
 from benchmarks.workloads.kiln import Reading
 from meshfold.core import struct
+from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
+from meshfold_mesh.route_lookup.declarations import ask_voters
 
 __all__ = ("start",)
 
@@ -101,6 +104,15 @@ class _Checker(Member, Checker):
         async def add(results: list[Any]) -> None:
             for result in results:
                 self.add(vars(result))
+
+    async def counted(self, case: Case, events: int) -> None:
+        """Wait until the voter has counted so many readings."""
+        query = RouteStateQuery(_readings(case).address)
+        while True:
+            state = (await ask_voters(self.node, DURABLE_STATE, query)).state
+            if state is not None and state.events >= events:
+                return
+            await asyncio.sleep(0.1)
 
 
 def start(bench: Bench, case: Case, start_ms: int) -> tuple[Role, Role]:

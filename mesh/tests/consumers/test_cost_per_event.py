@@ -72,7 +72,7 @@ async def test_the_events_of_a_fleet_share_checkpoints(simulated_mesh: Simulated
         await mesh.advance(0.5)
     assert len(await reader.history(RESULTS)) == 220
     assert cost.entries / 200 < 1.7
-    assert cost.calls / 200 < 1650
+    assert cost.calls / 200 < 1450
 
 
 async def test_partitions_share_a_commit_interval(simulated_mesh: SimulatedMesh) -> None:

@@ -310,7 +310,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
         await operator.admin.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
         # With the broker's help it stores a frame from before the revocation, with a valid label.
         broker = wide_open(mesh)
-        subject = parts.connection.subjects.route("s", COUNTS.addr)
+        subject = parts.connection.subjects.entries(COUNTS.address)
         label = EntryLabel(parts.me.identity.tag, 2**63, 1, 1, hashlib.sha256(entry).digest())
         await broker.connect()
         await broker.request(
@@ -353,7 +353,7 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
         await store_with_time(edge, shared, 1)
         await confirmed(shared)
         info = await api(hub, "INFO")
-        victim = parts.connection.subjects.route("s", COUNTS.addr)
+        victim = parts.connection.subjects.entries(COUNTS.address)
         own = victim.replace(".edge.", ".liar.")
         delete = f"$JS.API.STREAM.DELETE.{info['config']['name']}"
         entries = parts_of(liar).store.routes.log.entries([COUNTS])
@@ -584,7 +584,7 @@ async def test_an_owner_cannot_hide_the_size_of_its_entries(mesh: LocalMesh) -> 
         parts = parts_of(edge)
         log = parts_of(edge).store.routes.log
         declared = await log.declare(BLOBS, "at_least_once", Retention(size_bytes=MIB))
-        subject = parts.connection.subjects.route("s", BLOBS.addr)
+        subject = parts.connection.subjects.entries(BLOBS.address)
         transport: Any = edge.diagnostics.transport
         # The server replaces the last two bytes with the true size,
         # which so becomes part of an unfinished line.

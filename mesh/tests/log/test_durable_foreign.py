@@ -97,7 +97,7 @@ async def losses(hub: Node) -> int:
 @pytest.mark.parametrize(
     "subject",
     [
-        "s.s-local.read.logical.gate.{number}{long}",
+        "s.0.read.logical.gate.{number}{long}",
         "s.{number}{long}.{address}",
         "sp.{number}{long}.{address}",
     ],
@@ -130,7 +130,7 @@ async def test_a_burst_that_filled_the_store_is_removed_without_reading_all_of_i
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(COUNTS).ready(WAIT_S)
         await api(hub, "UPDATE", **(await api(hub, "INFO"))["config"] | {"max_bytes": MIB})
-        prefix = parts_of(hub).connection.subjects.route("s", COUNTS.addr).replace(".edge.", ".gate.")
+        prefix = parts_of(hub).connection.subjects.entries(COUNTS.address).replace(".edge.", ".gate.")
     await send_burst(mesh, lambda number: f"{prefix}{number}", 20_000)
     async with mesh.node("hub") as hub:
         await stream_shrinks(hub, "messages", 0)
@@ -148,7 +148,7 @@ async def test_a_running_voter_removes_a_burst_with_wildcards_and_keeps_the_entr
         await confirmed(shared)
         messages = (await api(hub, "INFO"))["state"]["messages"]
         subjects = parts_of(hub).connection.subjects
-        own = subjects.route("s", COUNTS.addr)
+        own = subjects.entries(COUNTS.address)
         wildcards = (subjects.route_any_site("s", COUNTS.addr), subjects.every("s"))
         for subject in (own, *wildcards, f"{own}.a.b.c", f"{own}\xff\x01"):
             await send_burst(mesh, Mock(return_value=subject), 2 * WINDOW_MESSAGES)
@@ -179,7 +179,7 @@ async def test_routes_are_checked_in_turn_until_a_loss_is_found(
             shared = edge.share(COUNTS)
             await store(edge, shared, [1])
             await confirmed(shared)
-        await api(hub, "PURGE", filter=parts_of(hub).connection.subjects.route("s", COUNTS.addr))
+        await api(hub, "PURGE", filter=parts_of(hub).connection.subjects.entries(COUNTS.address))
         await loss_is_noticed(hub)
 
 
@@ -210,7 +210,7 @@ class Contractor:
         """Store more than the route keeps, with valid labels, as each kind of message."""
         junk = bytes(300_000)
         subjects = (
-            self._subjects.route("s", COUNTS.addr),
+            self._subjects.entries(COUNTS.address),
             self._subjects.chunk(b"chunk", COUNTS.addr),
             self._subjects.attestations(self._tag, COUNTS.addr),
         )

@@ -173,7 +173,7 @@ async def test_a_node_that_ignores_its_quota_loses_only_what_was_not_confirmed(
     quota_bytes = (await usage_of(mesh)).nodes[0].limit_bytes
     log = parts_of(edge).store.routes.log
     declared = await inside(edge, log.declare(BLOBS, "at_least_once", Retention()))
-    subject = parts_of(edge).connection.subjects.route("s", BLOBS.addr)
+    subject = parts_of(edge).connection.subjects.entries(BLOBS.address)
     for _ in range(80):
         await inside(edge, log.jetstream.store(subject, bytes(MIB // 2), 1, declared, 5))
         await mesh.advance(0.2)
@@ -199,7 +199,7 @@ async def test_padding_repeated_headers_and_long_subjects_are_charged(simulated_
     edge = await mesh.start("edge")
     parts = parts_of(edge)
     declared = await inside(edge, parts.store.routes.log.declare(COUNTS, "at_least_once", Retention()))
-    entries = parts.connection.subjects.route("s", COUNTS.addr)
+    entries = parts.connection.subjects.entries(COUNTS.address)
     chunks = parts.connection.subjects.chunk(bytes(60), COUNTS.addr)
     (stream,) = disk_of(mesh).streams.values()
     await inside(edge, parts.store.routes.log.jetstream.store(chunks, b"", 0, declared, 5))

@@ -95,7 +95,11 @@ def input_counts(offset: ReaderOffset, routes: Sequence[Route[Any]]) -> list[Inp
     counts = ((route.address, offset.finished(route)) for route in routes)
     at = offset.stream_offset.seq, max(offset.stream_offset.time_ns, offset.since_ns or 0)
     return [
-        InputCount(address) if passed is None else InputCount(address, passed.generation, passed.events, *at)
+        InputCount(address, partition=offset.partitions.get(address))
+        if passed is None
+        else InputCount(
+            address, passed.generation, passed.events, *at, partition=offset.partitions.get(address)
+        )
         for address, passed in counts
     ]
 
@@ -128,7 +132,7 @@ def skipped_events(
     skipped = 0
     for stored in command.stored:
         own = passed.get(stored.route)
-        if own is None or own.events is None or own.generation not in ("", stored.generation):
+        if own is None or own.events is None or not own.is_comparable_to(stored):
             return None
         skipped += max(0, (stored.events or 0) - own.events)
     return skipped if command.stored else None

@@ -65,6 +65,11 @@ class RunContext(NamedTuple):
     #: None if the consumer has no partitions
     partitions: LocalPartitions | None
 
+    def totals(self, task: str) -> ConsumerTotals:
+        """Return the part of a task in the counts of its consumer."""
+        partitioner = None if self.partitions is None else self.partitions.partitioner
+        return ConsumerTotals(task, self.counters_of, partitioner)
+
 
 class NewOffset(NamedTuple):
     """Where a task continues with other keys."""

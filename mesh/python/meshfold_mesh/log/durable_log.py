@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Literal
@@ -66,6 +66,7 @@ from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.declarations import LookedUpRoute
+from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.site_names import account_of
 from meshfold_mesh.protocol.store import (
     DURABLE_DECLARE,
@@ -85,6 +86,7 @@ from meshfold_mesh.protocol.store import (
     GenerationQuery,
     IndexPart,
     ListedRoute,
+    ListRoutes,
     ReleaseConsumer,
     Retention,
     RouteState,
@@ -362,7 +364,7 @@ class DurableLog:
         size_bytes = _stored_bytes(route, len(data))
         quota_tracker = self._quota_tracker(route.address)
         await quota_tracker.require(route.address, size_bytes)
-        subject = subject or self._connection.subjects.route("s", route.addr)
+        subject = subject or self._connection.subjects.entries(route.address)
         seq = 0
         quota_tracker.begin(size_bytes)
         try:
@@ -430,9 +432,11 @@ class DurableLog:
         start = offset or ReaderOffset()
 
         async def create(inbox: str, after: StreamOffset) -> FollowResponse:
-            matches = await self._states_of_matches(routes)
+            matches = await self._states_of_matches(routes, start.partitions)
             addresses = [route.address for route in routes]
-            query = FollowRoutes(addresses, inbox, after, start.since_ns, pushed_max=0)
+            query = FollowRoutes(
+                addresses, inbox, after, start.since_ns, pushed_max=0, partitions=start.partitions
+            )
             if (puller := reader.puller) is not None:
                 query = structs.replace(query, pushed_max=puller.pushed_max, replaces=puller.inbox)
             following = await self._create_consumer(query)
@@ -500,16 +504,17 @@ class DurableLog:
         query = RouteStateQuery(route.address, layout=True)
         if (state := (await self._voters.ask(DURABLE_STATE, query)).state) is None:
             return {}
-        return await self._states_of_matches([route], layouts=True) or {route.address: state}
+        return await self._states_of_matches([route], {}, layouts=True) or {route.address: state}
 
     async def _states_of_matches(
-        self, routes: Sequence[Route[Any]], *, layouts: bool = False
+        self, routes: Sequence[Route[Any]], partitions: Mapping[str, Partition], *, layouts: bool = False
     ) -> dict[str, RouteState]:
         """Return the stored routes that placeholders match, by address. Their keys are fetched meanwhile."""
         states: dict[str, RouteState] = {}
         ask = partial(self._voters.ask, DURABLE_ROUTES)
         for route in (route for route in routes if route.placeholders):
-            for listed in await list_routes(ask, route.addr.pattern, states=True, layouts=layouts):
+            query = ListRoutes("", route.addr.pattern, True, layouts, partitions.get(route.address))
+            for listed in await list_routes(ask, query):
                 if listed.state is not None:
                     states[listed.address] = listed.state
                     self._trust.wildcard_routes.want("m", parse_address(listed.address))
@@ -619,7 +624,9 @@ class DurableLog:
         It raises the errors of `VoterClient.ask`.
         """
         ask = partial(self._voters.ask, DURABLE_ROUTES)
-        return [listed for pattern in patterns for listed in await list_routes(ask, pattern)]
+        return [
+            listed for pattern in patterns for listed in await list_routes(ask, ListRoutes(pattern=pattern))
+        ]
 
     async def generation(self, route: Route[Any]) -> str:
         """Return a string that changes when the voters find that the broker has lost data.

@@ -18,6 +18,7 @@ from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.member.route_claims import parse_address
+from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.store import RouteState, StreamOffset
 
 __all__ = (
@@ -84,6 +85,9 @@ class SequenceRanges(msgspec.Struct, array_like=True):
 
     def add(self, first: int, last: int) -> None:
         """Add the numbers from `first` to `last`."""
+        if len(self.ranges) == 1 and self.ranges[0][1] + 1 == first and not self.unfinished:
+            self.ranges = [(self.ranges[0][0], last)]
+            return
         apart: list[tuple[int, int]] = []
         for low, high in self.ranges:
             if high + 1 < first or last + 1 < low:
@@ -196,6 +200,16 @@ class ReaderOffset(msgspec.Struct, array_like=True):
     #: Only for a reader of progress reports. By address and producer: the `WriterName` with whose retirement
     #: the producer ends
     writers: dict[str, dict[bytes, str]] = {}
+    #: by the address of a route with placeholders: the only matches that the reader gets
+    partitions: dict[str, Partition] = {}
+    #: By route tag: the last entry of a route that another partition had read beyond `stream_offset`, before
+    #: this one took it over.
+    route_offsets: dict[bytes, StreamOffset] = {}
+
+    @property
+    def furthest(self) -> tuple[int, int]:
+        """The time and the number of the last entry that it has read of any route."""
+        return max((read.time_ns, read.seq) for read in (self.stream_offset, *self.route_offsets.values()))
 
     def add_writer(self, address: str, producer: bytes, writer: str) -> None:
         """Record the writer of a producer."""
@@ -211,9 +225,10 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         """
         if report.stored_ns < (self.since_ns or 0):
             return True
-        if report.seq and report.stored_ns <= self.stream_offset.time_ns:
+        for read in (self.stream_offset, self.route_offsets.get(report.route.addr.tag, StreamOffset())):
             # Entries can have the same time. Their numbers begin again if the broker loses its stream.
-            return report.stored_ns < self.stream_offset.time_ns or report.seq <= self.stream_offset.seq
+            if report.seq and (report.stored_ns, report.seq) <= (read.time_ns, read.seq):
+                return True
         return report.hlc <= self.reports.get(report.route.addr.tag + report.producer, -1)
 
     def has(self, source: bytes, first: int, last: int, hlc: int = 0) -> bool:
@@ -228,7 +243,7 @@ class ReaderOffset(msgspec.Struct, array_like=True):
 
     def touch(self, source: bytes) -> SequenceRanges:
         """Return the numbers of a source, to add to them."""
-        seen = self.sources[source] = self.sources.pop(source, SequenceRanges())
+        seen = self.sources[source] = self.sources.pop(source) if source in self.sources else SequenceRanges()
         if len(self.sources) > SOURCES_MAX:
             ((route_tag, count),) = Counter(other[:8] for other in self.sources).most_common(1)
             prefix = route_tag if count > ROUTE_SOURCES_MAX else b""
@@ -252,12 +267,6 @@ class ReaderOffset(msgspec.Struct, array_like=True):
             if other != source and (seen := self.sources.pop(other)).last_hlc:
                 times = self.touch(source[:8] + EARLIER_RUNS + source[8:16])
                 times.add(min(times.last or seen.first_hlc, seen.first_hlc), seen.last_hlc)
-
-    def before(self, stream_offset: StreamOffset, source: bytes, first: int, last: int) -> ReaderOffset:
-        """Return a copy that continues at an earlier entry, and lacks these numbers of a source."""
-        return self.without(
-            stream_offset, [UnfinishedRange(source, first, last, self.sources[source].entry_seq)]
-        )
 
     def without(self, stream_offset: StreamOffset, unfinished: Sequence[UnfinishedRange]) -> ReaderOffset:
         """Return a copy that continues at an earlier entry, and lacks some events.
@@ -337,6 +346,7 @@ class ReaderOffset(msgspec.Struct, array_like=True):
             missed=self.missed,
             ahead=dict.fromkeys(self.ahead, 0),
             writers=dict(self.writers),
+            partitions=self.partitions,
         )
 
     def date_snapshot(self, stored_ns: int) -> None:

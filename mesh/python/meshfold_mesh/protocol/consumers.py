@@ -17,6 +17,7 @@ from meshfold_core.record_codec import Codec
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.field_types import Counts, ElectionName, Int64, Name, Text
 from meshfold_mesh.protocol.paging import Page
+from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.supersessions import NEVER, STATE_ID_BYTES, Downstream, Limitation, Supersessions
 from meshfold_mesh.protocol.waiting import ORIGINS_SHOWN_MAX, WaitingOrigin
 
@@ -102,6 +103,12 @@ class InputCount(Record, frozen=True, array_like=True):
     expired: Count = 0
     #: see `RouteState.lost_events`
     lost: Count = 0
+    #: if set, only the matches of this partition are counted
+    partition: Partition | None = None
+
+    def is_comparable_to(self, stored: InputCount) -> bool:
+        """Return whether a task's count and that of the voters are about the same events."""
+        return self.generation in ("", stored.generation) and self.partition == stored.partition
 
 
 _Inputs = Annotated[list[InputCount], msgspec.Meta(max_length=INPUTS_MAX)]
@@ -150,7 +157,7 @@ class CommandResult(Record, frozen=True):
 class TaskProgress(Record, frozen=True):
     """The progress of a task."""
 
-    #: the events that it has read or missed, including those of other partitions
+    #: the events that it has read or missed, including those of other partitions unless the broker filters
     inputs: _Inputs
     #: how many of those are not finished, such as the jobs in a queue
     queued: Count = 0
@@ -269,7 +276,7 @@ class ListedTask(Record, frozen=True):
             total = stored.get(passed.route)
             if total is None and Address.parse(passed.route).site is None:
                 continue
-            if total is None or passed.events is None or passed.generation not in ("", total.generation):
+            if total is None or passed.events is None or not passed.is_comparable_to(total):
                 return progress.queued if progress.caught_up else None
             lag += max(0, (total.events or 0) - passed.events)
         return lag
@@ -277,7 +284,7 @@ class ListedTask(Record, frozen=True):
     def expired_unread(self, passed: InputCount) -> int:
         """Return the number of events after the offset of an input that are no longer retained."""
         for total in self.stored:
-            if total.route == passed.route and passed.generation in ("", total.generation):
+            if total.route == passed.route and passed.is_comparable_to(total):
                 return 0 if passed.events is None else max(0, total.expired - passed.events)
         return 0
 

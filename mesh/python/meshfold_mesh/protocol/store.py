@@ -15,6 +15,7 @@ from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Recor
 from meshfold_mesh.protocol.expired_run import ExpiredRun
 from meshfold_mesh.protocol.live import ChunkQuery
 from meshfold_mesh.protocol.paging import ROUTES_MAX, Page, RouteName
+from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.supersessions import Supersessions
 
 __all__ = (
@@ -238,6 +239,8 @@ class FollowRoutes(Record, frozen=True):
     first_seq: Count = 0
     #: if set, the consumer delivers this part of the routes' index instead of their entries
     index: IndexPart | None = None
+    #: by route with placeholders: the only matches that the sender needs. It may get others, too
+    partitions: Annotated[dict[str, Partition], msgspec.Meta(max_length=FOLLOWED_MAX)] = {}
 
 
 class ReleaseConsumer(Record, frozen=True):
@@ -367,6 +370,8 @@ class ListRoutes(Record, frozen=True):
     states: bool = False
     #: whether each state includes its `layout`
     layouts: bool = False
+    #: list only the routes of this partition
+    partition: Partition | None = None
 
 
 class ListedRoute(Record, frozen=True):
@@ -597,16 +602,12 @@ class ChunkWriter(Record, frozen=True):
 
 
 async def list_routes(
-    ask: Callable[[ListRoutes], Awaitable[RoutePage]],
-    pattern: str = ">",
-    *,
-    states: bool = False,
-    layouts: bool = False,
+    ask: Callable[[ListRoutes], Awaitable[RoutePage]], query: ListRoutes
 ) -> list[ListedRoute]:
     """Return the routes from all pages of `durable_routes`. Errors of `ask` propagate."""
     listed: list[ListedRoute] = []
     while len(listed) < ROUTES_MAX:
-        page = await ask(ListRoutes(listed[-1].address if listed else "", pattern, states, layouts))
+        page = await ask(msgspec.structs.replace(query, after=listed[-1].address) if listed else query)
         listed += page.routes
         if not page.more or not page.routes:
             break

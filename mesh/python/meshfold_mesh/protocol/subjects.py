@@ -22,6 +22,7 @@ from functools import cached_property
 
 from meshfold_core.errors import FrameRejected, WiringError
 from meshfold_core.model.address import Address
+from meshfold_native import hash_slot
 
 __all__ = ("GROUP", "Subjects", "cluster_text")
 
@@ -58,6 +59,13 @@ class Subjects:
     def route_any_site(self, frame_class: str, address: Address) -> str:
         """The messages of a route from all sites."""
         return f"{self.root}.{frame_class}.*.{address.text}"
+
+    def entries(self, pattern: str, slot: int | None = None) -> str:
+        """The stored entries of the routes that match a pattern, or of those with one hash slot."""
+        owner = [*pattern.split(".")[2:3], "*"][0]
+        if owner not in ("*", ">"):
+            slot = hash_slot(owner)
+        return f"{self.root}.s.{'*' if slot is None else slot}.{pattern}"
 
     def attestations(self, writer: bytes, address: Address) -> str:
         """The attestations of the entries that one node has stored of a route."""

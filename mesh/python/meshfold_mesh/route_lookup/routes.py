@@ -20,6 +20,7 @@ from meshfold_mesh.protocol.store import (
     DURABLE_ROUTES,
     DURABLE_STATE,
     ListedRoute,
+    ListRoutes,
     RouteState,
     RouteStateQuery,
     list_routes,
@@ -170,7 +171,9 @@ async def stored_routes(node: Node, *, states: bool = False) -> list[ListedRoute
 
     :raises TransportTimeout: if the voters do not respond in time
     """
-    listed = await list_routes(lambda query: ask_voters(node, DURABLE_ROUTES, query), states=states)
+    listed = await list_routes(
+        lambda query: ask_voters(node, DURABLE_ROUTES, query), ListRoutes(states=states)
+    )
     return [route for route in listed if Address.parse(route.address).layer != "internal"]
 
 

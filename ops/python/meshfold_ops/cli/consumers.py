@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import msgspec
 import typer
+from msgspec.structs import replace
 
 from meshfold_core.errors import ConfigError
 from meshfold_core.history.gap import time_text
@@ -20,6 +22,7 @@ from meshfold_mesh.protocol.consumers import (
     ChangedDeadLetters,
     CommandResult,
     DeadLetterRow,
+    InputCount,
     ListedTask,
     QueueDetails,
     SeekAction,
@@ -247,6 +250,18 @@ def discard(call: Invocation, name: Name, node: OfNode = "", event: Events = Non
     _change_letters(call, name, node, "discard", event)
 
 
+def _whole_consumer(tasks: Sequence[ListedTask]) -> ListedTask:
+    """Return the first task, with the expired and lost events of all partitions."""
+    totals: dict[str, InputCount] = {}
+    for count in (count for task in tasks for count in task.stored):
+        known = totals.setdefault(count.route, count)
+        if count.partition != known.partition:
+            totals[count.route] = replace(
+                known, expired=known.expired + count.expired, lost=known.lost + count.lost
+            )
+    return replace(tasks[0], stored=list(totals.values()))
+
+
 def _retention_warning(task: ListedTask) -> str:
     """Return what a replay of this consumer lacks, or an empty string."""
     expired = [
@@ -308,14 +323,16 @@ def _seek(
 ) -> None:
     warning = ""
     downstream = Downstream()
+    is_filtered = False
 
     async def operation(client: Node) -> list[CommandResult | None]:
-        nonlocal warning, downstream
+        nonlocal warning, downstream, is_filtered
         tasks = await find_consumer(client, name, node)
+        is_filtered = any(count.partition for task in tasks for count in task.stored)
         effects = [effect]
         if action in ("seek_backward", "reset"):
             downstream = await downstream_of(client, tasks, action)
-            warning = _replay_warning(tasks[0])
+            warning = _replay_warning(_whole_consumer(tasks))
             effects += ["its new results supersede the earlier ones"] * (tasks[0].kind == "pipeline")
         elif action == "seek_forward" and any(task.progress.is_recomputing for task in tasks):
             warning = "the results that it has not recomputed yet stay missing until you rewind it again"
@@ -330,9 +347,9 @@ def _seek(
     refusals = [result.refusal for result in results if result.refusal]
     # Only one partition has the event that is to be skipped.
     refusal = refusals[0] if refusals and (not event or len(refusals) == len(responses)) else ""
-    counts = [result.skipped for result in results]
-    # Each partition counts the events of all keys.
-    skipped = max(count or 0 for count in counts) if is_applied and None not in counts else None
+    counts = [result.skipped for result in results if result.skipped is not None]
+    # Unless the broker filters them, each partition counts the events of all keys.
+    skipped = (sum(counts) if is_filtered else max(counts)) if len(counts) == len(responses) else None
     verb = action.replace("_", " ")
     if refusal:
         line = f"{name} cannot {verb}: {refusal}"

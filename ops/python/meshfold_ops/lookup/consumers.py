@@ -85,7 +85,7 @@ class ConsumerRow(msgspec.Struct, kw_only=True):
     rewinding: bool
     #: False if its node does not respond. The node may be down, or disconnected and still running the task
     reachable: bool
-    #: the number of unprocessed stored events, or None if unknown. A partition counts the events of all keys
+    #: the number of unprocessed stored events, or None if unknown. A partition counts all that it downloads
     lag: int | None
     dead: int
     missed: int

@@ -25,7 +25,6 @@ from meshfold_mesh.consumers.failover.failover_supervisor import FailoverSupervi
 from meshfold_mesh.consumers.failover.migration import MigrationToBroker
 from meshfold_mesh.consumers.failover.reassignment import Reassignment
 from meshfold_mesh.consumers.options import ConsumerOptions
-from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
 from meshfold_mesh.consumers.repair import pending_repair
 from meshfold_mesh.consumers.runner import TaskDefinition
 from meshfold_mesh.consumers.supervisor import WAIT_S, is_transient
@@ -103,7 +102,7 @@ class FailoverConsumer(TaskConsumer):
             task,
             node,
             report.token,
-            ConsumerTotals(task, self._counters_of).counters((runner or report).counters),
+            self._context.totals(task).counters((runner or report).counters),
         )
 
     def _counters_of(self, task: str) -> Mapping[str, int]:

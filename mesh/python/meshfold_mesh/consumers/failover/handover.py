@@ -39,6 +39,7 @@ from meshfold_mesh.consumers.partitions.assignment import (
     has_run,
     task_names,
 )
+from meshfold_mesh.consumers.partitions.filtered_offsets import completed, reduced
 from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, is_function
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition
 from meshfold_mesh.log import ReaderOffset
@@ -198,7 +199,9 @@ class Handover:
         """Raise `WiringError` unless the state can be rebuilt completely, or `reset_state` allows a loss."""
         edited = f"{self._options.name} cannot continue: `by` or `by_version` has changed"
         old = [self._tasks[task] for task in task_names(saved.partitions)]
-        offsets = [task.definition.offset(task.checkpoints.state.joined()) or ReaderOffset() for task in old]
+        offsets = completed(
+            [task.definition.offset(task.checkpoints.state.joined()) or ReaderOffset() for task in old]
+        )
         if any(event_numbers(offset) != event_numbers(offsets[0]) for offset in offsets):
             raise WiringError(
                 f"{edited}, and its partitions are at different offsets",
@@ -261,7 +264,7 @@ class Handover:
         start = None
         earlier: list[EarlierAssignment] = []
         if any(offset is not None for offset in offsets):
-            known = self._with_beginning(offsets)
+            known = completed(self._with_beginning(offsets))
             start = common_offset(known)
             carried = {
                 older.epoch: older for task in valid if task for older in Assignment.of(task.saved).earlier
@@ -275,12 +278,7 @@ class Handover:
                 self._options.name,
             )
         letters = await asyncio.to_thread(self._spread_letters)
-        missed = {
-            name: offset.missed
-            for name, offset in zip(task_names(saved.partitions), offsets, strict=True)
-            if offset
-        }
-        missed[self._declared[0]] = max(missed.values(), default=0)
+        missed = self._spread_missed(dict(zip(task_names(saved.partitions), offsets, strict=True)))
         successors = [self._tasks[name].checkpoints.producer for name in self._declared]
         plan: dict[str, _PendingParts] = {}
         for name, task in self._tasks.items():
@@ -288,7 +286,10 @@ class Handover:
             assignment = Assignment(
                 self._epoch, change.partitions, self._rules, earlier if is_declared else []
             )
-            offset = replace(start, missed=missed.get(name, 0)) if start and is_declared else None
+            offset = None
+            if start and is_declared:
+                filters = {} if self._partitioner is None else self._partitioner.filters(int(name))
+                offset = replace(reduced(start, filters), missed=missed.get(name, 0))
             previous = [earlier_task.saved for earlier_task in valid if earlier_task and is_declared]
             parts = await task.definition.hand_over(
                 self._context, task.checkpoints, NewOffset(offset, previous)
@@ -300,10 +301,20 @@ class Handover:
             )
         return plan
 
+    def _spread_missed(self, offsets: Mapping[str, ReaderOffset | None]) -> dict[str, int]:
+        """Return the missed events of each declared task, so that the consumer's total stays the same."""
+        missed = {name: offset.missed for name, offset in offsets.items() if offset}
+        were_filtered = any(offset and offset.partitions for offset in offsets.values())
+        total = sum(missed.values()) if were_filtered else max(missed.values(), default=0)
+        first, *others = self._declared
+        if self._partitioner is not None and self._partitioner.filtered:
+            total -= sum(missed.get(name, 0) for name in others)
+        return missed | {first: max(0, total)}
+
     def _with_beginning(self, offsets: Sequence[ReaderOffset | None]) -> list[ReaderOffset]:
         """Give an offset to the partitions that have none yet."""
         if self._options.start.kind in ("last", "seq"):
-            beginning = common_offset([offset for offset in offsets if offset is not None])
+            beginning = common_offset(completed([offset for offset in offsets if offset is not None]))
         else:
             beginning = ReaderOffset(since_ns=self._options.reading().since_ns)
         return [beginning if offset is None else offset for offset in offsets]
@@ -364,5 +375,7 @@ class Handover:
         if self._partitioner is None or (event := store.event_of(letter)) is None:
             return None
         item = converted_item(event, store.description_of(letter))
-        number = None if item.unusable else self._partitioner.partition_of(item.events[0])
+        if item.unusable and self._partitioner.is_shared(event.route):
+            return None
+        number = self._partitioner.partition_of(item.events[0])
         return number if isinstance(number, int) else None

@@ -32,7 +32,6 @@ from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.partitions.assignment import task_names
 from meshfold_mesh.consumers.partitions.keys import Partitioner
-from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.supervisor import is_transient
 from meshfold_mesh.delivery.handler_calls import CLOSE_S, RETRY_FOREVER, HandlerCalls
@@ -175,7 +174,7 @@ class HandlerRunner(TaskRunner):
             lambda: self._outputs.take(is_calling=self._calls.is_calling),
         )
         self.counters = self._state.counters
-        self.totals = ConsumerTotals(definition.name.task, context.counters_of)
+        self.totals = context.totals(definition.name.task)
         reading = context, route, definition.options, self._state, definition.dropped
         provisional = definition.spec.provisional
         self._inputs: HandlerInputs = (

@@ -15,7 +15,6 @@ from meshfold_mesh.consumers.handlers.handler_inputs import HandlerInputs, ReadB
 from meshfold_mesh.consumers.handlers.handler_state import HandlerState
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader, PartitionSlice
-from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.reading.offset_tracker import OpenBatch
@@ -38,6 +37,9 @@ class HandlerPartitionInputs(HandlerInputs):
         *,
         provisional: bool,
     ) -> None:
+        assert context.partitions is not None
+        #: whether all partitions read the same entries
+        self._is_shared = context.partitions.partitioner.is_shared(route)
         super().__init__(
             context,
             route,
@@ -46,10 +48,9 @@ class HandlerPartitionInputs(HandlerInputs):
             dropped,
             provisional=provisional,
             reads_outboxes=False,
-            counts_shared=not number,
+            counts_shared=not (number and self._is_shared),
         )
-        assert context.partitions is not None
-        self._totals = ConsumerTotals(str(number), context.counters_of)
+        self._totals = context.totals(str(number))
         self._reader: PartitionReader | None = context.partitions.open(
             number, state.saved, self._read, self._seeker
         )
@@ -81,7 +82,7 @@ class HandlerPartitionInputs(HandlerInputs):
         batch = share.batch
         self._count_gaps(batch)
         if error := share.decoded.error:
-            self._drop_undecodable(batch, error, is_shared=True)
+            self._drop_undecodable(batch, error, is_shared=self._is_shared)
         items = share.decoded.items
         events = [event for item in items for event in item.events]
         if events and events[0].seq <= getattr(self._start.sources.get(batch.source), "last", 0):
@@ -95,7 +96,7 @@ class HandlerPartitionInputs(HandlerInputs):
         pending = set(own)
         opened = OpenBatch(batch, share.stream_offset, pending, own)
         self.progress.add(opened)
-        shared = {event.seq: item.unusable for item in items if item.unusable for event in item.events}
+        shared = {event.seq: item.unusable for item in items if item.is_shared for event in item.events}
         ticket = self._offer(opened, pending, events)
         if not self._totals.is_first:
             self._state.counters["read"] -= len(pending & shared.keys())
@@ -111,7 +112,7 @@ class HandlerPartitionInputs(HandlerInputs):
 
     def unseen(self) -> Counter[str]:
         """See `HandlerInputs.unseen`."""
-        if (reader := self._reader) is None or not self._totals.is_first:
+        if (reader := self._reader) is None or not self._counts_shared:
             return Counter()
         return Counter(epoch_unknown=reader.unreadable, expired=reader.unseen(self._route))
 

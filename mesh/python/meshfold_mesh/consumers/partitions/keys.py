@@ -2,6 +2,9 @@
 
 If `by` is None, `keyless.py` says whether the device or the key decides, and what happens to events with
 neither. If `by` yields no key, the partition of the event is unknown.
+
+If no input has a `by`, and one is a fleet whose only placeholder is the owner, the hash slots of the devices
+decide. The broker then **filters** each input whose owner is a placeholder: a partition gets only its own.
 """
 
 from __future__ import annotations
@@ -22,7 +25,8 @@ from meshfold_mesh.base.partition_key import Key
 from meshfold_mesh.consumers.fair_scheduler import STEP_S
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.keyless import DEVICE_FIRST, Keyless, KeyParts, key_parts
-from meshfold_native import expression_keys, plain_scalar, split_by_key
+from meshfold_mesh.protocol.partition import Partition
+from meshfold_native import expression_keys, hash_slot, plain_scalar, split_by_key
 
 __all__ = ("SIDE_INPUT", "KeyedEvents", "PartitionBy", "Partitioner", "is_function")
 
@@ -33,6 +37,8 @@ PartitionBy: TypeAlias = Key | Mapping[Route[Any], Key]
 #: as JSON.
 SIDE_INPUT: Final = "side input"
 _EVENT_KEY: Final = "event key"
+_HASH_SLOT: Final = "hash slot"
+_WITHOUT_BY: Final = (_EVENT_KEY, _HASH_SLOT)
 _FUNCTION: Final = "function "
 #: Number of function calls between two checks of the clock.
 CALLS_MAX: Final = 256
@@ -61,11 +67,12 @@ class KeyedEvents(NamedTuple):
 
     def split(self, partitions: int) -> tuple[list[list[Event[Any]]], list[Event[Any]]]:
         """Return the events of each partition, and those whose partition is not known."""
-        form = None if self.rule == _EVENT_KEY or self.keys is not None else self.rule
+        form = None if self.rule in _WITHOUT_BY or self.keys is not None else self.rule
+        kind = self.events[0].route.schema.kind
         *shares, keyless = split_by_key(
-            self.events, partitions, self.events[0].route.schema.kind, form, self.keys, self.parts
+            self.events, partitions, kind, form, self.keys, self.parts, self.rule == _HASH_SLOT
         )
-        if keyless and self.rule == _EVENT_KEY and self.keyless != "reject":
+        if keyless and self.rule in _WITHOUT_BY and self.keyless != "reject":
             for number in range(partitions if self.keyless == "broadcast" else 1):
                 shares[number] = sorted([*shares[number], *keyless], key=attrgetter("seq"))
             return shares, []
@@ -79,14 +86,14 @@ class KeyedEvents(NamedTuple):
         own = [event for event in events if first <= event.seq <= self.events[-1].seq]
         if self.keys is not None:
             return {event.seq: self.keys[event.seq - first] for event in own}
-        if self.rule == _EVENT_KEY:
+        if self.rule in _WITHOUT_BY:
             return {}
         keys = expression_keys(own, self.events[0].route.schema.kind, self.rule)
         return {event.seq: key for event, key in zip(own, keys, strict=True)}
 
     def why_keyless(self, event: Event[Any]) -> str:
         """Return the reason for the dead letter of an event whose partition is not known."""
-        return self.errors.get(event.seq, _FOR_ALL_KEYS if self.rule == _EVENT_KEY else _NO_KEY)
+        return self.errors.get(event.seq, _FOR_ALL_KEYS if self.rule in _WITHOUT_BY else _NO_KEY)
 
 
 class Partitioner:
@@ -134,6 +141,23 @@ class Partitioner:
         self.rules = {
             route.address: _rule_of(keys[route], options) if route in keys else SIDE_INPUT for route in inputs
         }
+        #: the inputs that the broker filters
+        self.filtered: frozenset[Route[Any]] = frozenset()
+        fleets = [
+            route for route in keys if route.addr.site is None and route.addr.owner in route.addr.placeholders
+        ]
+        if len(policies) == len(keys) and any(len(route.addr.placeholders) == 1 for route in fleets):
+            self.filtered = frozenset(fleets)
+            self.rules |= {route.address: _HASH_SLOT for route in keys}
+
+    def filters(self, number: int) -> dict[str, Partition]:
+        """Return `ReaderOffset.partitions` for a partition."""
+        partition = Partition(number, self.partitions)
+        return {route.address: partition for route in self.inputs if route in self.filtered}
+
+    def is_shared(self, route: Route[Any]) -> bool:
+        """Return whether all partitions read the entries of an input, or of a match of one."""
+        return self.routes.given(route) not in self.filtered
 
     def rule(self, route: Route[Any]) -> str:
         """Return the rule of an input, or of a match of one."""
@@ -142,7 +166,7 @@ class Partitioner:
     def is_broadcast(self, event: Event[Any]) -> bool:
         """Return whether every partition gets this event of an input."""
         rule = self.rule(event.route)
-        is_keyless = rule == _EVENT_KEY and all(
+        is_keyless = rule in _WITHOUT_BY and all(
             getattr(event, part) is None for part in self._parts_of(event.route)
         )
         return rule == SIDE_INPUT or (is_keyless and self._keyless_of(event.route) == "broadcast")
@@ -199,6 +223,8 @@ class Partitioner:
         """
         if self.routes.get(event.route.address) is None or self.is_broadcast(event):
             return None
+        if not self.is_shared(event.route):
+            return hash_slot(event.route.addr.owner) % self.partitions
         errors: dict[int, str] = {}
         function = self._function(event.route)
         keys = [] if function is None else _call(function, [event], errors)

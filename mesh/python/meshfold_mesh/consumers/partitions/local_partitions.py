@@ -5,8 +5,9 @@ acknowledgements.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from meshfold_core.concurrency.scope import Scope
@@ -24,7 +25,7 @@ from meshfold_mesh.log.reading.seeker import Seeker
 from meshfold_mesh.log.subscriptions.acknowledger import Acknowledger
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.store import AcknowledgingPartitions, StreamOffset
-from meshfold_native import events_report
+from meshfold_native import events_report, hash_slot
 
 __all__ = ("LocalPartitions",)
 
@@ -48,20 +49,24 @@ class LocalPartitions:
         self.now_ms = now_ms
         self.samples = KeySamples(partitioner)
         self.commit_interval = CommitInterval()
-        self.pool = ReaderPool(scope, log, inputs, self._split, progress=partitioner.reads_progress)
+        self._new_pool = partial(
+            ReaderPool, scope, log, inputs, self._split, progress=partitioner.reads_progress
+        )
+        self._shared_pool = self._new_pool()
         self._decoder = BatchDecoder(log, inputs, refusals, cache_values=True)
         self._open: dict[int, PartitionReader] = {}
         #: the last saved offset of each partition that runs here
         self._offsets: dict[int, ReaderOffset] = {}
-        self._saved = [Acknowledger(log, route) for route in inputs]
-        self._unsaved = [Acknowledger(log, route, on_awaited=self._save_offsets) for route in inputs]
+        self._saved = {route: Acknowledger(log, route) for route in inputs}
+        self._unsaved = {route: Acknowledger(log, route, on_awaited=self._save_offsets) for route in inputs}
         self._has_read = asyncio.Event()
 
     def open(
         self, number: int, saved: Mapping[str, bytes], offset: ReaderOffset, seeker: Seeker | None
     ) -> PartitionReader:
         """Return the reader of a partition for one run. The caller closes it."""
-        reader = self._open[number] = PartitionReader(self, number, saved, offset, seeker)
+        pool = self._new_pool() if self.partitioner.filtered else self._shared_pool
+        reader = self._open[number] = PartitionReader(self, pool, number, saved, offset, seeker)
         return reader
 
     def closed(self, reader: PartitionReader) -> None:
@@ -76,6 +81,9 @@ class LocalPartitions:
         partitioner = self.partitioner
         route = partitioner.routes.given(batch.route)
         decoded = await self._decoder.decode(batch)
+        if route in partitioner.filtered:
+            number = hash_slot(batch.route.addr.owner) % partitioner.partitions
+            return SplitBatch(batch, stream_offset, decoded, {number: decoded.items}, is_for_all=True)
         is_side_input = partitioner.rules[route.address] == SIDE_INPUT
         if is_side_input or not decoded.items:
             items = [replace(item, is_shared=bool(item.unusable)) for item in decoded.items]
@@ -104,8 +112,11 @@ class LocalPartitions:
             self._offsets = offsets
         options = self.partitioner.options
         partitions = AcknowledgingPartitions(options.name, self.partitioner.partitions, sorted(offsets))
-        for acknowledger in self._saved:
-            acknowledger.saved(*offsets.values(), partitions=partitions)
+        for route, acknowledger in self._saved.items():
+            if route in self.partitioner.filtered:
+                acknowledger.saved(_union(offsets.values()))
+            else:
+                acknowledger.saved(*offsets.values(), partitions=partitions)
 
     def _save_offsets(self) -> None:
         for reader in self._open.values():
@@ -114,9 +125,8 @@ class LocalPartitions:
 
     async def acknowledge(self) -> None:
         """Send acknowledgements to the producers until cancelled."""
-        await first_of(
-            self._query_producers(), *(acknowledger.run() for acknowledger in (*self._saved, *self._unsaved))
-        )
+        acknowledgers = (*self._saved.values(), *self._unsaved.values())
+        await first_of(self._query_producers(), *(acknowledger.run() for acknowledger in acknowledgers))
 
     async def _query_producers(self) -> None:
         while True:
@@ -126,5 +136,15 @@ class LocalPartitions:
                 self._has_read.clear()
             if any(reader.has_moved for reader in self._open.values()):
                 slowest = max(self._open.values(), key=lambda reader: reader.queued_bytes)
-                for acknowledger in self._unsaved:
-                    acknowledger.saved(slowest.offset)
+                for route, acknowledger in self._unsaved.items():
+                    readers = self._open.values() if route in self.partitioner.filtered else [slowest]
+                    acknowledger.saved(_union(reader.offset for reader in readers))
+
+
+def _union(offsets: Iterable[ReaderOffset]) -> ReaderOffset:
+    """Return the event numbers of partitions that read different routes, for an `Acknowledger`."""
+    union = ReaderOffset()
+    for offset in offsets:
+        union.sources |= offset.sources
+        union.first_keys |= offset.first_keys
+    return union

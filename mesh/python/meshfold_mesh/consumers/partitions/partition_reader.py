@@ -40,6 +40,8 @@ __all__ = ("PartitionReader", "PartitionSlice")
 POLL_S: Final = 1.0
 #: The most batches whose progress is delivered in one step.
 REPORTS_MAX: Final = 256
+#: The batches that a partition with a reader of its own reads ahead, so that they can share a step.
+READ_AHEAD_MAX: Final = 64
 #: Seconds after which an offset that has moved is saved.
 #: It is shorter than the default timeout of a producer.
 IDLE_CHECKPOINT_S: Final = 20.0
@@ -67,7 +69,6 @@ class _Group(Protocol):
     """See `LocalPartitions`."""
 
     partitioner: Partitioner
-    pool: ReaderPool
     samples: KeySamples
     now_ms: Callable[[], int]
 
@@ -119,6 +120,7 @@ class PartitionReader:
     def __init__(
         self,
         group: _Group,
+        pool: ReaderPool,
         number: int,
         saved: Mapping[str, bytes],
         offset: ReaderOffset,
@@ -129,7 +131,9 @@ class PartitionReader:
         self._group = group
         assignment = self._assignment = Assignment.of(saved)
         assignment.rules = assignment.rules | group.partitioner.rules
-        self._reader = SharedReader(group.pool, offset, seeker)
+        self._pool = pool
+        offset.partitions = group.partitioner.filters(number)
+        self._reader = SharedReader(pool, offset, seeker)
         self._reader.members.append(self)
         self._queue = deque[SplitBatch]()
         self.queued_bytes = 0
@@ -166,7 +170,7 @@ class PartitionReader:
     @property
     def needs_events(self) -> bool:
         """See `ReaderMember`."""
-        return not self._own
+        return self._own < (READ_AHEAD_MAX if self.partitioner.filtered else 1)
 
     def _is_own(self, split: SplitBatch) -> bool:
         return split.is_for_all or self.number in split.shares
@@ -286,6 +290,11 @@ class PartitionReader:
         return end is None or (end.has_passed(batch) if batch.is_progress else not uncovered(end, batch))
 
     @property
+    def is_ready(self) -> bool:
+        """Whether `poll` has a slice without waiting."""
+        return bool(self._queue) and self._is_own(self._queue[0])
+
+    @property
     def has_reports(self) -> bool:
         """Whether `reports` has something."""
         return bool(self._queue) and not self._is_own(self._queue[0])
@@ -375,8 +384,8 @@ class PartitionReader:
         self._assignment.earlier = []
 
     def stop_reading(self) -> None:
-        """Make all partitions on this node stop at the same offset."""
-        self._group.pool.stop()
+        """Make all partitions of its pool stop at the same offset."""
+        self._pool.stop()
 
     @property
     def is_at_end(self) -> bool:

@@ -56,7 +56,7 @@ class ReaderMember(Protocol):
 
     @property
     def needs_events(self) -> bool:
-        """Whether its queue has none of its own events."""
+        """Whether its queue has too few of its own events."""
         ...
 
     def add(self, split: SplitBatch) -> None:

@@ -3,6 +3,8 @@
 Each partition keeps its own full count, but reports only the amount that exceeds the last reported counts of
 all lower-numbered partitions. The sum over the partitions is therefore the highest count, except briefly
 after a change.
+
+If the broker filters an input, each partition has a reader of its own, and reports all that it has missed.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
+from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.recent_losses import LOSS_TIMES
 from meshfold_mesh.protocol.route_rows import FlowRow
 
@@ -33,9 +36,12 @@ class ConsumerTotals:
     :param counters_of: returns the last reported counters of another task
     """
 
-    def __init__(self, task: str, counters_of: Callable[[str], Mapping[str, int]]) -> None:
+    def __init__(
+        self, task: str, counters_of: Callable[[str], Mapping[str, int]], partitioner: Partitioner | None
+    ) -> None:
         self._lower = [str(number) for number in range(int(task))] if task.isdigit() else []
         self._counters_of = counters_of
+        self._has_own_reader = partitioner is not None and bool(partitioner.filtered)
 
     def _shown_elsewhere(self, counter: str) -> int:
         return max((self._counters_of(task).get(counter, 0) for task in self._lower), default=0)
@@ -43,7 +49,7 @@ class ConsumerTotals:
     def counters(self, counters: Mapping[str, int]) -> dict[str, int]:
         """Return its counters as they are shown."""
         shown = {name: count for name, count in counters.items() if name not in _HIDDEN}
-        for name in _SEEN_BY_ALL:
+        for name in () if self._has_own_reader else _SEEN_BY_ALL:
             if shown.get(name):
                 shown[name] = max(0, shown[name] - self._shown_elsewhere(name))
         if own := shown.pop(SKIPPED_BY_TIME, 0):
@@ -70,7 +76,7 @@ class ConsumerTotals:
 
     def flow(self, rows: list[FlowRow], missed: int) -> list[FlowRow]:
         """Return its accounting, without the missed events if other partitions show them all."""
-        if self.is_first or missed > self._shown_elsewhere("missed"):
+        if self.is_first or self._has_own_reader or missed > self._shown_elsewhere("missed"):
             return rows
         return [
             replace(

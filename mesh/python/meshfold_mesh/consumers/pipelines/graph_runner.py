@@ -22,7 +22,6 @@ from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold_mesh.consumers.commands import AppliedCommands, input_counts
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.packed import converted_item
-from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
 from meshfold_mesh.consumers.pipelines.checkpoint_pace import QUIET_S_MIN, CheckpointPace
 from meshfold_mesh.consumers.pipelines.rewinder import Rewinder
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
@@ -94,7 +93,7 @@ class GraphRunner(TaskRunner):
         self._rewinder.rebuild_lost_state()
         inputs.superseded.on_skipped = lambda state: self.request_report(state)
         self._committed_letters = len(graph.dead)
-        self.totals = ConsumerTotals(graph.spec.name.task, context.counters_of)
+        self.totals = context.totals(graph.spec.name.task)
         # Partitions acknowledge together.
         acknowledged = (
             graph.spec.inputs if graph.spec.kind == "pipeline" and context.partitions is None else ()

@@ -388,14 +388,14 @@ class OperatorsTask(Task):
                 return port, events[: min(room or EVENTS_MAX, self._results_max)]
         return None
 
-    def take(self, route: Route[Any], events: list[Event[Any]]) -> int:
-        """Deliver events of one producer to the operators, in one step. See `StepAttempts`."""
+    def take(self, route: Route[Any], events: list[Event[Any]], stored_ns: Sequence[int] = ()) -> int:
+        """Deliver events to the operators, in one step. See `StepAttempts`."""
         if self._context.clock.paused_s:
             return 0
         graph = self._graph
         room = room_for(graph, route) or (1 if self._makes_room() else len(events))
         deliver = self._actors.redelivery(events[0])
-        count = self._attempts.push("input", route, events[:room], deliver)
+        count = self._attempts.push("input", route, events[:room], deliver, stored_ns)
         self._counters["read"] += count
         self.work()
         return count

@@ -16,7 +16,6 @@ from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log import ReaderOffset
-from meshfold_mesh.log.offset import UnfinishedRange
 
 __all__ = ("PartitionInputs",)
 
@@ -50,7 +49,7 @@ class PartitionInputs(TaskInputs):
     @property
     def caught_up(self) -> bool:
         """See `TaskInputs.caught_up`."""
-        return self._current is None and self._partition.caught_up
+        return not self._batches and self._partition.caught_up
 
     @property
     def is_seeking(self) -> bool:
@@ -63,18 +62,16 @@ class PartitionInputs(TaskInputs):
         A successor then needs only one reader for them.
         """
         self._partition.stop_reading()
-        await poll_until(lambda: self._current is None and self._partition.is_at_end)
+        await poll_until(lambda: not self._batches and self._partition.is_at_end)
 
-    def _offset_before(self, current: CurrentBatch, read: ReaderOffset) -> ReaderOffset:
-        batch = current.batch
-        return read.without(
-            current.stream_offset, [UnfinishedRange(batch.source, *current.unfinished, batch.seq)]
-        )
+    @property
+    def _has_arrived(self) -> bool:
+        return self._partition.is_ready
 
     async def _poll(self) -> None:
         if (share := await self._partition.poll()) is not None:
-            self._current = CurrentBatch(share.batch, share.stream_offset)
-            self._begin(self._current, share.decoded)
+            self._batches.append(CurrentBatch(share.batch, share.stream_offset))
+            self._begin(self._batches[-1], share.decoded)
 
     def _item_between_batches(self) -> WorkItem | None:
         if not self._partition.has_reports:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final, Literal
@@ -86,17 +86,19 @@ class StepAttempts:
         route: Route[Any],
         events: list[Event[Any]],
         deliver: Callable[[], object] | None = None,
+        stored_ns: Sequence[int] = (),
     ) -> int:
         """Push events into the graph. Return how many leading events are done or have become dead letters.
 
         :param deliver: an alternative way to deliver a single event
+        :param stored_ns: see `Task.take`
         """
         context = self._context
         if len(events) > (limit := self._limits.get(kind, EVENTS_MAX)):
             events = events[:limit]
         refused: list[int] = []
         outcome = self._attempt(
-            deliver or (lambda: refused.append(push_events(context.graph, route, events)))
+            deliver or (lambda: refused.append(push_events(context.graph, route, events, stored_ns)))
         )
         count = len(events)
         if outcome.failures and any(refused) and count > 1:

@@ -200,7 +200,10 @@ class StepRunner:
         output_bytes = graph.output_bytes
         self._is_in_step = True
         graph.set_input_time(self._inputs.stored_ns)
-        count = graph.task.take(events[0].route, events)
+        stored_ns = self._inputs.stored_times()
+        count = graph.task.take(events[0].route, events, stored_ns)
+        if stored_ns:
+            graph.set_input_time(stored_ns[max(0, count - 1)])
         return count, self._scope.loop.time() - begun_s, graph.output_bytes - output_bytes
 
     def _done(self, count: int, seconds: float, output_bytes: int) -> None:

@@ -62,10 +62,13 @@ class Task(ABC):
         self.windows: list[ReaderWindow] = []
 
     @abstractmethod
-    def take(self, route: Route[Any], events: list[Event[Any]]) -> int:
+    def take(self, route: Route[Any], events: list[Event[Any]], stored_ns: Sequence[int] = ()) -> int:
         """Process the next events of an input.
 
         Return how many leading events are done. The others are offered again.
+
+        :param stored_ns: when each was stored, if they are from several batches. Only a task that
+            `is_replayable` gets those, and they may then be from other matches of the input than `route`
         """
 
     def act(self, action: Callable[[], None]) -> bool:

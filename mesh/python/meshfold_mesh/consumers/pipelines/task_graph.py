@@ -241,7 +241,6 @@ class TaskGraph:
         }
         self._clock.step()
         self._stored_ns = head.stored_ns or clock.now()[0]
-        self._input_ns: int | None = None
         if spec.inputs:
             self.set_input_time(0)
         routes = self._declare_routes()
@@ -369,8 +368,7 @@ class TaskGraph:
             self.head.stored_ns = self._stored_ns = stored_ns
         elif stored_ns is not None:
             stored_ns = self._stored_ns
-        if stored_ns != self._input_ns and self.spec.inputs:
-            self._input_ns = stored_ns
+        if self.spec.inputs:
             set_storage_time(self.graph, stored_ns)
 
     @property

@@ -3,6 +3,8 @@
 Live and durable inputs take turns: the live work items that are waiting when a batch is read come before that
 batch, and later ones come after it.
 
+The small batches of an input that have already arrived form one work item, so that a fleet shares its steps.
+
 Invariant: the saved offset covers exactly the events that are done. A commit can therefore happen after any
 event, and a successor does not need to receive the same batches.
 """
@@ -10,6 +12,7 @@ event, and a successor does not need to receive the same batches.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from abc import ABC, abstractmethod
 from collections import deque
@@ -19,17 +22,19 @@ from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import DecodeError
+from meshfold_core.errors import DecodeError, MeshfoldError
 from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.batch_decoder import DecodedBatch
 from meshfold_mesh.consumers.checkpoints.records import FRAME_BYTES
 from meshfold_mesh.consumers.dead_letter_accounts import DeadLetterAccounts
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
+from meshfold_mesh.consumers.fair_scheduler import STEP_S
 from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.split_batch import without_events
-from meshfold_mesh.consumers.partitions.totals import SKIPPED_BY_TIME, ConsumerTotals
+from meshfold_mesh.consumers.partitions.totals import SKIPPED_BY_TIME
 from meshfold_mesh.consumers.pipelines.live_inputs import LiveInputs
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.superseded_inputs import SupersededInputs
@@ -39,6 +44,7 @@ from meshfold_mesh.consumers.skip_rules import covered, skipped_numbers, uncover
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log import LogReader, ReaderOffset
+from meshfold_mesh.log.offset import UnfinishedRange
 from meshfold_mesh.log.subscriptions.accounts import Accounts
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.store import StreamOffset
@@ -48,6 +54,10 @@ __all__ = ("CurrentBatch", "TaskInputs")
 
 #: Seconds between two checks of a full dead-letter store.
 FULL_S: Final = 0.2
+#: No further batch joins a work item with this many batches or events, or after this time of storage.
+BATCHES_MAX: Final = 64
+EVENTS_MAX: Final = 256
+SPAN_NS: Final = 10**9
 TOO_LATE: Final = (
     "it was redriven after its window had closed: `meshfold consumer seek --to first` recomputes the windows"
 )
@@ -61,7 +71,7 @@ class _Redriven(NamedTuple):
     late_before: int
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class CurrentBatch:
     """A batch that was read, and is not done."""
 
@@ -74,11 +84,20 @@ class CurrentBatch:
     size_bytes: int = 0
 
     @property
-    def unfinished(self) -> tuple[int, int]:
-        """The numbers of the first and the last event that the task has yet to take."""
+    def unfinished(self) -> UnfinishedRange:
+        """The events from the first to the last one that the task has yet to take."""
+        batch = self.batch
         if not self.items:
-            return self.batch.first_seq + self.batch.seen, self.batch.last_seq
-        return self.items[0].events[0].seq, self.items[-1].events[-1].seq
+            return UnfinishedRange(batch.source, batch.first_seq + batch.seen, batch.last_seq, batch.seq)
+        return UnfinishedRange(
+            batch.source, self.items[0].events[0].seq, self.items[-1].events[-1].seq, batch.seq
+        )
+
+    @property
+    def plain_events(self) -> list[Event[Any]]:
+        """The events that are left, if they are all valid. Otherwise nothing."""
+        items = self.items
+        return items[0].events if items and len(items) == 1 and not items[0].unusable else []
 
 
 class TaskInputs(ABC):
@@ -97,7 +116,10 @@ class TaskInputs(ABC):
         self._clock = context.me.clock
         self._routes = RouteFinder(inputs)
         self._accounts = {route: Accounts(route, self._clock.mono_ns()) for route in inputs}
-        self._current: CurrentBatch | None = None
+        #: the batches that were read and are not done, in order
+        self._batches = deque[CurrentBatch]()
+        #: those of the last work item, if it has several
+        self._joined: list[CurrentBatch] = []
         #: the dead letter that the last work item is from
         self._redriven: _Redriven | None = None
         #: events without a key that are counted already
@@ -108,9 +130,17 @@ class TaskInputs(ABC):
         self._is_new = not graph.head.offset
         #: Whether the replay of a reset has reached an event that the task had not passed.
         self._is_at_new_event = False
-        #: Whether it counts the events that no partition can use.
-        self._counts_shared = ConsumerTotals(graph.spec.name.task, context.counters_of).is_first
-        DeadLetterAccounts(graph.dead, self._accounts, counts_shared=self._counts_shared).start()
+        self._is_first = context.totals(graph.spec.name.task).is_first
+        DeadLetterAccounts(graph.dead, self._accounts, counts_shared=self._is_first).start()
+
+    def _is_shared(self, route: Route[Any]) -> bool:
+        """Return whether all partitions read the entries of a route."""
+        partitioner = self._graph.spec.partitioner
+        return partitioner is not None and partitioner.is_shared(route)
+
+    def _counts_unusable(self, route: Route[Any]) -> bool:
+        """Return whether this task counts the events of a route that no partition can use."""
+        return self._is_first or not self._is_shared(route)
 
     @property
     @abstractmethod
@@ -133,7 +163,12 @@ class TaskInputs(ABC):
 
     @abstractmethod
     async def _poll(self) -> None:
-        """Continue reading, and possibly set the current batch. It is safe to cancel."""
+        """Continue reading, and possibly add a batch. It is safe to cancel."""
+
+    @property
+    @abstractmethod
+    def _has_arrived(self) -> bool:
+        """Whether `_poll` probably has a batch without waiting."""
 
     async def _decode(self, current: CurrentBatch) -> None:
         """Call `_begin`, if `_poll` has not."""
@@ -143,23 +178,26 @@ class TaskInputs(ABC):
     async def drain(self) -> None:
         """Wait until the task has done what it should before it closes."""
 
-    @abstractmethod
-    def _offset_before(self, current: CurrentBatch, read: ReaderOffset) -> ReaderOffset:
-        """Return the offset without the unfinished events."""
-
     def offset(self) -> ReaderOffset:
         """Return the offset from which a successor must continue."""
         offset = self.reader.offset
         if offset.missed:
             self._graph.counters["missed"] = offset.missed
-        return offset if self._current is None else self._offset_before(self._current, offset)
+        if not self._batches:
+            return offset
+        unfinished = [current.unfinished for current in self._batches if not current.batch.is_progress]
+        return offset.without(self._batches[0].stream_offset, unfinished)
 
     @property
     def stored_ns(self) -> int | None:
         """When the last work item was stored, as for `TaskGraph.set_input_time`."""
         if self._is_live:
             return None
-        return 0 if self._current is None or self._redriven is not None else self._current.batch.stored_ns
+        return 0 if not self._batches or self._redriven is not None else self._batches[0].batch.stored_ns
+
+    def stored_times(self) -> list[int]:
+        """Return when each event of the last work item was stored, if it has several batches."""
+        return [current.batch.stored_ns for current in self._joined for _ in current.plain_events]
 
     def _push_report(self, batch: Batch, content: bytes) -> None:
         """Deliver progress of a batch's producer."""
@@ -190,6 +228,7 @@ class TaskInputs(ABC):
         """
         self._redriven = None
         self._is_live = False
+        self._joined = []
         dead = self._graph.dead
         self._record_start()
         if (letter := next(dead.redriven(), None)) is not None and (
@@ -201,18 +240,21 @@ class TaskInputs(ABC):
         if dead.is_full or self._is_at_new_event:
             await asyncio.sleep(FULL_S)
             return None
-        if self._current is None and not self.live.turn:
+        is_new = not self._batches
+        if is_new and not self.live.turn:
             if (item := self._item_between_batches()) is not None:
                 return item
             await (self._poll_until_live() if self._graph.spec.live_inputs else self._poll())
         if self.live.turn:
             self._is_live = True
             return self.live.items[0]
-        if (current := self._current) is not None and current.items is None:
-            await self._decode(current)
+        if self._batches and self._batches[0].items is None:
+            await self._decode(self._batches[0])
         self._record_start()
-        if current is not None and current.items:
-            return self._replayed_part(current.batch, current.items[0])
+        if is_new and self._may_read_ahead():
+            await self._read_ahead()
+        if self._batches and (items := self._batches[0].items):
+            return self._joined_item() or self._replayed_part(self._batches[0].batch, items[0])
         if (
             self._graph.commands.skip_rules
             and self._graph.rewind is None
@@ -221,6 +263,44 @@ class TaskInputs(ABC):
         ):
             self._graph.commands.expire_skip_rules(self._clock.physical.now()[0])
         return None
+
+    def _may_read_ahead(self) -> bool:
+        """Return whether the next batch has arrived, and may join the others."""
+        batches = self._batches
+        if not (batches and self._has_arrived and batches[-1].plain_events) or len(batches) == BATCHES_MAX:
+            return False
+        graph = self._graph
+        first = batches[0].batch
+        last = batches[-1].batch
+        is_small = last.count * len(batches) < EVENTS_MAX and last.stored_ns - first.stored_ns < SPAN_NS
+        return is_small and graph.spec.is_replayable and not (graph.rewind or graph.backfill)
+
+    async def _read_ahead(self) -> None:
+        """A batch that has to wait or fails must not delay those before it, so it is tried again later."""
+        batches = self._batches
+        with contextlib.suppress(TimeoutError, MeshfoldError):
+            async with asyncio.timeout(STEP_S):
+                while self._may_read_ahead():
+                    await self._poll()
+                    if batches[-1].items is None:
+                        await self._decode(batches[-1])
+
+    def _joined_item(self) -> WorkItem | None:
+        """Return the events of the first batches, if several have only valid events of the same input."""
+        if len(self._batches) == 1:
+            return None
+        given = self._routes.given
+        route = given(self._batches[0].batch.route)
+        self._joined = list(
+            takewhile(
+                lambda current: current.plain_events and given(current.batch.route) is route, self._batches
+            )
+        )
+        return (
+            WorkItem([event for current in self._joined for event in current.plain_events])
+            if self._joined
+            else None
+        )
 
     def _record_start(self) -> None:
         if self._is_new and not self.is_seeking:
@@ -246,12 +326,13 @@ class TaskInputs(ABC):
         rewind.check_retention(self.reader.route_states)
         if any(self._graph.dead.redriven()):
             return False
-        if self._is_at_new_event or self._current is not None or self.is_seeking:
+        if self._is_at_new_event or self._batches or self.is_seeking:
             return self._is_at_new_event
         read = self.reader.offset
-        end_ns = max(rewind.passed.stream_offset.time_ns, (rewind.passed.since_ns or 0) - 1)
+        # Entries can have the same time.
+        end = max(rewind.passed.furthest, ((rewind.passed.since_ns or 0) - 1, 0))
         return self.caught_up or (
-            read.stream_offset.time_ns >= end_ns and not rewind.unread_until_ns(read, self._graph.spec.inputs)
+            read.furthest >= end and not rewind.unread_until_ns(read, self._graph.spec.inputs)
         )
 
     def _selected(self, batch: Batch, decoded: DecodedBatch) -> DecodedBatch:
@@ -315,35 +396,42 @@ class TaskInputs(ABC):
             self.live.begin_turn()
 
     def _begin(self, current: CurrentBatch, decoded: DecodedBatch) -> None:
-        """Account for the current batch, and queue its work items."""
+        """Account for a batch, and queue its work items."""
         batch = current.batch
         graph = self._graph
-        decoded = self._selected(batch, decoded)
         route = self._routes.given(batch.route)
-        decoded = decoded._replace(items=self.superseded.events(batch, route, decoded.items))
-        usable = sum(item.size for item in decoded.items if not item.unusable)
-        events = sum(item.size for item in decoded.items)
+        items = self.superseded.events(batch, route, self._selected(batch, decoded).items)
+        events = 0
+        usable = 0
+        for item in items:
+            events += len(item.events)
+            usable += 0 if item.unusable else len(item.events)
         if not decoded.is_refused:
-            self._account(batch, usable, (events - usable) * self._counts_shared)
-        elif self._counts_shared:
+            self._account(
+                batch, usable, events - usable if events > usable and self._counts_unusable(route) else 0
+            )
+        elif self._counts_unusable(route):
             graph.counters["refused"] += batch.count
         if decoded.error:
             events = batch.count - batch.seen
-        is_shared = graph.spec.partitioner is not None
-        if decoded.error and not graph.dead.add_undecodable(batch, decoded.error, is_shared=is_shared):
-            self.count_skipped(events, was_delivered=False)
-        for item in decoded.items:
+            if not graph.dead.add_undecodable(batch, decoded.error, is_shared=self._is_shared(route)):
+                self._count_invalid(batch, events, was_delivered=False)
+        for item in items:
             graph.dead.remove_those_of(item.events)
         size_bytes = len(batch.meta) + len(batch.payload or b"") + FRAME_BYTES
         current.size_bytes = 1 + size_bytes * events // max(1, batch.count - batch.seen)
-        current.items = deque(decoded.items)
-        self._advance(current, 0)
+        current.items = deque(items)
+        if not items:
+            self._finish(current)
 
-    def count_skipped(self, count: int, *, was_delivered: bool = True) -> None:
-        """Count invalid events of the current batch that get no dead letter."""
+    def count_skipped(self, count: int) -> None:
+        """Count invalid events of the last work item that get no dead letter."""
+        self._count_invalid(self._batches[0].batch if self._batches else None, count, was_delivered=True)
+
+    def _count_invalid(self, batch: Batch | None, count: int, *, was_delivered: bool) -> None:
         self._graph.counters["invalid"] += count
-        if (current := self._current) is not None and self._counts_shared:
-            account = self._accounts[self._routes.given(current.batch.route)].of(current.batch)
+        if batch is not None and self._counts_unusable(batch.route):
+            account = self._accounts[self._routes.given(batch.route)].of(batch)
             if was_delivered:
                 account.withdraw_delivered(count)
             account.drop("schema", count)
@@ -356,8 +444,8 @@ class TaskInputs(ABC):
             self._graph.dead.remove([redriven.letter])
         elif self._is_live:
             self.live.done(count)
-        elif self._current is not None:
-            self._advance(self._current, count)
+        elif self._batches:
+            self._advance(count)
         else:
             self._done_between_batches()
             self.live.begin_turn()
@@ -365,15 +453,21 @@ class TaskInputs(ABC):
     def _done_between_batches(self) -> None:
         return
 
-    def _advance(self, current: CurrentBatch, count: int) -> None:
-        items = current.items
-        while items and count >= items[0].size:
+    def _advance(self, count: int) -> None:
+        while count:
+            current = self._batches[0]
+            items = current.items
+            assert items
+            if count < items[0].size:
+                items[0] = replace(items[0], events=items[0].events[count:])
+                return
             count -= items.popleft().size
-        if not items:
-            self._current = None
-            self.done_bytes += current.size_bytes
-        elif count:
-            items[0] = replace(items[0], events=items[0].events[count:])
+            if not items:
+                self._finish(current)
+
+    def _finish(self, current: CurrentBatch) -> None:
+        self._batches.remove(current)
+        self.done_bytes += current.size_bytes
 
     def _account(self, batch: Batch, usable: int, unusable: int) -> None:
         """Count the events of a batch, and what is missing before it."""

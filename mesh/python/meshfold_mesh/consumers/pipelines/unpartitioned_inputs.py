@@ -16,7 +16,7 @@ from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import CurrentBatch, TaskInputs
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.work_item import WorkItem
-from meshfold_mesh.log import LogReader, ReaderOffset
+from meshfold_mesh.log import LogReader
 from meshfold_mesh.log.reading.seeker import Seeker
 
 __all__ = ("UnpartitionedInputs",)
@@ -51,7 +51,7 @@ class UnpartitionedInputs(TaskInputs):
     @property
     def caught_up(self) -> bool:
         """See `TaskInputs.caught_up`."""
-        return not self._graph.spec.inputs or (self._current is None and self._log_reader.is_drained)
+        return not self._graph.spec.inputs or (not self._batches and self._log_reader.is_drained)
 
     @property
     def is_seeking(self) -> bool:
@@ -75,12 +75,11 @@ class UnpartitionedInputs(TaskInputs):
     async def drain(self) -> None:
         """Wait for the events that its own node has just published."""
         if self._log_reader.reads_outboxes:
-            await poll_until(lambda: self._current is None and not self._log_reader.has_own_rows)
+            await poll_until(lambda: not self._batches and not self._log_reader.has_own_rows)
 
-    def _offset_before(self, current: CurrentBatch, read: ReaderOffset) -> ReaderOffset:
-        if current.batch.is_progress:
-            return read.without(current.stream_offset, [])
-        return read.before(current.stream_offset, current.batch.source, *current.unfinished)
+    @property
+    def _has_arrived(self) -> bool:
+        return self._log_reader.is_ready
 
     def start(self, scope: Scope) -> None:
         """With live inputs, poll in the background.
@@ -98,7 +97,7 @@ class UnpartitionedInputs(TaskInputs):
                 await self._poll()
             except MeshfoldError as error:
                 self._error = error
-            if self._current is not None:
+            if self._batches:
                 self.live.begin_turn()
             self._wants_poll.clear()
             self._has_news.set()
@@ -110,7 +109,7 @@ class UnpartitionedInputs(TaskInputs):
             await (asyncio.sleep(0) if self.live.items else self._has_news.wait())
         if self._error is not None:
             raise self._error
-        if self._current is None:
+        if not self._batches:
             self.live.begin_turn()
 
     @property
@@ -128,9 +127,10 @@ class UnpartitionedInputs(TaskInputs):
         elif (seeker := self._seeker) is not None:
             if await seeker.poll(log_reader):
                 self._seeker = None
-                self._current = None if seeker.start is None else CurrentBatch(*seeker.start)
+                if seeker.start is not None:
+                    self._batches.append(CurrentBatch(*seeker.start))
         elif (batch := await log_reader.poll(join=self._may_join)) is not None:
-            self._current = CurrentBatch(batch, stream_offset)
+            self._batches.append(CurrentBatch(batch, stream_offset))
 
     async def _decode(self, current: CurrentBatch) -> None:
         batch = current.batch
@@ -141,4 +141,4 @@ class UnpartitionedInputs(TaskInputs):
             push = partial(self._push_report, batch, batch.meta)
             current.items = deque([WorkItem([], action=push, needs_checkpoint=False)])
         else:
-            self._current = None
+            self._finish(current)

@@ -206,7 +206,7 @@ class QueueTask(Task):
         """Whether all jobs that were read are in the mailbox."""
         return not self._entering
 
-    def take(self, route: Route[Any], events: list[Event[Any]]) -> int:
+    def take(self, route: Route[Any], events: list[Event[Any]], stored_ns: Sequence[int] = ()) -> int:
         """Add new jobs. One that is too large becomes a dead letter without its payload."""
         self._add_jobs(route, [event for event in events if not event.provisional])
         return len(events)

@@ -70,9 +70,10 @@ WINDOW_MESSAGES: Final = 256
 WINDOW_STEP: Final = WINDOW_MESSAGES // 4
 #: Milliseconds after a message was stored in which its writer may still be sending a backlog.
 RECENT_MS: Final = 2000
-#: While the messages of so many subjects arrive in quick succession, a reader collects them for this many
-#: seconds. Waking up for each one costs more than processing it.
-FLEET_SUBJECTS: Final = 8
+#: While the messages of so many subjects arrive within `FLEET_S`, a reader collects them for `COLLECT_S`.
+#: Waking up for each one costs more than processing it.
+FLEET_SUBJECTS: Final = 16
+FLEET_S: Final = 1.0
 COLLECT_S: Final = 0.1
 #: Seconds without a message or a heartbeat after which the reader's lag is unknown.
 UNHEARD_S: Final = 2.5
@@ -268,6 +269,7 @@ class EntryReader:
         #: the subjects of the messages that were taken since a time
         self._subjects: set[str] = set()
         self._subjects_since = self._loop.time()
+        self._collects_until = 0.0
         #: The response to a ping that was sent during the current silence.
         self._pong: asyncio.Future[bool] | None = None
         self._heard_at = self._loop.time()
@@ -495,14 +497,14 @@ class EntryReader:
         A single producer is not delayed, because its next message may depend on the last one.
         """
         now = self._loop.time()
-        is_recent = now - self._subjects_since < COLLECT_S
-        is_busy = is_recent and len(self._subjects) >= FLEET_SUBJECTS
-        if is_busy or not is_recent:
+        if len(self._subjects) >= FLEET_SUBJECTS or now - self._subjects_since >= FLEET_S:
+            if len(self._subjects) >= FLEET_SUBJECTS:
+                self._collects_until = now + FLEET_S
             self._subjects.clear()
             self._subjects_since = now
-        if is_busy and self.caught_up:
-            await asyncio.sleep(COLLECT_S)
-            self._subjects_since = self._loop.time()
+        if now < self._collects_until and self.caught_up:
+            # All readers of a node wake up together.
+            await asyncio.sleep(COLLECT_S - now % COLLECT_S)
         elif otherwise_s:
             await asyncio.sleep(otherwise_s)
 

@@ -75,6 +75,8 @@ class FrameCoalescer:
         if last is None:
             return None
         frames = self._frames.look_ahead(last.frame, FRAMES_MAX, RUN_BYTES)
+        if len(frames) < FRAMES_MIN:
+            return None
         until_ns = last.frame.entry.time_ns + RUN_NS
         frames = list(takewhile(lambda frame: frame.entry.time_ns <= until_ns, frames))
         if len(frames) < FRAMES_MIN:

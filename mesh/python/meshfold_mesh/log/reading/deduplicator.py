@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import FrameKind
@@ -48,6 +49,7 @@ class Deduplicator:
         self._lasting = lasting
         #: the number of the last entry that was read
         self.entry_seq = 0
+        self._furthest_ns = offset.furthest[0]
         #: by source: the numbers among which an earlier run has left events unfinished
         self._unfinished = {
             source: range(seen.unfinished, seen.last + 1)
@@ -80,6 +82,8 @@ class Deduplicator:
             self._chunks = Reassembler()
         if not len(self._chunks):
             self.offset.stream_offset = entry.stream_offset
+            if self.offset.route_offsets and entry.time_ns > self._furthest_ns:
+                self.offset.route_offsets = {}
 
     def has_numbers(self, route: Route[Any], header: Header) -> bool:
         """Return whether the reader has the events of a frame that has no producer id."""
@@ -152,28 +156,29 @@ class Deduplicator:
         ids = envelope.ids(header)
         first = header.first_seq
         last = header.first_seq + header.n_events - 1
-        make_batch = partial(
-            Batch,
-            seq=entry.seq,
-            route=route,
-            sender=sender,
-            producer=ids[0],
-            incarnation=ids[1],
-            first_seq=first,
-            count=header.n_events,
-            schema_id=header.schema_id,
-            meta=meta,
-            payload=opened.payload,
-            token=token,
+        batch = Batch(
+            entry.seq,
+            route,
+            sender,
+            *ids,
+            first,
+            header.n_events,
+            header.schema_id,
+            meta,
+            opened.payload,
+            token,
+            hlc=header.hlc,
             description=description or inline,
             stored_ns=entry.time_ns,
         )
         if header.schema_id == SNAPSHOT_SCHEMA:
-            return make_batch()
+            return replace(batch, hlc=0)
         if self.records_writers:
             self._record_writer(route, ids[0], None if producer_id and producer_id.group else sender)
         if header.schema_id == PROGRESS_SCHEMA:
-            report = make_batch(first_seq=1, hlc=header.hlc)
+            report = replace(batch, first_seq=1)
+            if route.addr.tag in self.offset.route_offsets and self.offset.has_passed(report):
+                return None
             return None if sender == self.own_tag and self._is_copy(report) else report
         if producer_id is not None:
             times = self.offset.touch(route.addr.tag + TIMES + sender)
@@ -196,13 +201,13 @@ class Deduplicator:
         seen.is_skipped = False
         # A writer chooses its numbers, and the sum of all gaps must fit into the 64 bits of a checkpoint.
         missed = min(max(0, first - highest - 1), SEQ_GAP_MAX) if highest else 0
-        return make_batch(
+        return replace(
+            batch,
             seen=known,
             missed=missed,
             previous_seq=previous_seq,
             late=last < highest,
             is_recovered=last < highest and last not in self._unfinished.get(source, ()),
-            hlc=header.hlc,
         )
 
     def _record_writer(self, route: Route[Any], producer: bytes, node: bytes | None) -> None:

@@ -128,7 +128,8 @@ class StoredFrames:
 
     def look_ahead(self, last: StoredFrame, frames_max: int, bytes_max: int) -> list[StoredFrame]:
         """Return the next frames that have arrived, as long as they have events of the last one's route."""
-        if self._frames and self._frames[0].entry.subject != last.entry.subject:
+        following = self._frames[0].entry if self._frames else next(self.entries.upcoming(), None)
+        if following is None or following.subject != last.entry.subject:
             return []
         frames: list[StoredFrame] = []
         for frame in chain(self._frames, self._upcoming(last)):
@@ -169,8 +170,14 @@ class StoredFrames:
             route = self._routes.get(entry.subject.split(".", 4)[-1])
             if route is None:
                 raise FrameRejected("route", "an entry of another route")
+            partitions = self._deduplicator.offset.partitions
+            partition = partitions.get(self._routes.given(route).address) if partitions else None
+            if partition is not None and not partition.has(route.addr):
+                self._deduplicator.finish(entry)
+                return
             frames = unpack(entry.data)
-            self._frames.extend(StoredFrame(entry, route, frame) for frame in frames)
+            for frame in frames:
+                self._frames.append(StoredFrame(entry, route, frame))
             self._events = _count_events(frames)
         except FrameRejected as error:
             self._reject(error.reason, entry.subject)

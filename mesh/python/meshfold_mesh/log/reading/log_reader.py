@@ -206,6 +206,7 @@ class LogReader:
         self, broker: BrokerBatches, merged: MergedBatches | None, retirements: Retirements | None
     ) -> None:
         self._retirements = retirements
+        self._broker = broker
         self._batches = merged or broker
         #: whether it also reads the outboxes of its node
         self.reads_outboxes = merged is not None
@@ -229,6 +230,11 @@ class LogReader:
     def is_drained(self) -> bool:
         """Whether it has caught up, and nothing has arrived since."""
         return self.caught_up and not self.entries.has_more
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether `poll` has an entry of the broker to work on."""
+        return self._broker.is_ready
 
     @property
     def unreadable(self) -> int:

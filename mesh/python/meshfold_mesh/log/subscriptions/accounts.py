@@ -86,7 +86,7 @@ class Accounts:
         """Return the account of an incarnation."""
         if self._route.addr.placeholders:
             # The matches of a route with placeholders have one account together, however many there are.
-            return self._accounts.setdefault(_NOBODY, Account())
+            return self._accounts.get(_NOBODY) or self._accounts.setdefault(_NOBODY, Account())
         ids = producer, incarnation
         account = self._accounts[ids] = self._accounts.pop(ids) if ids in self._accounts else Account()
         if len(self._accounts) > INCARNATIONS_MAX:

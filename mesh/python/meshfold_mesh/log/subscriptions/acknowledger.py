@@ -11,10 +11,10 @@ from typing import Any, Final, NamedTuple
 from meshfold_core.concurrency.tasks import all_of, wait_for_event
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.route import Route
+from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.log.client.acknowledgement_client import PAUSE_S_MAX
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.offset import ReaderOffset, SequenceRanges
-from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.store import AcknowledgingPartitions
 
 __all__ = ("Acknowledger",)
@@ -58,6 +58,7 @@ class Acknowledger:
         self._log = log
         self._on_awaited = on_awaited
         self._route = route
+        self._routes = RouteFinder([route])
         self._saved = ReaderOffset()
         self._others: Sequence[ReaderOffset] = ()
         self._partitions: AcknowledgingPartitions | None = None
@@ -131,17 +132,13 @@ class Acknowledger:
             await asyncio.sleep(PAUSE_S)
 
     def _marks(self) -> dict[_Producer, _Mark]:
-        sources = list(self._saved.sources.items())
         routes = {self._route.tag: self._route.address}
         if self._route.placeholders:
-            routes = {
-                parse_address(address).tag: address
-                for address in (*self._saved.first_keys, *self._saved.ahead)
-            }
+            matches = map(self._routes.get, (*self._saved.first_keys, *self._saved.ahead))
+            routes = {route.tag: route.address for route in matches if route is not None}
+        sources = [item for item in self._saved.sources.items() if item[0][:8] in routes]
         return {
-            _Producer(routes.get(source[:8], self._route.address), source[8:16]): _Mark(
-                source[16:], seq, self._partitions
-            )
+            _Producer(routes[source[:8]], source[8:16]): _Mark(source[16:], seq, self._partitions)
             for source, seen in sources[-ACKNOWLEDGED_MAX * max(1, len(routes)) :]
             if (
                 seq := min(
@@ -154,9 +151,7 @@ class Acknowledger:
         }
 
     async def _notify(self, producer: _Producer, mark: _Mark) -> bool:
-        route = self._route
-        if producer.address != route.address:
-            route = route.at(parse_address(producer.address))
+        route = self._routes[producer.address]
         try:
             if self._on_awaited is None:
                 await self._log.acknowledge(

@@ -17,7 +17,7 @@ __all__ = ("base_permissions", "permissions")
 
 #: action -> (classes published under our own site, classes subscribed from any site)
 _TABLE: dict[Action, tuple[tuple[str, ...], tuple[str, ...]]] = {
-    Action.OWN: (("m", "d", "x", "s"), ("w", "c")),
+    Action.OWN: (("m", "d", "x"), ("w", "c")),
     Action.META_READ: (("c",), ("m",)),
     Action.PAYLOAD_OPEN: (("c",), ("d",)),
     Action.WRITE_REQUEST: (("w",), ()),
@@ -50,6 +50,7 @@ def permissions(
     capabilities = {capability for grant in grants for capability in grant.capabilities}
     for capability in capabilities:
         if capability.actions & Action.OWN:
+            publish.add(subjects.entries(capability.pattern))
             publish.add(subjects.pattern("sp", capability.pattern, own_site=False))
         for action, (sends, hears) in _TABLE.items():
             if capability.actions & action:

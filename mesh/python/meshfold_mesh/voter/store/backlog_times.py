@@ -18,6 +18,8 @@ __all__ = ("BacklogTimes",)
 
 #: The maximum entries that one round reads from the broker.
 LOOKUPS_MAX: Final = 256
+#: The routes of one partition whose next entries are read. The broker can search only one subject at a time.
+ROUTES_MAX: Final = 8
 
 
 class BacklogTimes:
@@ -59,6 +61,10 @@ class BacklogTimes:
         return max(time_ns, offset.time_ns)
 
     async def _look_up(self, offset: InputCount) -> int:
+        if offset.partition is not None:
+            routes = self._stored.with_events_after(Address.parse(offset.route), offset.partition, offset.seq)
+            times = [await self._look_up(InputCount(route, seq=offset.seq)) for route in routes[:ROUTES_MAX]]
+            return min(filter(None, times), default=0)
         if (time_ns := self._stored.resumed_ns(offset.route, offset.seq)) is not None:
             # The next entry may be a progress report.
             return time_ns

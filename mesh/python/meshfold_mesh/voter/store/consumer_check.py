@@ -88,8 +88,8 @@ class ConsumerCheck:
         if reader is None or ">" in _readable(self._book.grants_of(reader)):
             return
         subjects = await self._stream.consumer_subjects(stream, consumer)
-        # The address follows mesh, class and site.
-        addresses = [subject.split(".", 4)[-1] for subject in subjects]
+        # The address follows mesh, class and hash slot.
+        addresses = sorted({subject.split(".", 4)[-1] for subject in subjects})
         if _may_follow(self._book.grants_of(reader), addresses):
             return
         # A voter that has just started does not have the log's grants in its grant store yet.

@@ -62,6 +62,7 @@ from meshfold_mesh.protocol.consumers import (
     TaskPage,
 )
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
+from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.store import RouteState
 from meshfold_mesh.protocol.supersessions import (
     DOWNSTREAM_SHOWN_MAX,
@@ -95,6 +96,8 @@ SCAN_WORK: Final = 5
 #: The state ids of one task that a rewind supersedes. It gets a new one with each rewind or lost checkpoint.
 STATE_IDS_MAX: Final = 64
 _COMMAND: Final = Codec("control.consumer_command", ConsumerCommand)
+
+_States = dict[tuple[str, Partition | None], RouteState | None]
 
 
 def _has_moved(value: bytes) -> bool:
@@ -392,7 +395,7 @@ class ConsumerRecords:
     async def _list(self, sender: Identity, query: ListTasks) -> TaskPage:
         tasks: list[ListedTask] = []
         size_bytes = 0
-        states: dict[str, RouteState | None] = {}
+        states: _States = {}
         # An administrator lists the tasks of all members, and must not be throttled for what they register.
         payer = None if administers(self._book, sender) else sender
         values = await self._values(query.name and f"{query.name} ")
@@ -413,7 +416,7 @@ class ConsumerRecords:
     async def all(self) -> list[ListedTask]:
         """Return all tasks, for this voter itself. It raises the errors of `ControlLog.get`."""
         tasks: list[ListedTask] = []
-        states: dict[str, RouteState | None] = {}
+        states: _States = {}
         for key, value in (await self._values("")).items():
             if not (record := TASK_RECORD.decode(value)).is_removed:
                 tasks.append(self._listed(key, record, await self._stored_counts(None, record, states)))
@@ -421,7 +424,7 @@ class ConsumerRecords:
         return tasks
 
     async def _stored_counts(
-        self, payer: Identity | None, record: TaskRecord, states: dict[str, RouteState | None]
+        self, payer: Identity | None, record: TaskRecord, states: _States
     ) -> list[InputCount]:
         """Return `ListedTask.stored`.
 
@@ -430,13 +433,15 @@ class ConsumerRecords:
         counts: list[InputCount] = []
         if payer is not None:
             await self._request_work.throttle(payer, INPUT_WORK * len(record.routes))
-        for address in map(Address.parse, record.routes):
-            if address.pattern not in states:
+        for passed in record.progress.inputs:
+            address = Address.parse(passed.route)
+            key = address.pattern, passed.partition
+            if key not in states:
                 if payer is not None:
                     await self._stored.charge(payer, address)
-                states[address.pattern] = self._stored.state(address.text)
-            if (state := states[address.pattern]) is not None:
-                counts.append(_count(address.text, state))
+                states[key] = self._stored.state(address.text, partition=passed.partition)
+            if (state := states[key]) is not None:
+                counts.append(_count(passed, state))
         return counts
 
     def _listed(self, key: str, record: TaskRecord, stored: list[InputCount]) -> ListedTask:
@@ -460,8 +465,10 @@ class ConsumerRecords:
             allow_running(grant.capabilities, record.name) for grant in held
         )
 
-    def _states(self, record: TaskRecord) -> Iterator[tuple[str, RouteState]]:
-        return ((route, state) for route in record.routes if (state := self._stored.state(route)) is not None)
+    def _states(self, inputs: Sequence[InputCount]) -> Iterator[tuple[InputCount, RouteState]]:
+        for passed in inputs:
+            if (state := self._stored.state(passed.route, partition=passed.partition)) is not None:
+                yield passed, state
 
     async def _find_producer(self, sender: Identity, query: FindProducer) -> ProducingTask:
         if not self._book.grants_of(sender.tag):
@@ -576,13 +583,13 @@ class ConsumerRecords:
         return Downstream(shown, len(reached) - len(shown), sites[:DOWNSTREAM_SHOWN_MAX]), commands
 
     def _resolved(self, query: SubmitCommand, key: str, record: TaskRecord) -> ConsumerCommand:
-        states = list(self._states(record))
-        end_ns = max((state.newest.time_ns + 1 for _, state in states), default=0)
+        whole = self._states([InputCount(route) for route in record.routes])
+        end_ns = max((state.newest.time_ns + 1 for _, state in whole), default=0)
         now_ms = time.time_ns() // 10**6
         if query.time_ns is not None:
             # The voters may not have counted the newest entries yet.
             end_ns = max(end_ns, time.time_ns())
-        stored = [_count(route, state) for route, state in states]
+        stored = [_count(passed, state) for passed, state in self._states(record.progress.inputs)]
         command = ConsumerCommand(query.id, query.action, end_ns, query.event, stored, now_ms, query.time_ns)
         replaced = self._command(key)
         return msgspec.structs.replace(command, follows_upstream=bool(replaced and replaced.follows_upstream))
@@ -603,13 +610,15 @@ class ConsumerRecords:
         return NOTHING
 
 
-def _count(route: str, state: RouteState) -> InputCount:
+def _count(passed: InputCount, state: RouteState) -> InputCount:
+    """Return the stored events of a task's input."""
     return InputCount(
-        route,
+        passed.route,
         state.generation,
         state.expired_events + state.events,
         expired=state.expired_events,
         lost=state.lost_events,
+        partition=passed.partition,
     )
 
 

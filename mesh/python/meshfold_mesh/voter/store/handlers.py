@@ -117,6 +117,9 @@ GRANTS_MAX: Final = 4
 DECLARING_MAX: Final = 16
 #: Messages that one search for an attestation reads.
 SEARCH_MAX: Final = 32
+#: The most subjects of one consumer, because the server compares each with all others. A partition that
+#: would need more gets the entries of all.
+SUBJECTS_MAX: Final = 1024
 
 
 class StoreHandlers:
@@ -342,7 +345,8 @@ class StoreHandlers:
         states: dict[str, RouteState] = {}
         for address in sorted(addresses, key=str):
             await self._stored.charge(sender, address)
-            if (state := self._stored.state(address.text)) is not None:
+            partition = query.partitions.get(address.text)
+            if (state := self._stored.state(address.text, partition=partition)) is not None:
                 states[address.text] = state
         since_ns = query.since_ns
         if since_ns is None:
@@ -354,8 +358,9 @@ class StoreHandlers:
                 since_ns,
                 *(self._trust.book.opens_since(sender.tag, action, address) * 10**6 for address in addresses),
             )
-        patterns = sorted(address.pattern for address in addresses)
-        backlog, is_pulled = await self._consume(name, sender, query, patterns, since_ns)
+        subjects = self._subjects_of(query, sorted(addresses, key=str))
+        await self._request_work.throttle(sender, len(subjects))
+        backlog, is_pulled = await self._consume(name, sender, query, subjects, since_ns)
         writers = [writer for address in states for writer in self._catalog.writers(address).values()]
         return FollowResponse(
             backlog,
@@ -366,15 +371,24 @@ class StoreHandlers:
             self._supersessions.of(addresses),
         )
 
+    def _subjects_of(self, query: FollowRoutes, addresses: list[Address]) -> list[str]:
+        subjects = self._connection.subjects
+        if query.index is not None:
+            return [subjects.index(query.index, address.pattern) for address in addresses]
+        filtered: dict[str, None] = {}
+        for address in addresses:
+            partition = query.partitions.get(address.text)
+            slots = partition.slots if partition is not None and partition.total > 1 else [None]
+            filtered |= dict.fromkeys(subjects.entries(address.pattern, slot) for slot in slots)
+        if len(filtered) > SUBJECTS_MAX:
+            return [subjects.entries(address.pattern) for address in addresses]
+        return list(filtered)
+
     async def _consume(
-        self, name: str, sender: Identity, query: FollowRoutes, patterns: list[str], since_ns: int
+        self, name: str, sender: Identity, query: FollowRoutes, subjects: list[str], since_ns: int
     ) -> tuple[int, bool]:
         """Create the consumer of a query. Return its backlog, and whether it is a pull consumer."""
         stream = self._stream
-        if query.index is None:
-            subjects = [stream.entries_subject(pattern) for pattern in patterns]
-        else:
-            subjects = [self._connection.subjects.index(query.index, pattern) for pattern in patterns]
         if query.first_seq:
             seq = await stream.start_at(name, query.first_seq, since_ns)
             from_ns = since_ns

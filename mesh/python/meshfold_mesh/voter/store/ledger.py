@@ -96,7 +96,8 @@ class Ledger:
             declared=self.declared,
         )
         self._mirrored: OrderedDict[int, bytes] = OrderedDict()
-        self._addresses: dict[str, Address] = {}
+        #: each with the subject of its entries
+        self._addresses: dict[str, tuple[Address, str]] = {}
         self._foreign = ForeignMessages(
             node_name=me.name,
             audit=diagnostics.audit,
@@ -180,11 +181,12 @@ class Ledger:
         kind = prefix[2]
         if kind == "sc":
             return label.writer in self.attester.signers and self._add(address, kind, message, label)
-        if kind == "s" and message.subject != self._stream.entries_subject(address):
-            return False
         if address not in self._addresses:
-            self._addresses[address] = Address.parse(address)
-        key = (self._addresses[address], label.writer)
+            self._addresses[address] = Address.parse(address), self._stream.entries_subject(address)
+        parsed, entries_subject = self._addresses[address]
+        if kind == "s" and message.subject != entries_subject:
+            return False
+        key = (parsed, label.writer)
         is_rejected_copy = self._owners.is_rejected_copy(label)
         owned = not is_rejected_copy and self._owners.owned(*key, self._times.stored_ms(message.time_ns))
         if owned and self._has_room(address, message, label):

@@ -9,7 +9,9 @@ from typing import Final
 from msgspec import structs
 
 from meshfold_core.model.address import Address
+from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
+from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.store import ListedRoute, ListRoutes, RouteLayout, RoutePage, RouteState
 from meshfold_mesh.rpc.request_work import RequestWork
 from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog
@@ -70,15 +72,17 @@ class StoredRoutes:
             # It can match thousands of routes, and a request can name many of them.
             await asyncio.sleep(0)
 
-    def state(self, address: str, *, layout: bool = False) -> RouteState | None:
+    def state(
+        self, address: str, *, layout: bool = False, partition: Partition | None = None
+    ) -> RouteState | None:
         """Return the state of a route; None if it is not durable.
 
-        With placeholders, it has the sums of all matches.
+        With placeholders, it has the sums of all matches, or of those of a partition.
         """
         parsed = Address.parse(address)
         if not parsed.placeholders:
             return self._state_of_single(address, layout)
-        matches = sorted(self._catalog.index.matching(parsed.pattern))
+        matches = sorted(self._matches(parsed.pattern, partition))
         routes = [(record, self._usage(text)) for text in matches if (record := self._catalog.route(text))]
         if not routes:
             return None
@@ -92,6 +96,18 @@ class StoredRoutes:
             lost_events=min(sum(usage.lost_events for usage in usages), 2**62),
             is_incomplete=any(usage.recorded.is_incomplete for usage in usages),
         )
+
+    def _matches(self, pattern: str, partition: Partition | None) -> set[str]:
+        matches = self._catalog.index.matching(pattern)
+        return (
+            matches if partition is None else {text for text in matches if partition.has(parse_address(text))}
+        )
+
+    def with_events_after(self, address: Address, partition: Partition, seq: int) -> list[str]:
+        """Return the matches of a partition that have events after an entry, with the quietest first."""
+        matches = (text for text in self._matches(address.pattern, partition) if self._catalog.route(text))
+        last = sorted((self._usage(text).last_events.seq, text) for text in matches)
+        return [text for last_seq, text in last if last_seq > seq]
 
     def _usages(self, address: Address) -> list[RouteUsage]:
         matches = self._catalog.index.matching(address.pattern) if address.placeholders else [address.text]
@@ -136,7 +152,9 @@ class StoredRoutes:
         listed: list[ListedRoute] = []
         index = self._catalog.index
         extents = 0
-        matches = index.matching(query.pattern) & set[str]().union(*map(index.matching, readable))
+        matches = self._matches(query.pattern, query.partition) & set[str]().union(
+            *map(index.matching, readable)
+        )
         for address in sorted(address for address in matches if address > query.after):
             if (
                 len(listed) == (STATES_MAX if query.states else PAGE_ROUTES_MAX)

@@ -314,7 +314,7 @@ class StoreStream:
 
     def entries_subject(self, address: str) -> str:
         """The subject of a route's entries."""
-        return self._connection.subjects.pattern("s", address, own_site=True)
+        return self._connection.subjects.entries(address)
 
     async def _info(self, name: str, subject: str) -> StreamInfo:
         info = await self._call(f"STREAM.INFO.{name}", StreamInfo, subjects_filter=subject)
