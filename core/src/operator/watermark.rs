@@ -118,6 +118,8 @@ pub(super) struct Watermarks {
     waiting: BTreeSet<(u64, i64, Key)>,
     /// False if no key is `READY`.
     has_ready: bool,
+    /// The time of storage that has made the `READY` keys due. It may also apply to what is due next for them.
+    followed: Option<i64>,
     /// See `Out::keeps_origins_until`.
     keeps_origins: bool,
     /// The origins whose progress has to be passed on.
@@ -143,6 +145,7 @@ impl Watermarks {
             slowest: Default::default(),
             waiting: BTreeSet::new(),
             has_ready: false,
+            followed: None,
             keeps_origins: false,
             untold: Vec::new(),
             ended: BTreeMap::new(),

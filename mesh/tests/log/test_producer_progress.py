@@ -288,6 +288,23 @@ async def test_a_fleet_total_becomes_final_when_the_missing_truck_is_retired(
     assert totals == [3]
 
 
+async def test_all_windows_of_a_retired_truck_close_although_no_other_truck_writes(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    truck = await mesh.start("truck-1")
+    _, sums = await start_sums(mesh, "office", FLEET)
+    # Times that are ahead do not advance the watermark, so that several windows stay open.
+    for litres in (1, 2, 3):
+        ahead_ns = (200 + 20 * litres) * 10**9
+        await truck.publish(FLEET.of("truck-1"), litres, time=time.time_ns() + ahead_ns, until="broker")
+    await mesh.stop(truck)
+    await mesh.skip("10m")
+    await mesh.command("node retire truck-1")
+    await mesh.until(lambda: len(sums) == 3, within=20)
+    assert sums == [1, 2, 3]
+
+
 async def test_a_stream_reads_its_routes_in_the_order_of_the_store(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     other = mf.route("edge/tank/other", int, retention="7d")

@@ -258,6 +258,11 @@ impl Watermarks {
         if !self.has_ready {
             return None;
         }
+        if self.first_waiting(READY).is_none()
+            && let Some(arrival) = self.followed.take()
+        {
+            self.follow_until(arrival);
+        }
         let first = self.first_waiting(READY);
         let first = first.map(|(due, key)| (READY, due, key.clone()));
         self.has_ready = first.is_some();

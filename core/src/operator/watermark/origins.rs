@@ -326,14 +326,20 @@ impl Watermarks {
     /// Let the keys of an input without origins follow the time of storage.
     #[inline]
     pub(super) fn follow_storage(&mut self, out: &Out) {
+        self.follow_until(out.arrival());
+    }
+
+    #[inline]
+    pub(super) fn follow_until(&mut self, arrival: i64) {
         for port in 0..self.clock.ports {
             if self.slowest[port].is_empty() && !self.clock.watermark {
-                let passed = (port as u64, out.arrival(), None);
+                let passed = (port as u64, arrival, None);
                 let last = self.waiting.range((port as u64, UNKNOWN, None)..passed);
                 if let Some(due) = last.map(|(_, due, _)| *due).next_back() {
                     let input = &mut self.state.inputs[port];
                     input.watermark = input.watermark.max(due);
                     self.wake(port as u64, due);
+                    self.followed = Some(arrival);
                 }
             }
         }
