@@ -45,6 +45,7 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     latest: bool = False
     linger: str | float | None = None
     compress: bool = False
+    local: bool = False
 
     def route(self) -> Route[Any]:
         """Raises `WiringError` or `SchemaMismatch` if it is not valid."""
@@ -57,6 +58,7 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
             latest=self.latest,
             linger=self.linger,
             compress=self.compress,
+            local=self.local,
         )
 
     def _schema(self) -> Schema[Any]:

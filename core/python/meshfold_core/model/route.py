@@ -44,6 +44,7 @@ class _Declared(NamedTuple):
     latest: bool = False
     linger: str | None = None
     compress: bool = False
+    local: bool = False
 
 
 _LIVE: Final = _Declared()
@@ -56,6 +57,7 @@ class _StorageOptions(TypedDict, total=False):
     latest: bool
     linger: Duration | None
     compress: bool
+    local: bool
 
 
 class Route(RouteBase, Generic[T]):
@@ -83,6 +85,12 @@ class Route(RouteBase, Generic[T]):
                 f"the events of {addr.short} are not signed, so nothing would prove their key",
                 fix='use secrecy="sealed"',
                 item="secrecy",
+            )
+        if declared.local and shreddable:
+            raise WiringError(
+                f"{addr.short} is encrypted with a key of its node, which cannot be shredded",
+                fix="omit local= or shreddable=",
+                item="local",
             )
         self = super().__new__(cls, addr.tag, schema.kind, schema, addr.short)
         self.addr = addr
@@ -124,6 +132,11 @@ class Route(RouteBase, Generic[T]):
     def compress(self) -> bool:
         """Whether a producer compresses its batches."""
         return self._declared.compress
+
+    @property
+    def local(self) -> bool:
+        """Whether the route is stored only on the node that publishes it, and never sent."""
+        return self._declared.local
 
     @property
     def is_durable(self) -> bool:
@@ -201,8 +214,10 @@ class Route(RouteBase, Generic[T]):
 
         :param site: the name of the site, or `*` for all remote sites. With `*`, the key of an event is the
             name of its site, followed by `/` and the event's own key if it has one
-        :raises WiringError: if the name is invalid
+        :raises WiringError: if the name is invalid, or the route is `local`
         """
+        if self.local:
+            raise WiringError(f"{self.text} is local, so no other site can read it", item="site")
         return Route(self.addr.at_site(site), self.schema, self.secrecy, False, _Declared(latest=self.latest))
 
     def at(self, address: Address) -> Route[T]:
@@ -212,7 +227,8 @@ class Route(RouteBase, Generic[T]):
     def with_options(self, **options: Unpack[_StorageOptions]) -> Route[T]:
         """Return a copy of this route with different storage options.
 
-        The options are `retention`, `retention_bytes`, `retention_events`, `latest`, `linger` and `compress`.
+        The options are `retention`, `retention_bytes`, `retention_events`, `latest`, `linger`, `compress`
+        and `local`.
 
         >>> Route.parse("shop/sales/cents", Schema.int()).with_options(retention="7d").is_durable
         True
@@ -297,6 +313,7 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     latest: bool = False,
     linger: Duration | None = None,
     compress: bool = False,
+    local: bool = False,
     plane: str = "read",
     layer: str = "logical",
     variant: str = "meta",
@@ -332,6 +349,8 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     :param compress: compress each batch before it is encrypted. Do not enable this if attacker-controlled
         text can share a batch with secrets, because the compressed size would leak them. Only the producer
         needs this option
+    :param local: store the events only on the disk of the node that publishes them, within the same limits
+        of retention. The handlers, pipelines and sinks of that node can read them, and nothing is sent
     :param plane: `read`, `write`, `state`, `query` or `debug`
     :param layer: `logical`, `raw`, `bulk`, `internal`, `shadow` or `ephemeral`
     :param variant: the role of the route on its plane, such as `meta`, `event`, `request` or `state`
@@ -350,7 +369,7 @@ def route(  # pyright: ignore[reportInconsistentOverload]
         path = path[:-1]
     check_choice("secrecy", secrecy, get_args(Secrecy))
     address = Address.of(*path_parts(path), plane=plane, layer=layer, variant=variant)
-    declared = _validate(retention, retention_bytes, retention_events, latest, linger, compress)
+    declared = _validate(retention, retention_bytes, retention_events, latest, linger, compress, local)
     made = Route(address, as_schema(schema), secrecy, shreddable, declared)
     return made if site is None else made.at_site(site)
 
@@ -362,8 +381,9 @@ def _validate(
     latest: bool,
     linger: Duration | None,
     compress: bool,
+    local: bool,
 ) -> _Declared:
-    for name, flag in (("latest", latest), ("compress", compress)):
+    for name, flag in (("latest", latest), ("compress", compress), ("local", local)):
         if type(flag) is not bool:
             raise WiringError(f"{name} cannot be {flag!r:.80}", fix="use True or False", item=name)
     for name, limit, valid in (
@@ -379,6 +399,8 @@ def _validate(
             fix="omit them; retention_bytes= limits its size",
             item="retention",
         )
+    if local and retention is None:
+        raise WiringError("local=True needs a retention", fix='add retention="7d"', item="local")
     if retention is None and not latest:
         for name, option in (
             ("retention_bytes", retention_bytes),
@@ -389,9 +411,8 @@ def _validate(
                 raise WiringError(
                     f"{name}= does not apply to a live route", fix='add retention="7d"', item=name
                 )
-    return _Declared(
-        _retention_text(retention), retention_bytes, retention_events, latest, _linger_text(linger), compress
-    )
+    limits = _retention_text(retention), retention_bytes, retention_events
+    return _Declared(*limits, latest, _linger_text(linger), compress, local)
 
 
 def _linger_text(linger: Duration | None) -> str | None:

@@ -51,5 +51,5 @@ def refused_route(into: Route[Any]) -> Route[RefusedRecord]:
 def _companion(into: Route[Any], suffix: str, schema: Schema[T]) -> Route[T]:
     address = replace(into.addr, stream=f"{into.addr.stream}-{suffix}")
     return Route(address, schema, into.secrecy, into.shreddable).with_options(
-        retention=into.retention, retention_bytes=SIDE_BYTES
+        retention=into.retention, retention_bytes=SIDE_BYTES, local=into.local
     )

@@ -92,7 +92,7 @@ _APPLIED: Final = Codec("consumer.applied_commands", AppliedCommands)
 
 def input_counts(offset: ReaderOffset, routes: Sequence[Route[Any]]) -> list[InputCount]:
     """Return how many events of each route an offset has passed."""
-    counts = ((route.address, offset.finished(route)) for route in routes)
+    counts = ((route.address, None if route.local else offset.finished(route)) for route in routes)
     at = offset.stream_offset.seq, max(offset.stream_offset.time_ns, offset.since_ns or 0)
     return [
         InputCount(address, partition=offset.partitions.get(address))

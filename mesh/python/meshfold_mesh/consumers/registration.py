@@ -163,7 +163,7 @@ class Registration:
                     await asyncio.sleep(UPSTREAM_S_MIN * (is_due and self._is_due.is_set()))
             # The notice of a command may have been lost in an outage.
             quiet_s += pause_s if policy_sync.outages == outages else QUIET_REPORT_S
-            pause_s = REPORT_S
+            pause_s = max(REPORT_S, self._context.me.reporting.query_s)
 
     async def report(self) -> None:
         """Report now, and fetch any pending command. It raises the errors of `VoterClient.ask`."""

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Self
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.durations import Duration, to_seconds
+from meshfold_core.errors import WiringError
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.base.supervised import Supervised
@@ -67,6 +68,7 @@ class TaskConsumer(Supervised, Consumer):
         self._inputs = tasks[0].inputs
         self._outputs = tasks[0].outputs
         self._require_grants()
+        self._require_local_routes()
         host.durable.require_folder((*self._inputs, *self._outputs, tasks[0].name.changelog)[0])
         super().__init__(scope, f"the consumer {self.name}")
         self._outboxes = Outputs(
@@ -111,6 +113,16 @@ class TaskConsumer(Supervised, Consumer):
             if route.has_history:
                 self._host.trust.require(Action.OWN, route)
                 self._host.trust.secrecy.require(route)
+
+    def _require_local_routes(self) -> None:
+        for route in (route for route in (*self._inputs, *self._outputs) if route.local):
+            if self.options.failover:
+                raise WiringError(
+                    f"{route.text} is local, so the consumer {self.name} cannot move to another node",
+                    fix="declare the consumer without failover, or the route without local=True",
+                    item=route.text,
+                )
+            self._host.durable.log.require_local(route)
 
     def runner(self, task: str) -> TaskRunner | None:
         """Return the current run of a task on this node, for the parts of this package."""

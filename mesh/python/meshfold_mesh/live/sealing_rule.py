@@ -40,6 +40,10 @@ class SealingRule:
         """
         self._grace_ms[route.address] = check_grace(seconds)
 
+    def has_own_grace(self) -> bool:
+        """Return whether a route has a grace period of its own."""
+        return bool(self._grace_ms)
+
     def invalidate_keys(self, route: Route[Any]) -> None:
         """Invalidate the cached key lookup of a route, because it is shared again."""
         self._keyed.pop(route.address, None)

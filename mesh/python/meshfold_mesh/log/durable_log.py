@@ -65,6 +65,7 @@ from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.declarations import LookedUpRoute
 from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.site_names import account_of
@@ -98,6 +99,7 @@ from meshfold_mesh.protocol.store import (
 )
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.voter_client import VoterClient
+from meshfold_security import Identity
 from meshfold_security.seal import BatchFields
 from meshfold_security.stored import stored_address
 
@@ -174,7 +176,7 @@ class DurableLog:
         #: The last `durable_declare` request of each route, and its response.
         self._declared: dict[str, tuple[DeclareRoute, DeclareResponse]] = {}
         self.watch = StoreWatch(
-            me.clock, trust, voters, lambda address, quota: self._quota_tracker(address).learn(quota)
+            me, trust, voters, lambda address, quota: self._quota_tracker(address).learn(quota)
         )
         self._local = _LocalParts(scope, LocalOutboxes(me, sealing))
         #: The tracker of this node and, on a link node, one for each site.
@@ -269,8 +271,11 @@ class DurableLog:
         return self._rule.is_shreddable(route) and self.policy_sync.hears_voters
 
     def may_seal(self, route: Route[Any], stamp: int) -> bool:
-        """Return whether the policy is recent enough, and the keys for a timestamp are here."""
-        return self._rule.may_seal(route, stamp >> 16)
+        """Return whether the policy is recent enough, and the keys for a timestamp are here.
+
+        The frames of a local route stay drafts.
+        """
+        return not route.local and self._rule.may_seal(route, stamp >> 16)
 
     async def wait_for_stamp(self, route: Route[Any]) -> int:
         """Return a timestamp for `seal` as soon as there is one.
@@ -289,6 +294,26 @@ class DurableLog:
     def require_ownership(self, route: Route[Any]) -> None:
         """Raise `GrantDenied` if this node no longer owns the route."""
         self._trust.require(Action.OWN, route)
+
+    def require_local(self, route: Route[Any]) -> None:
+        """Check that this node can store a route on its disk, if the route is local.
+
+        :raises WiringError: if it belongs to other nodes, or the folder of this node is temporary
+        """
+        if not route.local:
+            return
+        if route.placeholders or not self._trust.allows(Action.OWN, route):
+            raise WiringError(
+                f"{route.text} is local, so only the node that publishes it can use it",
+                fix="use it on that node, or declare it without local=True",
+                item=route.text,
+            )
+        if self._me.context.temporary_state:
+            raise WiringError(
+                f"the events of {route.text} would be lost with the temporary folder of {self._me.name}",
+                fix="give the node a persistent folder",
+                item=route.text,
+            )
 
     def seal(
         self,
@@ -321,7 +346,8 @@ class DurableLog:
             "compress": route.compress and not getattr(batch, "mixed_sources", True),
             "secrecy": "none" if is_plain else "sealed",
         }
-        if address is None and fields["schema_id"] == route.schema.id and not self._is_declared(route):
+        is_described = route.local or self._is_declared(route)
+        if address is None and fields["schema_id"] == route.schema.id and not is_described:
             # The frame may wait in the outbox until a later program, with another schema, sends it.
             envelope = envelope._replace(description=sent_description(route.schema))
         sealer = self._sealing.draft_sealer if as_draft and not is_plain else self._sealing.sealer
@@ -430,12 +456,21 @@ class DurableLog:
     def entries(self, routes: Sequence[Route[Any]], offset: ReaderOffset | None = None) -> EntryReader:
         """Return a reader of the entries of routes as they are stored: encrypted and unverified."""
         start = offset or ReaderOffset()
+        routes = [route for route in routes if not route.local]
 
         async def create(inbox: str, after: StreamOffset) -> FollowResponse:
+            if not routes:
+                return FollowResponse(0, is_bypassed=True)
             matches = await self._states_of_matches(routes, start.partitions)
             addresses = [route.address for route in routes]
             query = FollowRoutes(
-                addresses, inbox, after, start.since_ns, pushed_max=0, partitions=start.partitions
+                addresses,
+                inbox,
+                after,
+                start.since_ns,
+                pushed_max=0,
+                partitions=start.partitions,
+                has_own_entries=reader.has_own_entries(),
             )
             if (puller := reader.puller) is not None:
                 query = structs.replace(query, pushed_max=puller.pushed_max, replaces=puller.inbox)
@@ -460,6 +495,12 @@ class DurableLog:
             self.proofs.learn(writer)
         self.supersessions.learn(following.supersessions)
         return following
+
+    async def on_writer_added(self, sender: Identity, request: Empty) -> Empty:
+        """Handle `durable_writer_added`: the readers that bypass the broker query the voters again."""
+        self._trust.require_voter(sender)
+        self.outboxes.record_other_writer()
+        return NOTHING
 
     def ranges(
         self, route: Route[Any], ranges: Sequence[SeqRange], generation: str, index: IndexPart | None = None
@@ -542,6 +583,8 @@ class DurableLog:
             After the last event of a retired node or a removed site, it adds a report that ends their origins
         """
         self.uses_shreddable_route |= any(map(self._rule.is_shreddable, routes))
+        for route in routes:
+            self.require_local(route)
         start = offset or ReaderOffset()
         entries = self.entries(routes, start)
         broker = self.batches(entries, routes, start, lasting=offset is not None, own=own, progress=progress)
@@ -556,6 +599,7 @@ class DurableLog:
             routes=routes,
             hears_voters=lambda: self.policy_sync.hears_voters,
             now_ms=self._me.clock.now_ms,
+            check_s=lambda: self._me.reporting.query_s,
         )
         return LogReader(broker, merged, retirements)
 

@@ -14,7 +14,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.live.base import ORIGIN_KINDS, OriginKind
 from meshfold_mesh.protocol.store import SIZE_BYTES, SIZE_BYTES_MIN, Retention
 
-__all__ = ("ReadOptions", "ShareOptions", "require_durable")
+__all__ = ("ReadOptions", "ShareOptions", "require_durable", "require_reachable")
 
 _FIRST: Final = ParsedPosition("first")
 
@@ -48,6 +48,9 @@ class ShareOptions:
         check_choice("origin", origin, ORIGIN_KINDS)
         if route.latest and origin != "producer":
             raise WiringError("origin= does not apply to latest values", fix="remove it", item="origin")
+        if route.local and outbox_bytes is not None:
+            fix = "use retention_bytes= on the route"
+            raise WiringError("outbox_bytes= does not apply to a local route", fix=fix, item="outbox_bytes")
         if token is not None and not route.latest:
             raise WiringError("token= needs a route with latest=True", item="token")
         if outbox_bytes is not None and outbox_bytes < SIZE_BYTES_MIN:
@@ -61,6 +64,9 @@ class ShareOptions:
         if route.latest:
             # The store must never be full before a snapshot replaces its entries.
             return cls("latest", retention, retention.size_bytes // 4, token)
+        if route.local:
+            # Its retention evicts rows before the outbox is full.
+            outbox_bytes = 2 * retention.size_bytes
         return cls("at_least_once", retention, outbox_bytes or SIZE_BYTES, None, origin)
 
 
@@ -75,6 +81,16 @@ def require_durable(route: Route[Any], consequence: str) -> None:
             f"{route.text} is live, so {consequence}",
             fix='declare the route with retention="7d"',
             item=route.text,
+        )
+
+
+def require_reachable(route: Route[Any], level: str) -> None:
+    """Raise `WiringError` if the events of a route can never reach an acknowledgement level."""
+    if route.local and level in ("broker", "replicated"):
+        raise WiringError(
+            f"{route.text} is local, so its events never reach the level `{level}`",
+            fix="wait for `local` or `processed`",
+            item="until",
         )
 
 

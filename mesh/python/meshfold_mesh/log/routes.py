@@ -45,6 +45,7 @@ from meshfold_mesh.protocol.route_rows import OutboxRow
 from meshfold_mesh.protocol.store import (
     DURABLE_ACKNOWLEDGE,
     DURABLE_RESUME,
+    DURABLE_WRITER_ADDED,
     AcknowledgeRequest,
     AcknowledgeResponse,
 )
@@ -100,6 +101,7 @@ class DurableRoutes:
         log.acknowledgements.on_own = lambda query: self._on_acknowledged(me.identity, query)
         handlers.serve(DURABLE_RESUME, log.acknowledgements.on_resume)
         handlers.serve(DURABLE_ACKNOWLEDGE, self._acknowledge)
+        handlers.serve(DURABLE_WRITER_ADDED, log.on_writer_added)
 
     def share(
         self,
@@ -113,7 +115,7 @@ class DurableRoutes:
         """Share a route, or return its open bridge. See `Node.share`."""
         known = self._shares.get(route.address)
         if known is not None and known.state != "closed":
-            if known.options != options:
+            if known.options != options or known.route.local != route.local:
                 raise _in_use(route, "shared")
             return known
         self.require_folder(route)
@@ -127,8 +129,12 @@ class DurableRoutes:
         policy = FlowPolicy("propagate", flow.credit_class if flow else None, "none", "queued", overflow)
         # Readers of an earlier bridge do not request the route again.
         is_first = route.address not in self._bridges.outgoing
-        # This also checks the grant.
-        beside = self._live.share(route, express, fence, LIVE_FLOW, on_demand=is_first, stored=True)
+        if route.local:
+            self.log.require_local(route)
+            beside = None
+        else:
+            # This also checks the grant.
+            beside = self._live.share(route, express, fence, LIVE_FLOW, on_demand=is_first, stored=True)
         bridge = DurablePublisher(
             me=self._me,
             keyring=self._keyring,
@@ -232,6 +238,7 @@ class DurableRoutes:
             raise _in_use(route, "read")
         self._bridges.require_no_overlap(route, from_store=True)
         self._trust.require(Action.META_READ, route)
+        self.log.require_local(route)
         bridge = self._bridges.stored[key] = self._reads[key] = (
             LatestReader(
                 graph=me.graph,
@@ -260,9 +267,13 @@ class DurableRoutes:
 
     def scanner(self, route: Route[Any], timeout_s: float) -> Scanner:
         """Return a scanner for one query about a route."""
+        from meshfold_mesh.log.history.local_scanner import LocalScanner
         from meshfold_mesh.log.history.scanner import Scanner
 
-        return Scanner(self.log, self._diagnostics.refusals, route, timeout_s)
+        self.log.require_local(route)
+        return (LocalScanner if route.local else Scanner)(
+            self.log, self._diagnostics.refusals, route, timeout_s
+        )
 
     async def value_scanner(self, route: Route[Any], timeout_s: float) -> Scanner:
         """Return a scanner that finds values, including those that this node has just published.
@@ -273,7 +284,7 @@ class DurableRoutes:
             self._trust.require(Action.PAYLOAD_OPEN, route)
         for share in list(self._shares.values()):
             if share.state != "closed" and route.addr.covers(share.route.addr):
-                await share.reached("broker", timeout_s)
+                await share.reached("local" if share.route.local else "broker", timeout_s)
         return self.scanner(route, timeout_s)
 
     def attributions(self) -> list[RouteAttribution]:
@@ -299,9 +310,14 @@ class DurableRoutes:
     async def store_payload(self, event: Event[Any], timeout_s: float) -> None:
         """See `Node.store_payload`."""
         shared = self._shares.get(event.route.address)
-        if shared is None or shared.state == "closed" or shared.options.delivery == "latest":
+        if (
+            shared is None
+            or shared.state == "closed"
+            or shared.options.delivery == "latest"
+            or shared.route.local
+        ):
             raise WiringError(
-                f"{event.route.text} does not store its events",
+                f"{event.route.text} does not store its events at the broker",
                 fix='declare the route with retention="7d", and share it',
                 item=event.route.text,
             )

@@ -18,6 +18,7 @@ from meshfold_core.errors import FrameRejected
 from meshfold_mesh.base.address_index import AddressIndex
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.pattern_uses import PatternUses
+from meshfold_mesh.member.reporting_rate import LOW_RATE_TIMEOUT_S
 from meshfold_mesh.member.route_claims import RouteUse
 from meshfold_mesh.protocol.records import Heartbeat, HeartbeatDelta
 from meshfold_security import Identity, IssuerCertificate, Trust, WrapRecord
@@ -63,6 +64,8 @@ class _Seen:
 
     @property
     def timeout_s(self) -> float:
+        if self.heartbeat.low_rate:
+            return LOW_RATE_TIMEOUT_S
         return IDLE_TIMEOUT_S if self.heartbeat.idle else MEMBER_TIMEOUT_S
 
 
@@ -262,6 +265,11 @@ class Directory:
         self._seen[tag] = _Seen(heartbeat, incarnation, now_ns, ended, routes_ns)
         return fresh
 
+    def expect_low_rate(self, tags: Iterable[bytes]) -> None:
+        """Record that the next heartbeats of some live nodes arrive at the low rate."""
+        for tag in filter(self.alive, tags):
+            self._seen[tag].heartbeat = structs.replace(self._seen[tag].heartbeat, low_rate=True)
+
     def _index(self, tag: bytes, gone: Collection[str], new: Collection[str]) -> None:
         self.revision += bool(gone or new)
         if gone or new:
@@ -326,6 +334,10 @@ class Directory:
     def silent(self, tag: bytes) -> bool:
         """Return whether the node was seen before but is not alive now."""
         return tag in self._seen and not self.alive(tag)
+
+    def silent_s(self, tag: bytes) -> float | None:
+        """Return the seconds since a node's last heartbeat, or None if it was never seen."""
+        return self._age_s(self._seen[tag]) if tag in self._seen else None
 
     def failure(self, name: str) -> str:
         """Return the failure with which the named node stopped, as a single line.

@@ -31,9 +31,12 @@ WAIT_S: Final = 10.0
 class ListedMember(msgspec.Struct, frozen=True, array_like=True):
     """One member. The identity record is included only for a live member."""
 
-    state: Literal["alive", "silent", "gone"]
+    #: `offline` is not alive, but within the `offline_max` of its roles
+    state: Literal["alive", "silent", "offline", "gone"]
     name: str = ""
     identity: bytes = b""
+    #: whether its roles have an `offline_max`
+    may_be_offline: bool = False
 
 
 class MemberListDelta(msgspec.Struct, frozen=True):

@@ -24,6 +24,7 @@ from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.grace import SavedKeys
 from meshfold_mesh.member.pending_frames import PendingFrames
+from meshfold_mesh.member.reporting_rate import LOW_RATE_TIMEOUT_S
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -46,6 +47,7 @@ CLOCK_SET_MS: Final = 1_000
 #: The voters publish the policy every 5 s. If none arrives for this long, the node requests it, and repeats
 #: that at the same interval.
 POLICY_LATE_MS: Final = 12_000
+LOW_RATE_LATE_MS: Final = int(1000 * LOW_RATE_TIMEOUT_S)
 #: The seconds for which a replaced wrapping key still decrypts messages. This is longer than any response may
 #: take.
 WRAP_OVERLAP_S: Final = 120.0
@@ -94,7 +96,11 @@ class PolicySync:
         self._erasing = frozenset[str]()
         #: when the replaced wrapping key is dropped, by the monotonic clock
         self._old_wrap_ends_ms: int | None = None
-        self.subscriptions: list[Subscribed] = []
+        self._subscriptions: dict[str, Subscribed] = {}
+        self._subscribing = asyncio.Lock()
+        #: the age in ms at which the policy is late, by the reporting rate at which it was last confirmed
+        self.late_ms = POLICY_LATE_MS
+        me.reporting.listeners.append(self._follow_rate)
         #: set, and cleared at once, when `is_online` may have become true
         self._may_be_online = asyncio.Event()
         #: increases whenever the node may have missed messages from the voters
@@ -159,20 +165,41 @@ class PolicySync:
 
     async def start(self) -> None:
         """Subscribe to key packets and policy. It may be called again after an error."""
-        subjects = self._connection.subjects
-        transport = self._connection.transport
-        own = subjects.node("k", self._me.identity.tag)
-        wanted = ((own, self._on_packet), (subjects.every("p"), self._on_policy))
-        for subject, handler in wanted[len(self.subscriptions) :]:
-            self.subscriptions.append(await transport.subscribe(subject, handler))
+        await self._subscribe()
         self._wake_waiting()
         self._scope.every("doing what is due", TICK_S, self._tick, at_once=False)
+
+    @property
+    def subscriptions(self) -> list[Subscribed]:
+        """Those to key packets and to the policy."""
+        return list(self._subscriptions.values())
+
+    async def _subscribe(self) -> None:
+        """The old subscription ends last, so that no change of the policy is missed."""
+        subjects = self._connection.subjects
+        async with self._subscribing:
+            wanted = {
+                subjects.node("k", self._me.identity.tag): self._on_packet,
+                subjects.policy(None, is_low_rate=self._me.reporting.is_low): self._on_policy,
+            }
+            for subject, handler in wanted.items():
+                if subject not in self._subscriptions:
+                    self._subscriptions[subject] = await self._connection.transport.subscribe(
+                        subject, handler
+                    )
+            for subject in sorted(self._subscriptions.keys() - wanted):
+                await self._subscriptions.pop(subject).close()
+
+    def _follow_rate(self) -> None:
+        if self._me.reporting.is_low:
+            self.late_ms = LOW_RATE_LATE_MS
+        self._scope.retrying("subscribing to the policy", self._subscribe)
 
     def _tick(self) -> None:
         """Request a late policy, react to a clock change, and expire frames and the old wrapping key."""
         now_ms = self._me.clock.mono_ms()
         age_ms = self._trust.policy.age_ms(now_ms)
-        if age_ms is not None and min(age_ms, now_ms - self._requested_ms) > POLICY_LATE_MS:
+        if age_ms is not None and age_ms > self.late_ms and now_ms - self._requested_ms > POLICY_LATE_MS:
             # The published policy does not arrive, or is rejected because a clock is wrong. A query response
             # would still be accepted.
             self.request_keys()
@@ -237,9 +264,11 @@ class PolicySync:
         """
         policy = self._trust.policy
         was_stalled = not self.may_send(GRACE_MS_MIN)
-        self.outages += not self.may_send(POLICY_LATE_MS)
+        self.outages += not self.may_send(self.late_ms)
         confirms = confirms and self._trust.known_voters.in_term(self._me.clock.now_ms())
         newer = policy.accept(raw, self._me.clock.mono_ms(), fresh=fresh, confirms=confirms)
+        if confirms:
+            self.late_ms = LOW_RATE_LATE_MS if self._me.reporting.is_low else POLICY_LATE_MS
         self.saved_keys.confirmed()
         self._wake_waiting()
         if newer:
@@ -372,12 +401,12 @@ class PolicySync:
 
         Bridges can start only then.
         """
-        return bool(self.subscriptions) and self._connection.transport.connected and self.may_send()
+        return bool(self._subscriptions) and self._connection.transport.connected and self.may_send()
 
     @property
     def hears_voters(self) -> bool:
         """Whether the node is online, and a response from the voters can be expected."""
-        return self._trust.policy.was_confirmed and self.is_online and self.may_send(POLICY_LATE_MS)
+        return self._trust.policy.was_confirmed and self.is_online and self.may_send(self.late_ms)
 
     async def wait_until_online(self) -> None:
         """Return when `is_online` is true."""
@@ -391,6 +420,9 @@ class PolicySync:
 
     def _on_connection_change(self) -> None:
         self.outages += not self._connection.transport.connected
+        if self._me.reporting.is_low and self._connection.transport.connected:
+            # It may have missed a change, which is not repeated soon.
+            self.request_keys()
         self._wake_waiting()
 
     def _wake_waiting(self) -> None:

@@ -11,6 +11,7 @@ from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment import Enrolment
+from meshfold_mesh.member.reporting_rate import ReportingRate
 from meshfold_security import (
     Identity,
     StartRecord,
@@ -40,6 +41,7 @@ class ThisNode:
         #: wall clock at the start, ms
         self.started_ms: Final = self.clock.now_ms()
         self.budgets: Final = Budgets(name, self.clock)
+        self.reporting: Final = ReportingRate()
         self.keys: Final = enrolment.keys
         #: where it keeps its enrolment, and what it needs for a restart
         self.store: Final = enrolment.store

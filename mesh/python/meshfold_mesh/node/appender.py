@@ -47,8 +47,8 @@ RETRY_S: Final = 10.0
 
 def check_append(route: Route[Any], count: int, producer: str | None, sequence: int | None) -> None:
     """Validate the arguments of `Node.append`."""
-    if not route.has_history or route.placeholders:
-        fix = 'use a route with retention="7d" and without placeholders, or use `publish`'
+    if not route.has_history or route.placeholders or route.local:
+        fix = 'use a route with retention="7d", without placeholders and without local=True, or use `publish`'
         raise WiringError(f"events cannot be appended to {route.text}", fix=fix, item=route.text)
     if (producer is None) != (sequence is None) or not (sequence is None or 1 <= sequence <= SEQUENCE_MAX):
         fix = "pass both `producer` and a `sequence` that starts at 1, or neither"

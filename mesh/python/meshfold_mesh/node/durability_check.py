@@ -49,7 +49,8 @@ class DurabilityCheck:
     def add(self, route: Route[Any], is_closed: Callable[[], bool]) -> None:
         """Check a route until the result is final or its user is closed. Thread-safe."""
         address = route.addr
-        if address.plane == "read" and address.layer not in ("internal", "ephemeral", "site"):
+        is_declared = address.layer not in ("internal", "ephemeral", "site") and not route.local
+        if address.plane == "read" and is_declared:
             self._scope.call_soon_threadsafe(partial(self._add, route, is_closed))
 
     def _add(self, route: Route[Any], is_closed: Callable[[], bool]) -> None:

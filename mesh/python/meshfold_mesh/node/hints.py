@@ -74,7 +74,7 @@ class Hints:
     def sharing_durably(self, route: Route[Any]) -> None:
         """Warn if a route gets its first bridge after events were published on it."""
         count = self._me.graph.flow.published(route)
-        if count and route.address not in self._bridges.outgoing:
+        if count and route.address not in self._bridges.outgoing and not route.local:
             self._warn(
                 f"{route.text} is shared after {count} events were published on it, so those are not stored; "
                 "share it first, or use node.publish"
@@ -93,13 +93,15 @@ class Hints:
 
     def _is_new(self, route: Route[Any]) -> bool:
         is_plain = route.addr.layer not in ("internal", "ephemeral", "site") and not route.placeholders
-        return is_plain and route.address not in self._asked and self._is_only_local(route)
+        return (
+            is_plain and not route.local and route.address not in self._asked and self._is_only_local(route)
+        )
 
     def _check_published(self) -> None:
         # The graph may be closed.
         with contextlib.suppress(MeshfoldError):
             for route in (reader.route for reader in self._readers()):
-                if self._is_only_local(route) and self._me.graph.flow.published(route):
+                if self._is_only_local(route) and not route.local and self._me.graph.flow.published(route):
                     self._warn(
                         f"{route.text} is only read here, so what this node publishes on it reaches"
                         " no other node"

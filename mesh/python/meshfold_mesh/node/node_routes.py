@@ -102,13 +102,7 @@ class NodeRoutes:
         stored = stored or session.store.shared(r.address)
         is_stored = stored is not None
         if until is not None:
-            check_choice("until", until, LEVELS)
-            if not is_stored:
-                raise WiringError(
-                    f"{r.text} is live, so its events are never {until}",
-                    fix='declare the route with retention="7d"',
-                    item="until",
-                )
+            _require_level(r, until, is_stored=is_stored)
         if not envelope.get("parents") and not envelope.get("traceparent"):
             envelope["traceparent"] = active_traceparent()
         envelope = with_current_inputs(envelope)
@@ -183,7 +177,7 @@ class NodeRoutes:
         session = self._lifecycle.running()
         if not session.trust.allows(Action.OWN, r):
             session.trust.require(Action.PAYLOAD_OPEN, r)
-        is_shared = session.store.shared(r.address) is not None
+        is_shared = r.local or session.store.shared(r.address) is not None
         follower = Follower(session.store.routes.log, session.diagnostics.refusals, r, is_shared=is_shared)
         return iterate_in(session.scope.loop, follower.batches(start, cursor, provisional=provisional))
 
@@ -258,3 +252,17 @@ class NodeRoutes:
         session = self._lifecycle.connected() if event.time < since_ns else None
         bridge = None if session is None else session.bridges.incoming.get(event.route.address)
         return bridge is not None and event.seq < bridge.inlet.attach_seq(event.producer, event.incarnation)
+
+
+def _require_level(route: Route[Any], until: Level, *, is_stored: bool) -> None:
+    check_choice("until", until, LEVELS)
+    if route.local:
+        from meshfold_mesh.log.options import require_reachable
+
+        require_reachable(route, until)
+    if not is_stored:
+        raise WiringError(
+            f"{route.text} is live, so its events are never {until}",
+            fix='declare the route with retention="7d"',
+            item="until",
+        )

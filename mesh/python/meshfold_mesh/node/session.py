@@ -217,6 +217,8 @@ class Session:
         self.consumer_runtime = self._create_consumer_runtime()
         stages.handlers.defer(self.consumer_runtime.close_handlers)
         bridges.on_producer_ended(self.consumer_runtime.producer_ended)
+        electorate = self.consumer_runtime.electorate
+        me.reporting.needs += (electorate.campaigns, electorate.leads, self.bridge_factory.rule.has_own_grace)
         self._answer_queries()
 
     def _create_voter_role(self, clock_check: ClockCheck) -> VoterRole:
@@ -667,7 +669,8 @@ class Session:
         self.presence.credentials.start()
         if not me.quiet:
             self.presence.clock_check.start(services)
-            VoterWatch(me, self.trust, self.connection.transport, self.diagnostics.problems).start(services)
+            transport = self.connection.transport
+            VoterWatch(me, self.trust, transport, self.diagnostics.problems, self.policy_sync).start(services)
             self.presence.key_relay.start(services)
 
     async def _start_voter(self) -> None:

@@ -25,7 +25,7 @@ from meshfold_mesh.protocol.records import Heartbeat, Tally
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_security.capability import pattern_overlap
 
-__all__ = ("AddressedHeartbeat", "Contacts")
+__all__ = ("AddressedHeartbeat", "Contacts", "brief_of")
 
 #: Heartbeats are still sent to a silent contact for this long, because it may only be a network outage.
 SILENT_S: Final = 60.0
@@ -52,6 +52,11 @@ class _Part(NamedTuple):
     grants: list[bytes]
     heard: dict[str, bytes]
     subjects: tuple[str, ...]
+
+
+def brief_of(heartbeat: Heartbeat) -> Heartbeat:
+    """Return the part of a voter's heartbeat that all nodes receive."""
+    return structs.replace(heartbeat, grants=[], routes=[], reads=[], brief=True)
 
 
 class Contacts:
@@ -87,8 +92,7 @@ class Contacts:
         whole = structs.replace(heartbeat, heard=self._trust.directory.heard_incarnations(voters))
         yield AddressedHeartbeat(whole, (self._subjects.node("h", own),))
         if own in voters:
-            brief = structs.replace(heartbeat, grants=[], routes=[], reads=[], brief=True)
-            yield AddressedHeartbeat(brief, (self._subjects.voter_beat(own),))
+            yield AddressedHeartbeat(brief_of(heartbeat), (self._subjects.voter_beat(own),))
 
     def _current_parts(self, heartbeat: Heartbeat, voters: list[bytes]) -> list[_Part]:
         trust = self._trust

@@ -286,6 +286,7 @@ class Credentials:
         if record.voters != voters_hash(trust.voters):
             raise NoQuorum("the voters are changing", fix="try again shortly", group=GROUP)
         self._terms = record.voters, record.grace_ms
+        me.reporting.offline_max_ms = answer.offline_max_ms
         self._policy_sync.take(answer.policy, fresh=True)
         self._policy_sync.install(answer.packet)
         now_ms = me.clock.now_ms()

@@ -96,6 +96,7 @@ class HeartbeatReceiver:
         self._echo_ns: int | None = None
         connection.transport.on_event(self._on_transport_event)
         trust.known_voters.on_change(self._follow_role)
+        me.reporting.listeners.append(self._follow_rate)
 
     async def start(self) -> None:
         """Subscribe to what a node of this role receives, and to nothing else. Idempotent."""
@@ -113,6 +114,11 @@ class HeartbeatReceiver:
         if event.kind == "connected":
             self._follow_role()
 
+    def _follow_rate(self) -> None:
+        if self._me.reporting.is_low:
+            self._trust.directory.expect_low_rate(self._trust.voters_by_tag)
+        self._follow_role()
+
     def _follow_role(self) -> None:
         if self._subscriptions and self._subscriptions.keys() != self._subjects():
             self._scope.isolate("subscribing to heartbeats", self.start())
@@ -125,10 +131,11 @@ class HeartbeatReceiver:
         subjects = self._connection.subjects
         own = self._me.identity.tag
         if self._me.quiet:
-            return {subjects.voter_beats}
+            return {subjects.voter_beat(None)}
         if self._trust.is_voter:
             return {subjects.beats, subjects.beats_to(own)}
-        return {subjects.voter_beats, subjects.node("h", own), subjects.beats_to(own)}
+        of_voters = subjects.voter_beat(None, is_low_rate=self._me.reporting.is_low)
+        return {of_voters, subjects.node("h", own), subjects.beats_to(own)}
 
     def echo_age_s(self) -> float | None:
         """Seconds since one of our own heartbeats came back, which proves that our messages arrive.
@@ -261,7 +268,8 @@ class HeartbeatReceiver:
             raise FrameRejected("revoked", f"{sender.name} was retired")
         theirs = subjects.node("h", sender.tag)
         to_us = subjects.beat(sender.tag, me.identity.tag)
-        if message.subject not in (theirs, to_us, subjects.voter_beat(sender.tag)):
+        to_all = subjects.voter_beat(sender.tag), subjects.voter_beat(sender.tag, is_low_rate=True)
+        if message.subject not in (theirs, to_us, *to_all):
             raise FrameRejected("role", "a heartbeat on another node's subject")
         try:
             opened = self._opener.open_members(introduced.sealed, theirs)

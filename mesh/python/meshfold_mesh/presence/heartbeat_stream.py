@@ -86,6 +86,7 @@ class HeartbeatWriter:
             same = not (changes.routes or changes.reads or changes.gone) and last.groups == heartbeat.groups
             stays_idle = last.idle and heartbeat.idle and store_versions(last) == store_versions(heartbeat)
             same = stays_idle or (same and last.idle == heartbeat.idle)
+            same &= last.low_rate == heartbeat.low_rate
             recent = 0 <= now_ms - self._signed_ms < SIGN_MS and policy_epoch == self._policy_epoch
             if same and recent and len(chain) and heartbeat.counter == last.counter + 1:
                 if stays_idle:
@@ -125,6 +126,7 @@ def _continuing(heartbeat: Heartbeat, base: bytes) -> Heartbeat:
         [],
         heartbeat.groups,
         idle=heartbeat.idle,
+        low_rate=heartbeat.low_rate,
         base=base,
     )
 
@@ -236,6 +238,7 @@ class HeartbeatReader:
             reads=list(self._reads) if collected.reads or collected.gone else before.reads,
             groups=last.groups,
             idle=last.idle,
+            low_rate=last.low_rate,
             anchor=last.anchor,
         )
         self.difference = HeartbeatDelta(

@@ -5,7 +5,8 @@ permissions let nobody else subscribe. Heartbeats are encrypted with a key that 
 only what has changed (`heartbeat_stream`).
 
 Live routes, calls and the choice among several voters depend on prompt heartbeats. A node without those is
-**idle** once nothing has changed for a while, and then sends one every `IDLE_HEARTBEAT_S`.
+**idle** once nothing has changed for a while, and then sends one every `IDLE_HEARTBEAT_S`, or every
+`LOW_RATE_S` (see `reporting_rate`).
 """
 
 from __future__ import annotations
@@ -29,9 +30,10 @@ from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.directory import HEARTBEAT_S, IDLE_HEARTBEAT_S
 from meshfold_mesh.member.introduced import introduce
+from meshfold_mesh.member.reporting_rate import LOW_RATE_S
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.presence.contacts import Contacts
+from meshfold_mesh.presence.contacts import Contacts, brief_of
 from meshfold_mesh.presence.heartbeat_stream import NAMES_MAX, HeartbeatWriter, store_versions
 from meshfold_mesh.protocol.contacts import HEARTBEAT, FollowOwner, FollowOwnerResponse
 from meshfold_mesh.protocol.elections import GroupRow
@@ -91,6 +93,9 @@ class Heartbeats:
         self._early = Budget(EARLY, me.clock.mono_ns)
         self._resyncs = Budget(RESYNCS, me.clock.mono_ns)
         self._soon: asyncio.Handle | None = None
+        #: what a voter has last sent to the nodes with the low rate, and when
+        self._low_rate_sent: tuple[object, int] = (None, 0)
+        me.reporting.needs += (lambda: bridges.has_live_routes, lambda: trust.is_voter)
         connection.transport.on_event(self._on_transport_event)
         responder.serve(HEARTBEAT, self.answer)
 
@@ -107,6 +112,7 @@ class Heartbeats:
 
     async def _run(self) -> None:
         while True:
+            self._me.reporting.update(self._trust.policy.record.grace_ms)
             if self._connection.transport.connected and self._is_due():
                 self._bridges.heartbeat_sent()
                 self._try_beat()
@@ -114,13 +120,16 @@ class Heartbeats:
             await asyncio.sleep(HEARTBEAT_S)
             self.delays_ms.append(int(1000 * (self._scope.loop.time() - due)))
 
+    @property
+    def interval_s(self) -> float:
+        """The longest time between two heartbeats at the current rate."""
+        return LOW_RATE_S if self._last is not None and self._last.low_rate else IDLE_HEARTBEAT_S
+
     def _is_due(self) -> bool:
         last = self._last
-        if (
-            last is None
-            or not last.idle
-            or self._me.clock.mono_ms() - self._sent_ms >= 1000 * IDLE_HEARTBEAT_S
-        ):
+        if last is None or not last.idle or last.low_rate != self._me.reporting.is_low:
+            return True
+        if self._me.clock.mono_ms() - self._sent_ms >= 1000 * self.interval_s:
             return True
         return not self._is_idle() or store_versions(last) != [row.store_version for row in self._groups()]
 
@@ -186,10 +195,24 @@ class Heartbeats:
             for message in [short] if isinstance(short, bytes) else short:
                 self._send(message, subjects)
             self._streams[subjects] = stream
+        if self._trust.is_voter:
+            self._send_at_low_rate(self._last)
+
+    def _send_at_low_rate(self, heartbeat: Heartbeat) -> None:
+        """Send a voter's brief heartbeat to the nodes with the low rate, if it is due or has news."""
+        news = heartbeat.clones, heartbeat.wrap, heartbeat.closing, [row.leader for row in heartbeat.groups]
+        last_news, sent_ms = self._low_rate_sent
+        if news != last_news or self._sent_ms - sent_ms >= 1000 * LOW_RATE_S:
+            brief = structs.replace(brief_of(heartbeat), idle=True, low_rate=True)
+            self._send(
+                brief, (self._connection.subjects.voter_beat(self._me.identity.tag, is_low_rate=True),)
+            )
+            self._low_rate_sent = news, self._sent_ms
 
     def _compose(self, counter: int, closing: bool) -> Heartbeat:
         """Build the full heartbeat. `Contacts` filters it for each recipient."""
         me = self._me
+        is_idle = self._is_idle()
         return Heartbeat(
             name=me.identity.name,
             grants=[grant.raw for grant in me.grants.values()],
@@ -202,7 +225,8 @@ class Heartbeats:
             clones=list(self._trust.starts.fenced)[:CLONES_MAX] if self._trust.is_voter else [],
             start=me.start_record.raw if me.start_record is not None else b"",
             wrap=me.wrap_record,
-            idle=self._is_idle(),
+            idle=is_idle,
+            low_rate=is_idle and me.reporting.is_low,
             closing=closing,
             newest_level=NEWEST_LEVEL,
         )

@@ -16,7 +16,7 @@ from typing import Final
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import FrameRejected, MeshfoldError, NoQuorum
 from meshfold_mesh.member.enrolment.voter_state import VoterState
-from meshfold_mesh.member.policy_sync import POLICY_LATE_MS, PolicySync
+from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -70,7 +70,7 @@ class KeyRelay:
 
     def _policy_is_late(self) -> bool:
         age_ms = self._trust.policy.age_ms(self._me.clock.mono_ms())
-        return age_ms is None or age_ms > POLICY_LATE_MS
+        return age_ms is None or age_ms > self._policy_sync.late_ms
 
     async def _ask_contacts(self, scope: Scope) -> None:
         voters = [voter.tag for voter in self._trust.voters if not self._me.is_ours(voter)]

@@ -6,7 +6,7 @@ The full list is fetched when it is first needed. After that, only changes are s
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Final, NamedTuple
 
 from meshfold_core.concurrency.scope import Scope
@@ -33,6 +33,10 @@ class Membership(NamedTuple):
     silent: list[str]
     #: False if no voter responded, in which case members may be missing
     complete: bool = True
+    #: the names of the members that are offline within the `offline_max` of their roles
+    offline: Sequence[str] = ()
+    #: the names of the living members that have an `offline_max`
+    intermittent: Collection[str] = ()
 
 
 class MemberSubscriber:
@@ -112,4 +116,8 @@ class MemberSubscriber:
         entries = self._list.entries.values()
         admit = self._directory.admit
         living = [admit(entry.identity) for entry in entries if entry.state == "alive"]
-        return Membership(living, sorted(entry.name for entry in entries if entry.state == "silent"))
+        silent, offline = (
+            sorted(entry.name for entry in entries if entry.state == state) for state in ("silent", "offline")
+        )
+        intermittent = {admit(entry.identity).name for entry in entries if entry.may_be_offline}
+        return Membership(living, silent, True, offline, intermittent)

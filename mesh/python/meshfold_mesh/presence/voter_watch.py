@@ -12,7 +12,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.logs import get_logger
 from meshfold_core.model.problems import Problems
 from meshfold_mesh.base.durations import duration_text
-from meshfold_mesh.member.policy_sync import POLICY_LATE_MS
+from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.transport import NatsTransport
@@ -33,7 +33,15 @@ _log = get_logger("meshfold.mesh")
 class VoterWatch:
     """Watches the heartbeats of the voters."""
 
-    def __init__(self, me: ThisNode, trust: MeshTrust, transport: NatsTransport, problems: Problems) -> None:
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        transport: NatsTransport,
+        problems: Problems,
+        policy_sync: PolicySync,
+    ) -> None:
+        self._policy_sync = policy_sync
         self._me = me
         self._trust = trust
         self._transport = transport
@@ -55,7 +63,8 @@ class VoterWatch:
 
     def _report_grace(self) -> None:
         age_ms = self._trust.policy.age_ms(self._me.clock.mono_ms())
-        if age_ms is None or not self._me.grants or (age_ms < POLICY_LATE_MS and self._offline_s is None):
+        late_ms = self._policy_sync.late_ms
+        if age_ms is None or not self._me.grants or (age_ms < late_ms and self._offline_s is None):
             self._problems.clear("grace")
             return
         left_ms = self._trust.policy.record.grace_ms - age_ms
@@ -67,7 +76,7 @@ class VoterWatch:
         )
         cause = (
             f"no voter has confirmed the policy for {duration_text(age_ms)}"
-            if age_ms >= POLICY_LATE_MS
+            if age_ms >= late_ms
             else "it hears no majority of the voters"
         )
         self._problems.report("grace", f"{cause}: {effect}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -43,8 +43,11 @@ class WaitingOrigins:
         #: the producers that the directory does not know
         self._names: dict[bytes, str] = {}
 
-    async def of(self, graphs: Iterable[Graph]) -> list[WaitingOrigin]:
-        """Return the origins that any of the graphs waits for, the longest wait first."""
+    async def of(self, graphs: Iterable[Graph], except_of: Container[str] = ()) -> list[WaitingOrigin]:
+        """Return the origins that any of the graphs waits for, the longest wait first.
+
+        :param except_of: the names of producers to omit
+        """
         times: dict[tuple[str, bytes, str | None], int] = {}
         for route, producer, key, since_ns in (origin for graph in graphs for origin in self._list(graph)):
             times[route, producer, key] = min(since_ns, times.get((route, producer, key), since_ns))
@@ -60,19 +63,32 @@ class WaitingOrigins:
                 max(0, min(since_ns // 10**6, SINCE_MS_MAX)),
             )
             for (route, producer, key), since_ns in slowest
+            if self._name_of(producer) not in except_of
         ]
 
     async def problems(self, graphs: Iterable[Graph]) -> list[Problem]:
-        """Return a warning for each consumer that waits, and one for the node's own graph."""
+        """Return a warning for each consumer that waits, and one for the node's own graph.
+
+        A node that is offline within its `offline_max` causes none.
+        """
         waiting: dict[str | None, list[Graph]] = {}
         for graph in filter(self._list, graphs):
             waiting.setdefault(None if graph is self._me.graph else graph.name, []).append(graph)
-        named = await all_of(map(self.of, waiting.values())) if waiting else []
+        if not waiting:
+            return []
+        offline = await self._offline()
+        named = await all_of(self.of(own, offline) for own in waiting.values())
         return [
             waiting_problem(self._me.name, consumer, origins)
             for consumer, origins in zip(waiting, named, strict=True)
             if origins
         ]
+
+    async def _offline(self) -> set[str]:
+        with contextlib.suppress(MeshfoldError, TimeoutError):
+            async with asyncio.timeout(LOOKUP_S):
+                return set((await self._discovery.everyone()).offline)
+        return set()
 
     def _list(self, graph: Graph) -> list[_Origin]:
         now_ms = self._me.clock.mono_ms()

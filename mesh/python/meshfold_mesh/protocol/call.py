@@ -152,6 +152,8 @@ class Responses(Generic[ResponseT]):
     answers: dict[str, ResponseT]
     #: one string for each node that did not respond: its name, a colon and the reason
     silent: tuple[str, ...] = ()
+    #: the names of the nodes that are offline within the `offline_max` of their roles. They are not `silent`
+    offline: tuple[str, ...] = ()
 
 
 def _rejects_unknown_fields(kind: type) -> bool:

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 import msgspec
 
 from meshfold_core.record_codec import Codec
-from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.paging import RouteName
 
 __all__ = (
@@ -86,6 +86,8 @@ class MemberKeys(KeyDelivery, frozen=True):
     narrow: str
     #: identity records
     voters: list[bytes]
+    #: how long its roles let it be offline
+    offline_max_ms: Count = 0
 
 
 class RelayKeys(Record, frozen=True):

@@ -32,8 +32,8 @@ __all__ = (
 )
 
 DISK_BYTES_MIN: Final = 256 * 1024 * 1024
-#: An idle node sends a heartbeat every 4 s, so this allows for a delay of 3 s.
-ECHO_S_MAX: Final = 7.0
+#: The seconds by which a node's own heartbeat may come back late.
+ECHO_DELAY_S_MAX: Final = 3.0
 #: An event loop delay above this endangers leases.
 DELAY_MS_MAX: Final = 500
 #: Seconds after which an election with candidates and no leader is a problem.
@@ -172,7 +172,7 @@ def _of_connection(report: Report) -> Iterator[Problem]:
             "",
             f"{name}: none of its heartbeats has come back through the broker yet",
         )
-    elif report.echo_age_s > ECHO_S_MAX:
+    elif report.echo_age_s > report.heartbeat_s + ECHO_DELAY_S_MAX:
         text = f"{name}: its last heartbeat came back {report.echo_age_s:.1f} s ago"
         yield Problem(ProblemKind.PROGRESS, name, "", text, "check the broker, and the load of the node")
 

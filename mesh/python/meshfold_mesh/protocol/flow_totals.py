@@ -125,7 +125,7 @@ def audit_of(everyone: Responses[Rows]) -> FlowAudit:
         local=sorted(queues, key=lambda row: (row.route, row.reader)),
         outboxes=backlogs_of(everyone.answers),
         unexplained=_unexplained(flow),
-        silent=list(everyone.silent),
+        silent=[*everyone.silent, *(f"{name}: it is offline" for name in everyone.offline)],
     )
 
 

@@ -106,12 +106,14 @@ class Heartbeat(msgspec.Struct, frozen=True, omit_defaults=True):
     brief: bool = False
     #: True if the next heartbeat follows after `IDLE_HEARTBEAT_S`, and the counters may be outdated
     idle: bool = False
+    #: with `idle`: True if the next one follows after `LOW_RATE_S`
+    low_rate: bool = False
     #: True for the last heartbeat of a clean stop; its counters are final
     closing: bool = False
     #: anchor of the hash chain whose links repeat this heartbeat
     anchor: bytes = b""
-    #: if set, this is a delta: it contains only `groups`, `idle`, and the `routes` and `reads` that differ
-    #: from the message with that anchor
+    #: if set, this is a delta: it contains only `groups`, `idle`, `low_rate`, and the `routes` and `reads`
+    #: that differ from the message with that anchor
     base: bytes = b""
     #: with `base`: the addresses and uses that the sender has removed
     gone: Page[RouteName] = []

@@ -203,6 +203,8 @@ class Report(Record, frozen=True, kw_only=True):
     connected: bool
     #: how long ago one of its heartbeats came back through the broker; None if none has yet
     echo_age_s: Measure | None
+    #: the longest time between two of its heartbeats
+    heartbeat_s: Measure = 4.0
     #: the maximum delay of its event loop in the last few seconds
     delay_ms: Int64
     #: None if its folder is not accessible

@@ -40,6 +40,7 @@ __all__ = (
     "DURABLE_STORE",
     "DURABLE_TRIM",
     "DURABLE_USAGE",
+    "DURABLE_WRITER_ADDED",
     "FOLLOWED_MAX",
     "PULL_BYTES_MAX",
     "PULL_ENTRIES_MAX",
@@ -241,6 +242,8 @@ class FollowRoutes(Record, frozen=True):
     index: IndexPart | None = None
     #: by route with placeholders: the only matches that the sender needs. It may get others, too
     partitions: Annotated[dict[str, Partition], msgspec.Meta(max_length=FOLLOWED_MAX)] = {}
+    #: whether the sender has its own entries, and so needs no consumer unless the routes have another writer
+    has_own_entries: bool = False
 
 
 class ReleaseConsumer(Record, frozen=True):
@@ -421,6 +424,8 @@ class FollowResponse(Record, frozen=True):
     #: the stream for `durable_pull`; empty for a push consumer
     pull_from: str = ""
     supersessions: Supersessions = {}
+    #: True if no consumer was created, because the reader has all entries. See `DURABLE_WRITER_ADDED`
+    is_bypassed: bool = False
 
 
 class ProofQuery(Record, frozen=True):
@@ -792,4 +797,15 @@ DURABLE_ACKNOWLEDGE: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+)
+#: A voter notifies the only writer of a route that it has got a second one. A node that misses this finds
+#: out when it repeats `durable_follow`.
+DURABLE_WRITER_ADDED: Final = Call(
+    "durable_writer_added",
+    Empty,
+    Empty,
+    answered_by="node",
+    timeout_s=1.0,
+    repeatable=True,
+    changes_mesh=False,
 )

@@ -84,7 +84,7 @@ class Subjects:
         return f"{self.root}.{frame_class}.{f's-{self.site}' if own_site else '*'}.{pattern}"
 
     def node(self, frame_class: str, tag: bytes) -> str:
-        """The subject of one node: to it for `k` and `q`, from it for `h` and `p`."""
+        """The subject of one node: to it for `k` and `q`, from it for `h`."""
         return f"{self.root}.{frame_class}.{tag.hex()}"
 
     def beat(self, sender: bytes, recipient: bytes) -> str:
@@ -104,14 +104,13 @@ class Subjects:
         """The heartbeats of all nodes to the voters."""
         return f"{self.root}.h.*"
 
-    def voter_beat(self, voter: bytes) -> str:
-        """The heartbeats of a voter to all nodes."""
-        return f"{self.node('h', voter)}.to.all"
+    def voter_beat(self, voter: bytes | None, *, is_low_rate: bool = False) -> str:
+        """The heartbeats of a voter to all nodes with one reporting rate; with None, of any voter."""
+        return f"{self.root}.h.{'*' if voter is None else voter.hex()}.to.{'low' if is_low_rate else 'all'}"
 
-    @property
-    def voter_beats(self) -> str:
-        """The heartbeats of all voters to all nodes."""
-        return f"{self.root}.h.*.to.all"
+    def policy(self, voter: bytes | None, *, is_low_rate: bool = False) -> str:
+        """The policy from a voter to all nodes with one reporting rate; with None, from any voter."""
+        return f"{self.root}.p.{'*' if voter is None else voter.hex()}{'.low' * is_low_rate}"
 
     def sender_of_beat(self, subject: str) -> bytes:
         """Return the tag of the sender in the subject of a heartbeat.

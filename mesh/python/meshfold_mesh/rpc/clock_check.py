@@ -58,6 +58,7 @@ class ClockCheck:
         self._tag = identity.tag
         self._requester = requester
         self._clock = me.clock
+        self._reporting = me.reporting
         self._directory = trust.directory
         self._warned = False
         #: how far our clock was ahead of each other one in the last comparison, ms
@@ -117,7 +118,7 @@ class ClockCheck:
                 _log.warning("the clock of %s is right again", self._name)
             self._warned = bool(wrong) or (self._warned and not self.offsets)
             self._suspected.clear()
-            pause_s = COMPARE_WRONG_S if self._warned or self._differing else COMPARE_S
+            pause_s = COMPARE_WRONG_S if self._warned or self._differing else self._reporting.query_s
             await asyncio.sleep(min(soon_s, pause_s))
             if await wait_for_event(self._suspected, pause_s - soon_s):
                 soon_s = min(2 * soon_s, COMPARE_S)

@@ -34,7 +34,17 @@ LOGIN_BYTES_MAX: Final = 28 * 1024
 #: The maximum raised budgets, counted for each name of a node or site. Every policy record contains them.
 BUDGETS_MAX: Final = 256
 DORMANT_S_MAX: Final = 100 * 366 * 86_400.0
-_ROLE_KEYS: Final = (*VERBS, "admin", "reads_since", "until", "store", "dormant_after", "budgets")
+_ROLE_KEYS: Final = (
+    *VERBS,
+    "admin",
+    "reads_since",
+    "until",
+    "store",
+    "dormant_after",
+    "offline_max",
+    "gateway",
+    "budgets",
+)
 
 
 def parse_rules(text: str, source: str = "rules.toml") -> MeshRules:
@@ -123,6 +133,7 @@ class _Parser(Document):
             until_ms=self._time_ms((*place, "until"), table.get("until")),
             store_bytes=self._size_bytes((*place, "store"), table.get("store")),
             dormant_after_ms=self._duration_ms((*place, "dormant_after"), table.get("dormant_after")),
+            offline_max_ms=self._duration_ms((*place, "offline_max"), table.get("offline_max")),
             budgets=parse_budgets(self, place, table, ROLE_LIMITS),
         )
 

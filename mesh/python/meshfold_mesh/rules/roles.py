@@ -75,6 +75,9 @@ class Role:
     until_ms: int | None = None
     store_bytes: int | None = None
     dormant_after_ms: int | None = None
+    offline_max_ms: int | None = None
+    #: the path of its gateway file, and then those of the files that this refers to
+    gateway: tuple[str, ...] = ()
     #: the name and the amount of each raised budget
     budgets: tuple[tuple[str, int], ...] = ()
 
@@ -118,6 +121,8 @@ class Role:
             yield f"budget {name} {amount}{until}"
         if self.dormant_after_ms is not None:
             yield f"dormant after {duration_text(self.dormant_after_ms)}"
+        if self.offline_max_ms is not None:
+            yield f"offline for up to {duration_text(self.offline_max_ms)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,6 +214,10 @@ class MeshRules:
         """Return the shortest `dormant_after` among a node's roles, or None if none sets it."""
         times = (role.dormant_after_ms for role in self.roles_of(node))
         return min((after_ms for after_ms in times if after_ms is not None), default=None)
+
+    def offline_max_ms(self, node: str) -> int:
+        """Return the longest `offline_max` among a node's roles, or 0 if none sets it."""
+        return max((role.offline_max_ms or 0 for role in self.roles_of(node)), default=0)
 
 
 #: The rules of a mesh before any are applied.

@@ -10,6 +10,8 @@ from typing import Final
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.protocol import links
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.store import DURABLE_WRITER_ADDED
 from meshfold_mesh.protocol.vouchers import SITE_OPEN, SITE_VOUCH
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.voter.backup_schedule import BackupSchedule
@@ -87,6 +89,7 @@ class VoterServices:
             connection=connection,
             diagnostics=diagnostics,
             handlers=responder,
+            notify=lambda tag: scope.isolate("notifying a writer", self._notify_writer(tag)),
             log=control.log,
             rules=control.rules,
         )
@@ -102,6 +105,7 @@ class VoterServices:
             bridges=parts.bridges,
             members=control.members,
             expected=self.expected,
+            dormancy=control.dormancy,
             clock_check=clock_check,
         )
         grants = GrantHandlers(
@@ -229,6 +233,14 @@ class VoterServices:
         scope.every("consumers", EXPIRY_S, self.store.consumer_check.run_if_due, quiet=TRANSIENT)
         self.backups.start(scope)
         scope.every("join tokens", FOLDER_S, self._follow_folder, quiet=TRANSIENT)
+
+    async def _notify_writer(self, tag: bytes) -> None:
+        parts = self._parts
+        with contextlib.suppress(MeshfoldError):
+            if tag == parts.me.identity.tag:
+                await parts.responder.answer_self(DURABLE_WRITER_ADDED, NOTHING)
+            elif (writer := parts.trust.directory.lookup(tag)) and parts.trust.directory.alive(tag):
+                await parts.requester.ask(writer, DURABLE_WRITER_ADDED, NOTHING)
 
     def _stop_answering_itself(self) -> None:
         self._parts.voter_client.answers_itself = False

@@ -19,6 +19,7 @@ from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.delivery.newest_results import NewestResults
 from meshfold_mesh.log import ProducerId
+from meshfold_mesh.log.disk.local_rows import outbox_name
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.entry import EntryHeader
 from meshfold_mesh.log.options import ShareOptions
@@ -70,7 +71,7 @@ class Outputs:
                 sending.child(route.text),
                 route,
                 ShareOptions.of(route),
-                f"{route.address} of {consumer}",
+                outbox_name(route, consumer),
                 send_early=send_early,
             )
             for route in routes

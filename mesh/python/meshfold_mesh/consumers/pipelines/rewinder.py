@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec import structs
+
 from meshfold_core.logs import get_logger
 from meshfold_mesh.consumers.commands import moved, skipped_events
 from meshfold_mesh.consumers.pipelines.lookback import lookahead_ns, window_ns
@@ -112,6 +114,8 @@ class Rewinder:
     def seek(self, command: ConsumerCommand) -> None:
         """Apply a command. It raises the errors of `Task.clear`."""
         state = self._state
+        expired_ns = max(command.expired_ns, self._context.log.outboxes.expired_ns(state.spec.inputs))
+        command = structs.replace(command, expired_ns=expired_ns)
         skipped = skipped_events(self._passed, state.spec.inputs, command)
         if command.action == "seek_backward" and self._would_forget_origin(command):
             _log.warning("%s cannot seek backward: %s", state.spec.name.text, _WOULD_FORGET)

@@ -279,6 +279,26 @@ class EntryReader:
         self.caught_up = False
         #: The response that created the current consumer.
         self.following = FollowResponse(0)
+        #: Called before a consumer is created. See `FollowRoutes.has_own_entries`.
+        self.has_own_entries: Callable[[], bool] = bool
+
+    @property
+    def is_bypassed(self) -> bool:
+        """Whether the voters have found that it needs no consumer. It then returns no messages."""
+        return self._consumer is not None and self.following.is_bypassed
+
+    def renew(self, *, must_end: bool) -> None:
+        """Query the voters for another consumer.
+
+        :param must_end: whether the current one ends even if they do not respond
+        """
+        if (consumer := self._consumer) is not None:
+            (consumer.fail if must_end else consumer.finish)()
+
+    def skip_to(self, stream_offset: StreamOffset) -> None:
+        """Let the next consumer begin after a message. Only while `is_bypassed`."""
+        assert self._consumer is not None
+        self._after = self._consumer.last = stream_offset
 
     @property
     def last_seq(self) -> int | None:
@@ -396,6 +416,8 @@ class EntryReader:
     def _use(self, consumer: _Consumer) -> None:
         self._consumer = consumer
         self.following = consumer.following
+        if self.following.is_bypassed:
+            self._heard_at = self._loop.time()
         self._silent = 0
         self._pong = None
         self.caught_up = not self.following.backlog
@@ -408,6 +430,8 @@ class EntryReader:
         following = await self._create(token, after)
         consumer = _Consumer(following, after, outages, self._arrived, windowed=self._windowed)
         consumer.last_seq = self.last_seq
+        if following.is_bypassed:
+            return consumer
         subject = f"{self._connection.subjects.inbox(self._me.identity.tag)}.{token}"
         if self._downlink is not None and following.pull_from:
             subject += ".*"
@@ -524,7 +548,9 @@ class EntryReader:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(HEARTBEAT_S):
                 await self._arrived.wait()
-        if self._arrived.is_set() or consumer.puller is not None:
+        if consumer.following.is_bypassed:
+            self._heard_at = self._loop.time()
+        if self._arrived.is_set() or consumer.puller is not None or consumer.following.is_bypassed:
             self._silent = 0
             self._pong = None
             return

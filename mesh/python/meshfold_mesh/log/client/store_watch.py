@@ -1,7 +1,7 @@
 """Keeps a node informed about the stream, with one query for all of its routes.
 
 The heartbeats of the voters carry a version of the store. The node repeats its query only when that has
-changed, or if it hears no voter.
+changed, or if it hears no voter. At the low reporting rate, it does not.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.store import DURABLE_GENERATION, Generation, GenerationQuery, Quota
 from meshfold_mesh.rpc.voter_client import VoterClient
@@ -30,12 +30,13 @@ class StoreWatch:
 
     def __init__(
         self,
-        clock: HybridClock,
+        me: ThisNode,
         trust: MeshTrust,
         voters: VoterClient,
         on_quota: Callable[[str, Quota], None],
     ) -> None:
-        self._clock = clock
+        self._clock = me.clock
+        self._reporting = me.reporting
         self._trust = trust
         self._voters = voters
         self._on_quota = on_quota
@@ -64,7 +65,9 @@ class StoreWatch:
         async with self._asking:
             now_ms = self._clock.mono_ms()
             versions = self._announced_versions()
-            is_current = versions and versions == self._versions
+            is_current = (
+                self._versions and versions and (versions == self._versions or self._reporting.is_low)
+            )
             if now_ms - self._asked_ms >= (QUERY_MS_MAX if is_current else QUERY_MS_MIN):
                 self._known = await self._voters.ask(DURABLE_GENERATION, GenerationQuery(address))
                 self._versions = versions

@@ -8,7 +8,7 @@ than the first row that needs them, and removed after the last such row.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -22,14 +22,26 @@ from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.entry import is_progress
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.store import Retention, RouteState
 from meshfold_security.frame import HEADER_BYTES
 from meshfold_security.outbox_keys import OutboxKeys
 
-__all__ = ("LocalOutboxes", "LocalRows", "RowListener", "is_report")
+__all__ = ("LOCAL_GENERATION", "LocalOutboxes", "LocalRows", "RowListener", "is_report", "outbox_name")
 
 #: A row that is sent more than this many milliseconds after it was written is delayed. The broker measures
 #: its age from when it was sent.
 DELAYED_MS: Final = 60_000
+#: Stands for the generation of the stream in the counts of a local route.
+LOCAL_GENERATION: Final = "local"
+_LOCAL: Final = "local "
+
+
+def outbox_name(route: Route[Any], consumer: str = "") -> str:
+    """Return the name of the outbox of a shared route, or of a consumer's output.
+
+    A local route has outboxes of its own, so that its rows are not sent if it is later declared otherwise.
+    """
+    return f"{_LOCAL * route.local}{route.address}{consumer and f' of {consumer}'}"
 
 
 def is_report(row: Row) -> bool:
@@ -83,12 +95,18 @@ class LocalRows:
         #: its key in the node's file
         self.name = name
         self.address = address
+        #: whether it belongs to a local route
+        self.is_local = name.startswith(_LOCAL)
+        #: Whether it belongs to a shared route. Its frames then have no producer id.
+        self.is_shared = name.removeprefix(_LOCAL) == address.text
         self.keys = keys
         self.now_ms = now_ms
         #: the last row that is on disk, and the last ones that are known to be acknowledged and confirmed
         self.written = 0
         self.sent = 0
         self.confirmed = 0
+        #: the events of all rows that were evicted
+        self.evicted_events = 0
         #: how long the broker keeps the route; None is indefinitely
         self.age_s: float | None = None
         #: The newest progress report while none can be sent. It has the number of the last row, and follows
@@ -124,6 +142,7 @@ class LocalRows:
                 metadata.evicted = first[0].number - 1
                 metadata.evicted_ms = first[0].at_ms
             self.written = max(metadata.evicted, await self.store.last_number(self.name))
+            self.evicted_events = await self.store.evicted_events(self.name)
             self.keys.restore(metadata.keys)
             self._metadata = metadata
             self._is_loaded = True
@@ -194,6 +213,7 @@ class LocalRows:
         if gone.last:
             self._metadata.evicted = gone.last
             self._metadata.evicted_ms = gone.at_ms
+            self.evicted_events += gone.events
             self._save_late()
 
     def has_expired(self, written_ms: int) -> bool:
@@ -261,7 +281,9 @@ class LocalOutboxes:
         self.readable: list[LocalRows] = []
         #: whether outboxes of earlier runs may still be missing there
         self.is_loading = False
-        #: Callbacks that run when either of those two attributes changes.
+        #: increases when the voters report that a route of this node has got another writer
+        self.writers_version = 0
+        #: Callbacks that run when one of those attributes changes.
         self.watchers: dict[Callable[[], None], None] = {}
 
     def get(self, store: LocalStore, name: str, address: Address) -> LocalRows:
@@ -270,11 +292,41 @@ class LocalOutboxes:
         keys = OutboxKeys(address, self._me.keys, sealing.keyring, sealing.draft_keyring)
         return self._by_name.setdefault(name, LocalRows(store, name, address, keys, self._me.clock.now_ms))
 
+    def local(self, address: Address) -> list[LocalRows]:
+        """Return the outboxes of a local route that consumers may read."""
+        return [rows for rows in self.readable if rows.is_local and rows.address == address]
+
+    def state(self, route: Route[Any]) -> RouteState:
+        """Return what the voters would know about the expiry of a local route."""
+        outboxes = self.local(route.addr)
+        return RouteState(
+            delivery="at_least_once",
+            retention=Retention(),
+            schema={},
+            secrecy=route.secrecy,
+            token=0,
+            events=0,
+            size_bytes=0,
+            expired_seq=sum(rows.evicted[0] for rows in outboxes),
+            expired_events=sum(rows.evicted_events for rows in outboxes),
+            generation=LOCAL_GENERATION,
+        )
+
+    def expired_ns(self, routes: Sequence[Route[Any]]) -> int:
+        """Return when the newest row was written that the local ones among some routes have lost, or 0."""
+        outboxes = (rows for route in routes if route.local for rows in self.local(route.addr))
+        return max((rows.evicted[1] * 10**6 for rows in outboxes if rows.evicted_events), default=0)
+
     def offer(self, rows: LocalRows) -> None:
         """Let consumers read an outbox that is loaded. Idempotent."""
         if rows not in self.readable:
             self.readable.append(rows)
             self._notify()
+
+    def record_other_writer(self) -> None:
+        """Increase `writers_version`."""
+        self.writers_version += 1
+        self._notify()
 
     def finish_loading(self) -> None:
         """Record that all outboxes of earlier runs were offered."""

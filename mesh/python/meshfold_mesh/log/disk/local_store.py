@@ -58,6 +58,8 @@ _SALT: Final = "salt of the row log"
 _LOG_FILE: Final = "file of the row log"
 #: The prefix of the key under which the `OpenRow` of a route is saved.
 _OPEN_ROW: Final = "open row/"
+#: The same for the number of its events that were evicted.
+_EVICTED: Final = "evicted events/"
 #: Seconds after which lazily written values are flushed if there has been no other write.
 LATE_S: Final = 60.0
 #: Expired rows are deleted regardless of their size once the oldest is overdue by this many milliseconds.
@@ -409,11 +411,17 @@ class LocalStore:
             if gone.last:
                 with self._transaction(db):
                     db.execute("DELETE FROM outbox WHERE route = ? AND number <= ?", (route, gone.last))
+                    before = int(_get(db, _EVICTED + route) or 0)
+                    _write_values(db, {_EVICTED + route: b"%d" % (before + gone.events)})
                     released = release_segments(db, route, gone.last)
                 self._delete_segments(released)
             return gone
 
         return await self._call(operation)
+
+    async def evicted_events(self, route: str) -> int:
+        """Return how many events `evict` has ever deleted of a route."""
+        return int(await self.get(_EVICTED + route) or 0)
 
     async def close(self) -> None:
         """Close the file after the calls that wait. Idempotent."""

@@ -260,6 +260,12 @@ class Outbox:
         self.receipts.extend(receipts)
         self._drop_recent()
 
+    def confirm_written(self) -> None:
+        """Confirm the rows on disk, which is all that those of a local route need."""
+        self.confirmed = self.written
+        self._drop_recent()
+        self.notify()
+
     def _drop_recent(self) -> None:
         while self._recent and (self._recent_bytes > RECENT_BYTES_MAX or self._recent[0].number <= self.sent):
             self._recent_bytes -= len(self._recent.popleft().frames)

@@ -173,7 +173,7 @@ class HistoryReader:
             elif is_whole and summary.generation == index.generation and not scanner.since_ns:
                 cursor.seen.record_expected(block)
         gaps = list(filter(self._selection.touches, cursor.seen.gaps(index.states, scanner.since_ns)))
-        if not index.route.placeholders and any(gap.reason == "lost" for gap in gaps):
+        if not (index.route.placeholders or index.route.local) and any(gap.reason == "lost" for gap in gaps):
             # The voters then check the route, so that its producers can refill it.
             await scanner.log.proofs.state(index.route.address, ASK_S, index.newest_seq)
         if not cursor.has_events and any(gap.reason in ("no_key", "schema") for gap in gaps):

@@ -86,8 +86,8 @@ class BrokerBatches:
         self._lasting = lasting
         self._given = routes
         self._routes = RouteFinder(routes)
-        #: those without placeholders
-        self._singles = [route for route in routes if not route.placeholders]
+        #: those at the broker without placeholders
+        self._singles = [route for route in routes if not (route.placeholders or route.local)]
         self._frames = StoredFrames(
             entries, routes, self.deduplicator, refusals.reject, self.missing.count if lasting else None
         )
@@ -118,8 +118,9 @@ class BrokerBatches:
     @property
     def read_until_s(self) -> float | None:
         """See `LogReader.read_until_s`."""
-        if self.caught_up and self.entries.is_open and not self.entries.has_more:
-            self._read_until_s = self.entries.heard_at
+        entries = self.entries
+        if self.caught_up and entries.is_open and not (entries.has_more or entries.is_bypassed):
+            self._read_until_s = entries.heard_at
         return self._read_until_s
 
     @property
@@ -185,7 +186,7 @@ class BrokerBatches:
             return joined
         batch = await self._frames.poll(self._take, wait=wait)
         self._check_consumer()
-        if batch is None and self._lasting and self.entries.is_idle:
+        if batch is None and self._lasting and self.entries.is_idle and not self.entries.is_bypassed:
             await self._check_end()
         return batch
 
@@ -225,7 +226,9 @@ class BrokerBatches:
                     lost,
                     ", ".join(route.text for route in self._given),
                 )
-            for route in self.missing.routes_in(following) if self.caught_up else ():
+            for route in (
+                self.missing.routes_in(following) if self.caught_up and not following.is_bypassed else ()
+            ):
                 self.missing.reach(route)
 
     async def _query(self, route: Route[Any], timeout_s: float, gap_after: int | None = None) -> None:

@@ -18,7 +18,7 @@ from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.disk.local_rows import LocalOutboxes, is_report
+from meshfold_mesh.log.disk.local_rows import LOCAL_GENERATION, LocalOutboxes, is_report
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryHeader, unpack
 from meshfold_mesh.log.offset import EARLIER_RUNS, TIMES
@@ -74,6 +74,7 @@ class LocalBatches:
         self._offset = broker.deduplicator.offset
         broker.deduplicator.own_tag = opener.tag
         self._given = routes
+        self._local = [route for route in routes if route.local]
         self._routes = RouteFinder(routes)
         self._woken = woken
         self._now = asyncio.get_running_loop().time
@@ -115,6 +116,11 @@ class LocalBatches:
         )
 
     @property
+    def needs_broker(self) -> bool:
+        """Whether it waits for events that only the broker has."""
+        return any(reader.waits_since is not None or reader in self._blocked for reader in self._active)
+
+    @property
     def has_outboxes(self) -> bool:
         """Whether this node writes one of the routes."""
         return bool(self._readers)
@@ -135,7 +141,8 @@ class LocalBatches:
         """
         written = {reader.route.address for reader in self._readers}
         if not all(
-            route.address in written or (or_may_be and self._opener.may_own(route)) for route in self._given
+            route.local or route.address in written or (or_may_be and self._opener.may_own(route))
+            for route in self._given
         ):
             return False
         tag = self._opener.tag
@@ -158,11 +165,16 @@ class LocalBatches:
         self._add_readers()
         if self._offset.since_ns is None and not await self._begin_at_newest(is_disconnected=is_disconnected):
             return None
+        for route in self._uncounted_routes():
+            await self._begin_counting(route)
         for reader in list(self._active):
             if reader.has_to_seek(is_disconnected=is_disconnected):
                 tests = [partial(self._is_before, reader, run) for run in self._resumed_in(reader)]
                 await reader.seek(list(tests), is_disconnected=is_disconnected)
             await reader.fill()
+            if reader.has_uncounted:
+                reader.has_uncounted = False
+                self._broker.missing.count_evicted(reader.route, self._outboxes.state(reader.route))
             reader.resume(self._broker.read_until_s, is_disconnected=is_disconnected)
             if reader.is_done:
                 del self._active[reader]
@@ -173,6 +185,22 @@ class LocalBatches:
             if reader.head is not None and self._blocked.get(reader, retry_before) <= retry_before
         ]
         return min(ready, key=lambda reader: reader.queue[0].at_ms, default=None)
+
+    def _uncounted_routes(self) -> list[Route[Any]]:
+        counts = ((route, self._offset.passed.get(route.address)) for route in self._local)
+        return [route for route, count in counts if count is None or count.generation != LOCAL_GENERATION]
+
+    async def _begin_counting(self, route: Route[Any]) -> None:
+        """Record how many events of a local route are before the first one that this reader wants."""
+        state = self._outboxes.state(route)
+        skipped = state.expired_events
+        for reader in (own for own in self._readers if own.route == route and own.rows.is_local):
+            await reader.seek([], is_disconnected=True)
+            kept, wanted = [
+                await reader.rows.store.totals(reader.rows.name, after or 0) for after in (0, reader.after)
+            ]
+            skipped += kept.events - wanted.events
+        self._broker.missing.count_evicted(route, state, skipped)
 
     def _add_readers(self) -> None:
         readable = self._outboxes.readable
@@ -190,7 +218,7 @@ class LocalBatches:
 
         Otherwise the broker decides, because it knows the newest event of all writers.
         """
-        if not is_disconnected or not self.is_only_writer():
+        if not (is_disconnected or len(self._local) == len(self._given)) or not self.is_only_writer():
             for reader in self._readers:
                 reader.wait_for_broker(0)
             return False
@@ -208,7 +236,7 @@ class LocalBatches:
         return [
             run
             for run in self._resumed
-            if run.source[:8] == tag and (run.source[8:16] == self._opener.tag) == _is_shared_route(reader)
+            if run.source[:8] == tag and (run.source[8:16] == self._opener.tag) == reader.rows.is_shared
         ]
 
     def _is_before(self, reader: RowReader, run: _Resumed, row: Row) -> bool:
@@ -247,7 +275,7 @@ class LocalBatches:
         if is_passed:
             self._blocked.pop(reader, None)
             reader.advance()
-        elif row.number <= reader.rows.confirmed:
+        elif row.number <= reader.rows.confirmed and not route.local:
             # The broker has this row, and says what is before it.
             self._blocked.pop(reader, None)
             reader.leave_to_broker()
@@ -264,7 +292,7 @@ class LocalBatches:
         if header.schema_id == PROGRESS_SCHEMA:
             return self._take_report(reader, row, action) if self._broker.progress else (True, None)
         if header.schema_id == SNAPSHOT_SCHEMA or (
-            _is_shared_route(reader) and deduplicator.has_numbers(route, header)
+            reader.rows.is_shared and deduplicator.has_numbers(route, header)
         ):
             return True, None
         try:
@@ -279,7 +307,7 @@ class LocalBatches:
         envelope = EntryHeader.unwrap(opened.meta)[0]
         if (
             envelope.producer_id is not None
-            and not reader.follows_gap
+            and not (reader.follows_gap or route.local)
             and self._lacks_earlier_events(route, opened)
         ):
             return False, None
@@ -331,7 +359,8 @@ class LocalBatches:
         broker.deduplicator.duplicates = duplicates
         if batch is None:
             return None
-        broker.expect_copies(frames)
+        if not (last.route.local or broker.entries.is_bypassed):
+            broker.expect_copies(frames)
         return broker.missing.count_own(batch)
 
     def look_ahead(self, last: StoredFrame, frames_max: int, bytes_max: int) -> list[StoredFrame]:
@@ -352,14 +381,6 @@ class LocalBatches:
         self._outboxes.watchers.pop(self._woken.set, None)
         for reader in self._readers:
             reader.close()
-
-
-def _is_shared_route(reader: RowReader) -> bool:
-    """Return whether the outbox belongs to a shared route.
-
-    Its frames have no producer id, so their headers identify the producer of their events.
-    """
-    return reader.rows.name == reader.route.address
 
 
 def _source(route: Route[Any], opened: Opened) -> bytes:

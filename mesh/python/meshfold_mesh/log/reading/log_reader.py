@@ -3,11 +3,16 @@
 The batches come from the broker (`BrokerBatches`) and, for this node's own events, also from its outboxes
 (`LocalBatches`). Both advance the same offset, and only within `poll`. A background task waits for the
 broker, so that an outage does not block reading from the outboxes.
+
+While the outboxes have all events of the routes, the reader bypasses the broker and downloads nothing. The
+voters confirm regularly that no other node has declared one of the routes, and that the broker has no more
+events than the reader has counted. Otherwise it reads from the broker again, from the last confirmation on.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Final, Self, final
 
@@ -23,7 +28,7 @@ from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.log.reading.frames import TURN_FRAMES
 from meshfold_mesh.log.reading.local_batches import LocalBatches
 from meshfold_mesh.log.reading.retirements import Retirements
-from meshfold_mesh.protocol.store import RouteState
+from meshfold_mesh.protocol.store import FollowResponse, RouteState, StreamOffset
 
 __all__ = ("LogReader", "MergedBatches")
 
@@ -36,10 +41,16 @@ STUCK_S: Final = 5.0
 STUCK_ALONE_S: Final = 0.05
 
 
+def _age(stream_offset: StreamOffset) -> tuple[int, int]:
+    return stream_offset.time_ns, stream_offset.seq
+
+
 class MergedBatches:
     """The batches of the broker and those of this node's outboxes.
 
     It has the interface of `BrokerBatches`.
+
+    :param check_s: returns the seconds between two queries whether the broker can be bypassed
     """
 
     def __init__(
@@ -52,6 +63,7 @@ class MergedBatches:
         routes: Sequence[Route[Any]],
         hears_voters: Callable[[], bool],
         now_ms: Callable[[], int],
+        check_s: Callable[[], float],
     ) -> None:
         self._parent = scope
         #: The scope of the task that waits for the broker. It exists from the first `poll`.
@@ -74,6 +86,59 @@ class MergedBatches:
         #: until when the broker gets no turn, because its next frame is stuck
         self._stuck_until = 0.0
         self._read_until_s: float | None = None
+        self._outboxes = outboxes
+        self._local = [route for route in routes if route.local]
+        self._may_write = all(opener.may_own(route) and not route.placeholders for route in routes)
+        self._check_s = check_s
+        #: when the voters were last queried about a bypass, and the `writers_version` at that time
+        self._checked_at = -math.inf
+        self._writers_version = 0
+        #: their last response whose entries were passed
+        self._passed: FollowResponse | None = None
+        #: whether the broker may have events that the outboxes lack
+        self._must_catch_up = False
+        broker.entries.has_own_entries = self._begin_check
+
+    @property
+    def local_states(self) -> dict[str, RouteState]:
+        """The local routes by address."""
+        return {route.address: self._outboxes.state(route) for route in self._local}
+
+    @property
+    def _can_bypass(self) -> bool:
+        own = self._own
+        return self._may_write and not (self._must_catch_up or own.needs_broker) and own.is_only_writer()
+
+    def _begin_check(self) -> bool:
+        self._writers_version = self._outboxes.writers_version
+        if can_bypass := self._can_bypass:
+            self._checked_at = self._now()
+        return can_bypass
+
+    def _follow_bypass(self) -> None:
+        """Begin, confirm or end a bypass."""
+        entries = self._broker.entries
+        following = entries.following
+        is_due = self._now() >= self._checked_at + self._check_s()
+        if not entries.is_bypassed:
+            self._must_catch_up &= not (entries.is_open and entries.is_idle and following is not self._passed)
+            if is_due and entries.is_open and entries.is_idle and self._broker.caught_up and self._can_bypass:
+                self._checked_at = self._now()
+                entries.renew(must_end=False)
+            return
+        if following is not self._passed and self._own.is_done and not self._broker.has_new_consumer():
+            self._passed = following
+            self._must_catch_up = not self._broker.missing.pass_own(following.routes)
+            newest = max((state.newest for state in following.routes.values()), key=_age, default=None)
+            offset = self._broker.deduplicator.offset
+            if not self._must_catch_up and newest and _age(newest) > _age(offset.stream_offset):
+                offset.stream_offset = newest
+                entries.skip_to(newest)
+        if self._must_catch_up or self._own.needs_broker:
+            entries.renew(must_end=True)
+        elif is_due or self._writers_version != self._outboxes.writers_version:
+            self._checked_at = self._now()
+            entries.renew(must_end=self._writers_version != self._outboxes.writers_version)
 
     @property
     def has_own_rows(self) -> bool:
@@ -89,6 +154,8 @@ class MergedBatches:
     def caught_up(self) -> bool:
         """See `LogReader.caught_up`."""
         own = self._own
+        if self._broker.entries.is_bypassed:
+            return own.is_done and not self._must_catch_up
         if self._broker.caught_up:
             return own.is_idle
         return (
@@ -99,7 +166,11 @@ class MergedBatches:
     def read_until_s(self) -> float | None:
         """See `LogReader.read_until_s`."""
         own = self._own
-        if self._is_disconnected and own.is_done and own.is_only_writer():
+        if (
+            (self._is_disconnected or self._broker.entries.is_bypassed)
+            and own.is_done
+            and own.is_only_writer()
+        ):
             self._read_until_s = self._now()
         elif own.is_idle and (until_s := self._broker.read_until_s) is not None:
             self._read_until_s = max(until_s, self._read_until_s or until_s)
@@ -138,6 +209,8 @@ class MergedBatches:
         for may_wait in (True, False):
             self._woken.clear()
             reader = await self._own.next_reader(is_disconnected=self._is_disconnected)
+            if self._may_write:
+                self._follow_bypass()
             pause_s = HEARTBEAT_S
             if reader is not None and (pause_s := self._backlog_s(reader.queue[0].at_ms)) > 0:
                 reader = None
@@ -160,6 +233,9 @@ class MergedBatches:
     def _is_brokers_turn(self) -> bool:
         """Return whether the broker has something to work on. If it has not, let the task wait for that."""
         if self._waiting.is_set() or self._now() < self._stuck_until:
+            return False
+        if self._may_write and self._outboxes.is_loading and not self._is_disconnected:
+            # The outboxes may make the broker unnecessary.
             return False
         if self._has_waited or self._broker.is_ready:
             return True
@@ -184,7 +260,8 @@ class MergedBatches:
             return None
         if batch is not None and batch.sender != self._tag:
             self._backlog = self._now() + BACKLOG_S, batch.hlc >> 16
-        elif batch is None and broker.entries.is_idle and self._own.is_done and self._own.is_confirmed:
+        is_read = batch is None and broker.entries.is_idle and not broker.entries.is_bypassed
+        if is_read and self._own.is_done and self._own.is_confirmed:
             broker.missing.discard_own()
         return batch
 
@@ -244,7 +321,10 @@ class LogReader:
     @property
     def route_states(self) -> dict[str, RouteState]:
         """The routes by address, as the voters described them when it last connected."""
-        return self.entries.following.routes
+        states = self.entries.following.routes
+        if isinstance(self._batches, MergedBatches) and (states or self.entries.is_open):
+            return states | self._batches.local_states
+        return states
 
     def unseen(self, route: Route[Any]) -> int:
         """See `MissingEvents.unseen`."""

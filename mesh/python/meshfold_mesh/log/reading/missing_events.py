@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -43,7 +43,8 @@ class MissingEvents:
     ) -> None:
         self.reads_outboxes = reads_outboxes
         self._offset = offset
-        self._singles = {route.address: route for route in routes if not route.placeholders}
+        self._local = {route.address for route in routes if route.local}
+        self._singles = {route.address: route for route in routes if not (route.placeholders or route.local)}
         self._routes = RouteFinder(routes)
         #: the addresses that were known when the consumer was created
         self._listed = set(self._singles)
@@ -79,7 +80,7 @@ class MissingEvents:
         """Record the response that created a JetStream consumer."""
         offset = self._offset
         is_new = not offset.stream_offset.seq and (not offset.sources or bool(offset.ahead))
-        self._listed = {*self._singles, *following.routes}
+        self._listed = {*self._singles, *self._local, *following.routes}
         self._discard_purged()
         for route in self.routes_in(following):
             state = following.routes.get(route.address)
@@ -206,7 +207,39 @@ class MissingEvents:
 
     def discard_own(self) -> None:
         """Record that the broker has delivered all that was read from outboxes."""
-        self._offset.ahead = dict.fromkeys(self._offset.ahead, 0)
+        ahead = self._offset.ahead
+        self._offset.ahead = {address: ahead[address] * (address in self._local) for address in ahead}
+
+    def pass_own(self, states: Mapping[str, RouteState]) -> bool:
+        """Pass all entries of routes without another writer, after their outboxes were read to the end.
+
+        Return False, and pass none, if the broker may have events that the outboxes did not have.
+        """
+        offset = self._offset
+        ahead: dict[str, int] = {}
+        for address, state in states.items():
+            if (passed := offset.passed.get(address)) is None or passed.generation != state.generation:
+                return False
+            ahead[address] = (
+                passed.events + offset.ahead.get(address, 0) - state.expired_events - state.events
+            )
+        if any(events < 0 for events in ahead.values()):
+            return False
+        offset.ahead |= ahead
+        for address, state in states.items():
+            self._pass_all(address, state)
+        return True
+
+    def count_evicted(self, route: Route[Any], state: RouteState, skipped: int | None = None) -> None:
+        """Count the events of a local route that have expired before they were read.
+
+        :param skipped: for a reader that has not begun, the events before its first one
+        """
+        if skipped is not None:
+            self._offset.passed[route.address] = PassedCount(state.generation, state.expired_seq, skipped)
+            self._offset.ahead[route.address] = 0
+        self._states[route.address] = state
+        self.reach(route)
 
     def count(self, route: Route[Any], entry: StreamMessage, events: int) -> None:
         """Record that an entry with this many events was read."""

@@ -9,6 +9,7 @@ Invariants:
 - `ReaderOffset.since_ns` refers to the broker's clock, whereas a row has only its node's time. The broker
   therefore delivers the rows that it has from that time on. The rows' own times are used only while the node
   is disconnected.
+- The reader of a local route never waits for the broker.
 """
 
 from __future__ import annotations
@@ -75,6 +76,8 @@ class RowReader:
         self._awaits_beginning = False
         #: until when it waits for the acknowledgements of those rows; None if it has all
         self._unsent_until: float | None = None
+        #: whether it has stepped over evicted rows of a local route, whose events are not counted yet
+        self.has_uncounted = False
         rows.listeners[self] = None
 
     def added(self, row: Row) -> None:
@@ -121,6 +124,7 @@ class RowReader:
         :param tests: for each run with unfinished events: whether a row is before these
         """
         rows = self.rows
+        is_disconnected |= self.route.local
         if self._awaits_beginning:
             self._awaits_beginning = False
             self.after = None
@@ -175,6 +179,9 @@ class RowReader:
         """Offer no row until the broker has delivered what it has now,
         or the rows up to a time have expired.
         """
+        if self.route.local:
+            self.follows_gap = self.has_uncounted = True
+            return
         self.waits_since = self._now()
         self._lacks_ms = max(self._lacks_ms, lacks_ms)
 
@@ -219,7 +226,7 @@ class RowReader:
                     if self.after < rows.evicted[0]:
                         self.wait_for_broker(rows.evicted[1])
                     self.after = before
-            elif self.queue[0].number <= rows.confirmed and rows.has_expired(self.queue[0].at_ms):
+            elif self._has_expired_at_broker(self.queue[0]):
                 self.leave_to_broker()
             else:
                 return
@@ -228,6 +235,9 @@ class RowReader:
             self._report = report
             self.queue.append(report)
             self._queued_bytes += len(report.frames)
+
+    def _has_expired_at_broker(self, row: Row) -> bool:
+        return not self.route.local and row.number <= self.rows.confirmed and self.rows.has_expired(row.at_ms)
 
     @property
     def head(self) -> Row | None:

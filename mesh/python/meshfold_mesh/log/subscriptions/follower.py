@@ -105,6 +105,8 @@ class Follower(Generic[T]):
     async def _start(self, start: ParsedPosition) -> ReaderOffset:
         if self._is_shared and start.kind == "now":
             return ReaderOffset(since_ns=start.value)
+        if self._route.local:
+            return ReaderOffset()
         if self._is_shared and not await self._is_online():
             # Evicted rows are only at the broker.
             outboxes = [rows for rows in self._log.outboxes.readable if rows.address == self._route.addr]

@@ -9,11 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
-
-import msgspec
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import all_of
@@ -22,17 +19,15 @@ from meshfold_core.logs import get_logger
 from meshfold_core.model.route import Route
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.durable_log import DurableLog
-from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, Sections, pack
+from meshfold_mesh.log.entry import EntryHeader, Sections, pack
 from meshfold_mesh.log.summary import (
     BLOCK_BYTES_MIN,
     HASH_BYTES,
     SUMMARY,
-    BlockEvents,
     BlockSummary,
-    key_hash,
 )
+from meshfold_mesh.log.writing.block_builder import BlockBuilder
 from meshfold_mesh.protocol.store import DeclareResponse, IndexPart
-from meshfold_native import batch_keys, batch_times, split_key
 from meshfold_security import Header
 from meshfold_security.stored import summary_address
 
@@ -43,9 +38,8 @@ GROWTH: Final = 32
 BLOCK_BYTES_MAX: Final = 1024 * 1024
 #: A block ends at this many event ranges.
 RANGES_MAX: Final = 256
-#: More keys than the first number are stored in a separate message, and more than the second are omitted.
+#: More keys than this are stored in a separate message.
 INLINE_KEYS_MAX: Final = 128
-KEYS_MAX: Final = 16_384
 #: A node that stops waits this many seconds for the summaries of blocks of at least this size.
 FLUSH_S: Final = 1.0
 FLUSH_BYTES_MIN: Final = 8 * 1024
@@ -56,53 +50,24 @@ _Stored = list[tuple[int, bytes]]
 _log = get_logger("meshfold.mesh")
 
 
-@dataclass(slots=True)
-class _Block:
-    summary: BlockSummary
-    declared: DeclareResponse
-    #: `JetStream.session` when the last entry was sent
-    session: tuple[int, int]
-    size_bytes: int = 0
-    is_valid: bool = True
-    key_epochs: bytes | None = None
-    keys: set[str | None] = field(default_factory=set[str | None])
-    #: the newest event range of each producer id and incarnation
-    newest: dict[tuple[bytes | None, bytes, bytes], BlockEvents] = field(
-        default_factory=dict[tuple[bytes | None, bytes, bytes], BlockEvents]
-    )
+class _Block(BlockBuilder):
+    def __init__(self, summary: BlockSummary, declared: DeclareResponse, session: tuple[int, int]) -> None:
+        super().__init__(summary)
+        self.declared = declared
+        #: `JetStream.session` when the last entry was sent
+        self.session = session
+        self.size_bytes = 0
+        self.is_valid = True
+        self.key_epochs: bytes | None = None
 
     def add(self, header: Header, section: bytes) -> None:
         self.is_valid &= self.key_epochs in (None, header.key_epochs)
         self.key_epochs = header.key_epochs
-        if header.schema_id == PROGRESS_SCHEMA:
-            return
-        envelope, meta = EntryHeader.unwrap(section)
-        first_ns, last_ns, min_ns, max_ns = batch_times(meta)
-        summary = self.summary
-        summary.min_ns = min(summary.min_ns, min_ns)
-        summary.max_ns = max(summary.max_ns, max_ns)
-        summary.max_hlc = max(summary.max_hlc, header.hlc)
-        if len(self.keys) <= KEYS_MAX:
-            self.keys.update(batch_keys(meta)[0])
-        source = seed, incarnation, group = envelope.producer_id or (None, header.incarnation, b"")
-        last_seq = header.first_seq + header.n_events - 1
-        events = self.newest.get(source)
-        if events is None or not events.first_seq <= header.first_seq <= events.last_seq + 1:
-            self.newest[source] = BlockEvents(
-                seed, incarnation, header.first_seq, last_seq, first_ns, last_ns, group
-            )
-            summary.events.append(self.newest[source])
-        elif last_seq > events.last_seq:
-            events.last_seq = last_seq
-            events.last_ns = last_ns
+        super().add(header, section)
 
     def parts(self) -> dict[IndexPart, BlockSummary]:
-        if len(self.keys) > KEYS_MAX:
-            return {"summaries": self.summary}
-        pairs = (pair for pair in map(split_key, self.keys) if pair[0] is not None)
-        parts = {part for pair in pairs for part in pair if part is not None}
-        with_keys = msgspec.structs.replace(self.summary, keys=_hashes(self.keys), parts=_hashes(parts))
-        if len(self.keys) > INLINE_KEYS_MAX:
+        with_keys = self.with_keys()
+        if with_keys.keys is not None and len(self.keys) > INLINE_KEYS_MAX:
             return {"keys": with_keys, "summaries": self.summary}
         return {"summaries": with_keys}
 
@@ -237,7 +202,3 @@ class Indexer:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(FLUSH_S):
                 await all_of([indexer.flush() for indexer in self._routes.values()])
-
-
-def _hashes(keys: Iterable[str | None]) -> bytes:
-    return b"".join(sorted(map(key_hash, keys)))

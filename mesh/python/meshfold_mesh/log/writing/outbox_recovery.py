@@ -54,8 +54,9 @@ class _SavedRoute(msgspec.Struct):
     delivery: str
     retention: Retention
     outbox_bytes: int
-    #: the name of the outbox, if it has the output of a consumer
+    #: the name of the outbox, if that is not the address
     output: str = ""
+    local: bool = False
 
     @property
     def name(self) -> str:
@@ -193,6 +194,8 @@ class OutboxRecovery:
     def _writer(self, scope: Scope, saved_route: _SavedRoute) -> RouteWriter:
         schema = Schema.from_description(saved_route.description)
         route = Route(Address.parse(saved_route.address), schema, saved_route.secrecy, saved_route.shreddable)
+        if saved_route.local:
+            route = route.with_options(retention="forever", local=True)
         options = ShareOptions(saved_route.delivery, saved_route.retention, saved_route.outbox_bytes, None)
         return RouteWriter(
             me=self._me,
@@ -205,12 +208,12 @@ class OutboxRecovery:
             key=saved_route.name,
         )
 
-    async def hand_over(self, route: Route[Any], options: ShareOptions, output: str = "") -> None:
+    async def hand_over(self, route: Route[Any], options: ShareOptions, name: str) -> None:
         """Leave an outbox to a writer that opens it next.
 
         Record it, because the next run may not use it. It raises the errors of `LocalStore`.
 
-        :param output: the name of the outbox, if it has the output of a consumer
+        :param name: that of the outbox
         """
         saved_route = _SavedRoute(
             route.address,
@@ -220,7 +223,8 @@ class OutboxRecovery:
             options.delivery,
             options.retention,
             options.outbox_bytes,
-            output,
+            "" if name == route.address else name,
+            route.local,
         )
         self._shared[saved_route.name] = saved_route
         if (scope := self._kept.pop(saved_route.name, None)) is not None:

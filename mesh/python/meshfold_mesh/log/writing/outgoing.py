@@ -18,10 +18,11 @@ from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.base.reply import Reply, is_running_loop
 from meshfold_mesh.live.base import Level, OriginKind, Publisher
 from meshfold_mesh.log.disk.committer import Committer
+from meshfold_mesh.log.disk.local_rows import outbox_name
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import EntryHeader
-from meshfold_mesh.log.options import ShareOptions
+from meshfold_mesh.log.options import ShareOptions, require_reachable
 from meshfold_mesh.log.writing.acknowledgements import Acknowledgements
 from meshfold_mesh.log.writing.attribution import RouteAttribution
 from meshfold_mesh.log.writing.indexer import Indexer
@@ -55,7 +56,8 @@ _log = get_logger("meshfold.mesh")
 class DurablePublisher(Publisher):
     """Stores the events of a route: tap, outbox, broker.
 
-    :param live: the bridge for readers that do not read from the store; it is closed with this one
+    :param live: the bridge for readers that do not read from the store; it is closed with this one.
+        A local route has none
     """
 
     def __init__(
@@ -72,7 +74,7 @@ class DurablePublisher(Publisher):
         route: Route[Any],
         options: ShareOptions,
         flow: FlowPolicy,
-        live: Publisher,
+        live: Publisher | None,
     ) -> None:
         super().__init__(route, scope)
         self._me = me
@@ -90,7 +92,7 @@ class DurablePublisher(Publisher):
             indexer=indexer,
             route=route,
             options=options,
-            key=route.address,
+            key=outbox_name(route),
         )
         self.staged = self.writer.staged
         self.outbox = self.writer.outbox
@@ -123,7 +125,8 @@ class DurablePublisher(Publisher):
         #: a function that returns whether it still holds any.
         self.stamped_by_sources = 0
         self.stamping_sources: list[Callable[[], bool]] = []
-        self._scope.defer(live.close)
+        if live is not None:
+            self._scope.defer(live.close)
         self._scope.defer(self.writer.save)
         self._scope.defer(self._close_queue)
         self._scope.defer(self._storing.close)
@@ -139,7 +142,7 @@ class DurablePublisher(Publisher):
             self._linger.arrived()
 
     async def _open(self, earlier: OutboxRecovery) -> None:
-        await earlier.hand_over(self.route, self.options)
+        await earlier.hand_over(self.route, self.options, self.outbox.rows.name)
         await self._reporter.load()
         await self.outbox.open()
 
@@ -220,6 +223,7 @@ class DurablePublisher(Publisher):
         token = self.options.token
         if token is not None and (state := await self._log.state(self.route)) and state.token > token.number:
             self._sender.verify_soon()
+            assert self._live is not None
             await self._live.close()
             what = f"{self.route.text} has a newer writer than {token}"
             raise Fenced(what, name=token.election, token=token.number, highest=state.token)
@@ -338,6 +342,7 @@ class DurablePublisher(Publisher):
         self.outbox.notify()
 
     def _reached(self, level: Level, timeout_s: float | None) -> Reply[None]:
+        require_reachable(self.route, level)
         seq = self._queue.last_seq()
         if is_running_loop(self._loop) and self.options.token is None:
             # A task would add a tenth to the time of a single event.
@@ -448,7 +453,7 @@ class DurablePublisher(Publisher):
             await self._reached("local", CLOSE_S)
         if self._me.context.temporary_state:
             await self._flush_temporary()
-        elif self._log.reachable:
+        elif self._log.reachable and not self.route.local:
             with contextlib.suppress(MeshfoldError):
                 await self._reached("broker", CLOSE_S)
 

@@ -125,9 +125,14 @@ class OutboxSender:
         self._outbox.notify()
 
     @property
+    def is_online(self) -> bool:
+        """Whether nothing that the rows need is unreachable."""
+        return self._route.local or self._log.policy_sync.is_online
+
+    @property
     def blocking_error(self) -> MeshfoldError | str | None:
         """Why rows are not sent, if that is known."""
-        if self._outbox.unsent and not self._log.policy_sync.is_online:
+        if self._outbox.unsent and not self.is_online:
             return "its events are buffered on disk until the broker and a voter respond"
         is_report_delayed = not self._outbox.unsent and self._outbox.sent < self._outbox.last
         return None if is_report_delayed and self.error is not None and self.error.retryable else self.error
@@ -138,6 +143,10 @@ class OutboxSender:
     async def run(self) -> None:
         """Send until cancelled."""
         outbox = self._outbox
+        self.started |= self._route.local
+        while self._route.local:
+            outbox.confirm_written()
+            await outbox.until(lambda: outbox.confirmed < outbox.written)
         while True:
             await outbox.until(lambda: self._must_verify() or outbox.sent < outbox.sendable)
             await self._log.policy_sync.wait_until_online()

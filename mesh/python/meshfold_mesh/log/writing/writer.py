@@ -22,6 +22,7 @@ from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, EntryHeader, Sealable, pack, progress_batch
 from meshfold_mesh.log.options import ShareOptions
 from meshfold_mesh.log.writing.indexer import Indexer
+from meshfold_mesh.log.writing.local_index import LocalIndex
 from meshfold_mesh.log.writing.sender import OutboxSender
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import DeclareResponse
@@ -75,7 +76,8 @@ class RouteWriter:
         self.must_match = False
         rows = log.outboxes.get(committer.store, key, route.addr)
         self.outbox = Outbox(rows, route, options.outbox_bytes, send_early=send_early)
-        route_indexer = None if options.delivery == "latest" else indexer.of(route)
+        route_indexer = None if options.delivery == "latest" or route.local else indexer.of(route)
+        self._local_index = LocalIndex(log.opener, rows, route) if route.local else None
         self.sender = OutboxSender(
             log, route, me.identity.tag, self.outbox, self.declare, self._evict, route_indexer
         )
@@ -144,7 +146,7 @@ class RouteWriter:
     def is_idle(self) -> bool:
         """Whether the broker has all rows, and would get another one at once."""
         sender = self.sender
-        is_sending = sender.started and sender.error is None and self._log.policy_sync.is_online
+        is_sending = sender.started and sender.error is None and sender.is_online
         return is_sending and self.outbox.sent >= self.outbox.last
 
     def add_report(self, content: bytes) -> None:
@@ -226,6 +228,8 @@ class RouteWriter:
         It raises the errors of `LocalStore`.
         """
         await self._evict(may_wait=True)
+        if self._local_index is not None:
+            await self._local_index.update()
         await self.outbox.save(may_wait=True)
         self._record_retention()
         await self.outbox.rows.clean_up(is_owner=self._log.opener.may_own(self.route))

@@ -23,6 +23,7 @@ _TABLE: dict[Action, tuple[tuple[str, ...], tuple[str, ...]]] = {
     Action.WRITE_REQUEST: (("w",), ()),
     Action.DEBUG_READ: ((), ("x",)),
 }
+_RATES = (False, True)
 
 
 def base_permissions(tag: bytes, subjects: Subjects) -> Permissions:
@@ -65,17 +66,20 @@ def permissions(
         # Every voter admits new nodes, and sends keys, the policy and the voter list.
         subscribe |= {subjects.every("e"), subjects.raft(GROUP, identity.tag)}
         subscribe |= {subjects.voter_queries(identity.tag), subjects.voter_list_wanted(None)}
-        publish |= {subjects.every("k"), subjects.node("p", identity.tag)}
+        publish |= {
+            subjects.every("k"),
+            *(subjects.policy(identity.tag, is_low_rate=is_low) for is_low in _RATES),
+        }
         publish |= {subjects.every("v"), subjects.every("q"), subjects.raft(GROUP, None)}
     if capabilities:
         publish |= {subjects.node("h", identity.tag), subjects.beats_from(identity.tag), subjects.every("q")}
         # Only voters receive all heartbeats. Others receive those of the voters, those sent to them,
         # and their own.
-        subscribe |= {subjects.voter_beats, subjects.node("h", identity.tag)}
-        subscribe.add(subjects.beats_to(identity.tag))
+        subscribe |= {subjects.voter_beat(None, is_low_rate=is_low) for is_low in _RATES}
+        subscribe |= {subjects.node("h", identity.tag), subjects.beats_to(identity.tag)}
         if identity.tag in tags:
             subscribe.add(subjects.beats)
-            publish.add(subjects.voter_beat(identity.tag))
+            publish |= {subjects.voter_beat(identity.tag, is_low_rate=is_low) for is_low in _RATES}
     else:
         # Without a grant a node may query the voters only.
         publish |= {subjects.node("q", tag) for tag in tags}

@@ -4,14 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from msgspec import structs
 
 from meshfold_core.concurrency.tasks import all_of
-from meshfold_core.errors import ConfigError, FrameRejected, GrantDenied, MeshfoldError, TooLarge, WiringError
+from meshfold_core.errors import (
+    ConfigError,
+    FrameRejected,
+    GrantDenied,
+    MeshfoldError,
+    TooLarge,
+    TransportTimeout,
+    WiringError,
+)
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
@@ -55,10 +63,15 @@ PAGES_MAX: Final = 400
 class Peer:
     """A member that can be queried, even while no voter is available to locate it."""
 
-    def __init__(self, requester: Requester, identity: Identity) -> None:
+    def __init__(self, requester: Requester, identity: Identity, *, is_intermittent: bool = False) -> None:
         self.name = identity.name
+        self._is_intermittent = is_intermittent
         self._requester = requester
         self._identity = identity
+
+    def is_offline_after(self, error: MeshfoldError) -> bool:
+        """Return whether an error only shows that it is offline, as its `offline_max` allows."""
+        return self._is_intermittent and isinstance(error, TransportTimeout)
 
     async def ask(
         self, call: Call[RequestT, ResponseT], request: RequestT, timeout_s: float | None = None
@@ -104,6 +117,8 @@ class Peers:
     silent: list[str]
     #: False if no voter responded, in which case members may be missing.
     complete: bool
+    #: See `Responses.offline`.
+    offline: Sequence[str] = ()
 
     async def each(self, ask: Callable[[Peer], Awaitable[T]]) -> Responses[T]:
         """Query all peers concurrently.
@@ -111,23 +126,28 @@ class Peers:
         Those for which `ask` raises a `MeshfoldError` are listed in `silent`.
         """
         fallen = [f"{name}: it fell silent" for name in self.silent if name not in self.by_name]
-        return await _each(self.by_name.values(), ask, fallen)
+        return await _each(self.by_name.values(), ask, fallen, self.offline)
 
 
 async def _each(
-    peers: Iterable[Peer], ask: Callable[[Peer], Awaitable[T]], missing: Iterable[str]
+    peers: Iterable[Peer], ask: Callable[[Peer], Awaitable[T]], missing: Iterable[str], absent: Iterable[str]
 ) -> Responses[T]:
     answers: dict[str, T] = {}
     silent = list(missing)
+    offline = list(absent)
 
     async def note(peer: Peer) -> None:
         try:
             answers[peer.name] = await ask(peer)
         except MeshfoldError as error:
-            silent.append(f"{peer.name}: {error}")
+            if peer.is_offline_after(error):
+                offline.append(peer.name)
+            else:
+                silent.append(f"{peer.name}: {error}")
 
     await all_of(map(note, peers))
-    return Responses({name: answers[name] for name in sorted(answers)}, tuple(sorted(silent)))
+    in_order = {name: answers[name] for name in sorted(answers)}
+    return Responses(in_order, tuple(sorted(silent)), tuple(sorted(set(offline) - answers.keys())))
 
 
 class Inspector:
@@ -207,11 +227,11 @@ class Inspector:
             self._discovery.member_list.subscribe()
         everyone = await self._discovery.everyone()
         peers = {
-            member.name: Peer(self._requester, member)
+            member.name: Peer(self._requester, member, is_intermittent=member.name in everyone.intermittent)
             for member in (*everyone.living, *self._trust.voters)
             if self._me.quiet or not self._me.is_ours(member)
         }
-        return Peers(peers, list(everyone.silent), everyone.complete)
+        return Peers(peers, list(everyone.silent), everyone.complete, everyone.offline)
 
     async def ask(
         self,
@@ -252,7 +272,9 @@ class Inspector:
         first = await peers.each(report)
         if not first.silent:
             return first
-        return await _each((peers.by_name[name] for name in first.answers), report, first.silent)
+        return await _each(
+            (peers.by_name[name] for name in first.answers), report, first.silent, first.offline
+        )
 
     async def rows(self, request: RowsQuery) -> Responses[Rows]:
         """Return the rows of all `peers`, each with all its pages."""

@@ -137,7 +137,7 @@ class LineageResolver:
             async with asyncio.timeout(SITES_S):
                 everyone = await self._discovery.everyone()
                 for leaf, _ in waiting:
-                    if leaf.node in everyone.silent and not leaf.silent:
+                    if leaf.node in (*everyone.silent, *everyone.offline) and not leaf.silent:
                         grafts[id(leaf)] = structs.replace(leaf, silent=[f"{leaf.node}: it fell silent"])
                 links = [
                     member

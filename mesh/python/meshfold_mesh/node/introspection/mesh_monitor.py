@@ -12,17 +12,27 @@ from typing import Final
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import all_of
-from meshfold_core.errors import MeshfoldError, NoQuorum, NotLeader
+from meshfold_core.errors import MeshfoldError, NoQuorum, NotLeader, TransportTimeout
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
+from meshfold_mesh.member.reporting_rate import LOW_RATE_QUERY_S
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.consumer_findings import consumer_findings
 from meshfold_mesh.protocol.consumers import ListedTask, TaskProgress
 from meshfold_mesh.protocol.field_types import clamp
 from meshfold_mesh.protocol.findings import findings
-from meshfold_mesh.protocol.report import REPORT, ConsumerLag, MeshHealth, Report, ReportQuery, TaskRow
+from meshfold_mesh.protocol.report import (
+    HEALTH_AGE_S,
+    REPORT,
+    ConsumerLag,
+    MeshHealth,
+    Report,
+    ReportQuery,
+    TaskRow,
+)
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.voter.store import StoreHandlers
+from meshfold_mesh.voter.voter_services import VoterServices
 from meshfold_security import Identity
 
 __all__ = ("MeshMonitor",)
@@ -60,9 +70,11 @@ class MeshMonitor:
         self._own_report = own_report
         self._result: MeshHealth | None = None
         self._computed_s = 0.0
+        #: the reports of the members with the low reporting rate, by tag, with the time of their arrival
+        self._cached: dict[bytes, tuple[Report, float]] = {}
         self._job: asyncio.Task[object] | None = None
 
-    async def health(self, store: StoreHandlers, age_s: float) -> MeshHealth | None:
+    async def health(self, services: VoterServices, age_s: float) -> MeshHealth | None:
         """Return the result, and first compute it again if it is older than `age_s`.
 
         Return None if there is none yet, or if no majority confirms that this voter leads.
@@ -74,19 +86,24 @@ class MeshMonitor:
             age_s, len(self._trust.directory.tags()) // MEMBERS_PER_S
         ):
             if self._job is None or self._job.done():
-                self._job = self._scope.isolate("monitoring the mesh", self._compute(store))
+                self._job = self._scope.isolate(
+                    "monitoring the mesh", self._compute(services, may_reuse=age_s >= HEALTH_AGE_S)
+                )
             await asyncio.wait([self._job], timeout=WAIT_S)
         return self._result
 
-    async def _compute(self, store: StoreHandlers) -> None:
+    async def _compute(self, services: VoterServices, *, may_reuse: bool) -> None:
+        """:param may_reuse: for a metrics scrape, which must not use up the traffic of a metered link"""
+        store = services.store
         try:
             # The stored events are counted first, so that those that arrive meanwhile are not taken for lag.
             tasks = await store.tasks()
         except (NotLeader, NoQuorum):
             self._result = None
             return
-        reports, silent = await self._reports()
-        rows = _rows_of(tasks, reports)
+        offline = {member.name for member in services.contacts.offline()}
+        reports, silent = await self._reports(services, offline, may_reuse=may_reuse)
+        rows = _rows_of([task for task in tasks if task.failover or task.node not in offline], reports)
         problems = findings(reports, silent, [voter.name for voter in self._trust.voters])
         running = [task for task, row in rows if row]
         problems += consumer_findings(
@@ -98,19 +115,36 @@ class MeshMonitor:
         self._result = MeshHealth(problems, lags)
         self._computed_s = self._scope.loop.time()
 
-    async def _reports(self) -> tuple[dict[str, Report], list[str]]:
-        """Query the members that are alive. This voter's own report names those that are silent."""
+    async def _reports(
+        self, services: VoterServices, offline: set[str], *, may_reuse: bool
+    ) -> tuple[dict[str, Report], list[str]]:
+        """Query the members that are alive. This voter's own report names those that are silent.
+
+        :param offline: gets the members that do not respond, and may be offline
+        """
+        now_s = self._scope.loop.time()
+        self._cached = {tag: own for tag, own in self._cached.items() if now_s - own[1] < LOW_RATE_QUERY_S}
         trust = self._trust
         reports = {self._me.name: await self._own_report(_QUERY)}
         silent: list[str] = []
         slots = asyncio.Semaphore(CONCURRENT_QUERIES)
 
         async def query(member: Identity) -> None:
+            last = trust.directory.last(member.tag)
+            if may_reuse and last is not None and last.low_rate and member.tag in self._cached:
+                reports[member.name] = self._cached[member.tag][0]
+                return
             try:
                 async with slots:
                     reports[member.name] = await self._requester.ask(member, REPORT, _QUERY, QUERY_S)
             except MeshfoldError as error:
-                silent.append(f"{member.name}: {error!s:.500}")
+                if isinstance(error, TransportTimeout) and services.control.dormancy.offline_max_ms(member):
+                    offline.add(member.name)
+                else:
+                    silent.append(f"{member.name}: {error!s:.500}")
+            else:
+                if last is not None and last.low_rate:
+                    self._cached[member.tag] = reports[member.name], now_s
 
         await all_of(
             query(member)

@@ -48,6 +48,7 @@ class MeshSearch:
         inspector = self._inspector
         peers = await inspector.peers()
         self._silent = [f"{name}: it fell silent" for name in peers.silent if name not in peers.by_name]
+        self._silent += (f"{name}: it is offline" for name in peers.offline)
         self._nodes = {name: partial(peer.ask, FIND_EVENTS) for name, peer in peers.by_name.items()}
         self._nodes[""] = partial(inspector.ask, None, FIND_EVENTS)
 

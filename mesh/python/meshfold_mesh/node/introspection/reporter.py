@@ -178,6 +178,7 @@ class Reporter:
             server=str(connection.transport.server.get("server_name") or "")[:256],
             connected=connection.transport.connected,
             echo_age_s=None if echo_age_s is None else round(echo_age_s, 3),
+            heartbeat_s=self._heartbeats.interval_s,
             delay_ms=max(self._heartbeats.delays_ms),
             disk=self._disk(),
             grants=len(me.grants),
@@ -280,7 +281,7 @@ class Reporter:
             or not (is_own or administers(self._trust.book, sender))
         ):
             return None
-        health = await self._monitor.health(services.store, age_s)
+        health = await self._monitor.health(services, age_s)
         return health if is_own or health is None else health.truncated()
 
     @cached_property

@@ -207,6 +207,7 @@ class GrantHandlers:
             identity=sender.raw,
             narrow=renewed.narrow,
             voters=[(trust.directory.lookup(voter.tag) or voter).raw for voter in trust.voters],
+            offline_max_ms=self._dormancy.offline_max_ms(sender),
         )
 
     def _is_entitled(self, member: Identity) -> bool:

@@ -44,6 +44,7 @@ from meshfold_mesh.rpc.request_work import RequestWork
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.voter.members.expected_members import ExpectedMembers
 from meshfold_mesh.voter.members.member_publisher import MemberPublisher
+from meshfold_mesh.voter.state.dormancy import DormancyTracker
 from meshfold_mesh.voter.state.member_registry import MemberRegistry
 from meshfold_security import Identity, Opener
 from meshfold_security.capability import pattern_covers
@@ -73,6 +74,7 @@ class ContactHandlers:
         bridges: Bridges,
         members: MemberRegistry,
         expected: ExpectedMembers,
+        dormancy: DormancyTracker,
         clock_check: ClockCheck,
     ) -> None:
         self._me = me
@@ -81,6 +83,7 @@ class ContactHandlers:
         self._bridges = bridges
         self._members = members
         self._expected = expected
+        self._dormancy = dormancy
         self._request_work = RequestWork(me, trust)
         self._clock_check = clock_check
         self._publisher = MemberPublisher(me.context, me.keys, self._entries, me.budgets.shared(WATCHES))
@@ -222,24 +225,41 @@ class ContactHandlers:
             require_action(self._trust.book, sender, Action.META_READ, "see who is here")
 
     def _entries(self) -> dict[str, ListedMember]:
-        living = {node.tag.hex(): ListedMember("alive", identity=node.raw) for node in self._living()}
-        return living | {node.tag.hex(): ListedMember("silent", node.name) for node in self._silent()}
+        offline_max_ms = self._dormancy.offline_max_ms
+        return {
+            **{node.tag.hex(): ListedMember("offline", node.name) for node in self.offline()},
+            **{node.tag.hex(): ListedMember("silent", node.name) for node in self._silent()},
+            **{
+                node.tag.hex(): ListedMember("alive", "", node.raw, bool(offline_max_ms(node)))
+                for node in self._living()
+            },
+        }
+
+    def offline(self) -> list[Identity]:
+        """Return the members that are not alive, and whose `offline_max` has not passed."""
+        return list(filter(self._may_be_offline, self._absent(with_stopped=True)))
+
+    def _may_be_offline(self, member: Identity) -> bool:
+        return self._dormancy.may_be_offline(member, self._expected.listened_s)
 
     def silent(self) -> list[str]:
         """Return the names of the members that have gone silent without closing or being retired.
 
         A node with a wrong clock does not count, because it responds although its heartbeats are rejected.
-        Neither does a node with two copies.
+        Neither does a node with two copies, or one that may be offline.
         """
         return [node.name for node in self._silent()]
 
     def _silent(self) -> list[Identity]:
+        return [node for node in self._absent(with_stopped=False) if not self._may_be_offline(node)]
+
+    def _absent(self, *, with_stopped: bool) -> list[Identity]:
         trust = self._trust
         fenced = self._opener.starts.fenced
         heard = [
             trust.directory.lookup(bytes.fromhex(member.id))
             for member in trust.directory.members()
-            if not member.alive and not member.left
+            if not member.alive and (with_stopped or not member.left)
         ]
         return [
             node

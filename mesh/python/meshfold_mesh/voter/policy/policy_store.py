@@ -31,6 +31,7 @@ from meshfold_core.record_codec import NEWEST_LEVEL
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.member.policy_sync import PolicySync
+from meshfold_mesh.member.reporting_rate import LOW_RATE_S
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.limits import SHREDDABLE_ROUTES
@@ -107,6 +108,8 @@ class PolicyStore:
     ) -> None:
         self._me = me
         self._trust = trust
+        #: the last record for the nodes with the low reporting rate, and when it was sent
+        self._low_rate_sent = (b"", 0)
         self._sealer = sealer
         self._connection = connection
         self._policy_sync = policy_sync
@@ -645,7 +648,15 @@ class PolicyStore:
             own = self._trust.book.grants_of(me.identity.tag)
             self._policy_sync.install(self.packet_for(me.identity, own), own=self.record)
         self._policy_sync.take(raw, fresh=True)
-        subject = self._connection.subjects.node("p", me.identity.tag)
+        await self._send_policy(raw, is_low_rate=False)
+        last, sent_ms = self._low_rate_sent
+        if raw != last or me.clock.mono_ms() - sent_ms >= 1000 * LOW_RATE_S:
+            await self._send_policy(raw, is_low_rate=True)
+            self._low_rate_sent = raw, me.clock.mono_ms()
+
+    async def _send_policy(self, raw: bytes, *, is_low_rate: bool) -> None:
+        me = self._me
+        subject = self._connection.subjects.policy(me.identity.tag, is_low_rate=is_low_rate)
         frame = self._sealer.seal_members(
             FrameKind.POLICY,
             raw,

@@ -1,8 +1,9 @@
-"""Tracks members that were offline for longer than the `dormant_after` of their roles.
+"""Tracks how long members are offline, for the `offline_max` and the `dormant_after` of their roles.
 
-Such a member must wait until an operator approves it. A running member requests keys from the leader every
-ten minutes. The control log records the time of such a request a few times per `dormant_after`, and at least
-daily. Voters and their operators never become dormant, because nobody could approve them.
+Until `offline_max`, an offline member is no problem. After `dormant_after`, it must wait until an operator
+approves it. A running member requests keys from the leader every ten minutes. The control log records the
+time of such a request a few times per limit, and at least daily. Voters and their operators never become
+dormant, because nobody could approve them.
 """
 
 from __future__ import annotations
@@ -64,11 +65,34 @@ class DormancyTracker:
         saved = self._log.state.values.get(SEEN + member.tag.hex())
         return member.not_before_ms if saved is None else int(saved.value)
 
+    def _step_ms(self, member: Identity) -> int:
+        limits_ms = (self._limit_ms(member), self.offline_max_ms(member))
+        return min([STEP_MS_MAX, *(limit_ms // STEPS for limit_ms in limits_ms if limit_ms)])
+
+    def offline_max_ms(self, member: Identity) -> int:
+        """Return how long a member may be offline. For a voter, that is 0."""
+        is_voter = member.tag in self._trust.known_voters.replicas
+        return 0 if is_voter else self._rules.current.offline_max_ms(member.name)
+
+    def may_be_offline(self, member: Identity, listened_s: float) -> bool:
+        """Whether a member has been offline for less than its `offline_max`, and has not failed.
+
+        :param listened_s: how long this voter has been receiving heartbeats
+        """
+        if not (limit_ms := self.offline_max_ms(member)):
+            return False
+        directory = self._trust.directory
+        if (silent_s := directory.silent_s(member.tag)) is None:
+            recorded_ms = self._clock.now_ms() - self._seen_ms(member) - self._step_ms(member) - ASKS_MS
+            silent_s = max(listened_s, recorded_ms / 1000)
+        last = directory.last(member.tag)
+        return 1000 * silent_s <= limit_ms and not (last and last.failure)
+
     def is_dormant(self, member: Identity) -> bool:
         """Whether a member needs an approval."""
         limit_ms = self._limit_ms(member)
         offline_ms = self._clock.now_ms() - self._seen_ms(member)
-        return limit_ms is not None and offline_ms > limit_ms + _step_ms(limit_ms) + ASKS_MS
+        return limit_ms is not None and offline_ms > limit_ms + self._step_ms(member) + ASKS_MS
 
     def require_awake(self, member: Identity) -> None:
         """Check that the member is not dormant.
@@ -91,7 +115,7 @@ class DormancyTracker:
         A time from a clock that was ahead is replaced. Raises the control log's errors.
         """
         offline_ms = self._clock.now_ms() - self._seen_ms(member)
-        if abs(offline_ms) >= _step_ms(self._limit_ms(member)):
+        if abs(offline_ms) >= self._step_ms(member):
             await self.approve(member)
 
     async def approve(self, member: Identity) -> None:
@@ -110,10 +134,6 @@ class DormancyTracker:
                 del self._refused[tag]
             else:
                 yield Problem(ProblemKind.DORMANT, member.name, "", self._text(member), _fix(member))
-
-
-def _step_ms(limit_ms: int | None) -> int:
-    return STEP_MS_MAX if limit_ms is None else min(STEP_MS_MAX, limit_ms // STEPS)
 
 
 def _fix(member: Identity) -> str:

@@ -586,8 +586,8 @@ class ConsumerRecords:
         whole = self._states([InputCount(route) for route in record.routes])
         end_ns = max((state.newest.time_ns + 1 for _, state in whole), default=0)
         now_ms = time.time_ns() // 10**6
-        if query.time_ns is not None:
-            # The voters may not have counted the newest entries yet.
+        if query.time_ns is not None or not whole:
+            # The voters may not have counted the newest entries yet, and never count those of a local route.
             end_ns = max(end_ns, time.time_ns())
         stored = [_count(passed, state) for passed, state in self._states(record.progress.inputs)]
         command = ConsumerCommand(query.id, query.action, end_ns, query.event, stored, now_ms, query.time_ns)

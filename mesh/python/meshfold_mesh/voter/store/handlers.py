@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -123,7 +124,10 @@ SUBJECTS_MAX: Final = 1024
 
 
 class StoreHandlers:
-    """The durable routes on one voter."""
+    """The durable routes on one voter.
+
+    :param notify: sends `DURABLE_WRITER_ADDED` to the member with a tag, without waiting
+    """
 
     def __init__(
         self,
@@ -133,11 +137,13 @@ class StoreHandlers:
         connection: BrokerConnection,
         diagnostics: Diagnostics,
         handlers: Handlers,
+        notify: Callable[[bytes], object],
         log: RaftLog,
         rules: RulesLog,
     ) -> None:
         self._me = me
         self._trust = trust
+        self._notify = notify
         self._connection = connection
         self._diagnostics = diagnostics
         self._catalog = StoreCatalog(log, rules)
@@ -302,7 +308,10 @@ class StoreHandlers:
             ):
                 await self._catalog.put_route(text, record)
                 ledger.routes[text] = record
+                earlier = list(self._catalog.writers(text))
                 await self._catalog.put_writer(text, sender.tag, writer)
+            if len(earlier) == 1 and earlier != [sender.tag.hex()]:
+                self._notify(bytes.fromhex(earlier[0]))
             return msgspec.structs.replace(
                 ledger.declared(text, sender.tag),
                 schema_id=query.large_schema_id or identity_of(parse_description(query.description)),
@@ -358,6 +367,9 @@ class StoreHandlers:
                 since_ns,
                 *(self._trust.book.opens_since(sender.tag, action, address) * 10**6 for address in addresses),
             )
+        if query.has_own_entries and all(self._is_only_writer(sender, address) for address in addresses):
+            supersessions = self._supersessions.of(addresses)
+            return FollowResponse(0, since_ns, states, supersessions=supersessions, is_bypassed=True)
         subjects = self._subjects_of(query, sorted(addresses, key=str))
         await self._request_work.throttle(sender, len(subjects))
         backlog, is_pulled = await self._consume(name, sender, query, subjects, since_ns)
@@ -370,6 +382,11 @@ class StoreHandlers:
             name if is_pulled else "",
             self._supersessions.of(addresses),
         )
+
+    def _is_only_writer(self, node: Identity, address: Address) -> bool:
+        """Only the leader is sure to know all writers."""
+        is_known = self._catalog.leading_term() is not None and not address.placeholders
+        return is_known and self._catalog.writers(address.text).keys() <= {node.tag.hex()}
 
     def _subjects_of(self, query: FollowRoutes, addresses: list[Address]) -> list[str]:
         subjects = self._connection.subjects

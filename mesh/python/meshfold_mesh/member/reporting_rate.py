@@ -1,0 +1,48 @@
+"""How often a node exchanges routine messages with the voters.
+
+A node whose role lets it be offline for long is probably on a metered link. While it has nothing that needs
+prompt failure detection, it uses the **low rate**: heartbeats and confirmations of the policy once a minute,
+and routine queries every ten minutes. Changes of the policy, keys and requests arrive at once at both rates.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+__all__ = ("LOW_RATE_QUERY_S", "LOW_RATE_S", "LOW_RATE_TIMEOUT_S", "ReportingRate")
+
+#: At the low rate: the seconds between two heartbeats, and after which their sender counts as offline.
+LOW_RATE_S: Final = 60.0
+LOW_RATE_TIMEOUT_S: Final = 140.0
+#: The seconds between two routine queries, at the normal and at the low rate.
+QUERY_S: Final = 60.0
+LOW_RATE_QUERY_S: Final = 600.0
+#: The low rate needs an `offline_max` and a grace period of at least this many milliseconds.
+TOLERANCE_MS_MIN: Final = 600_000
+
+
+class ReportingRate:
+    """The rate of one node."""
+
+    def __init__(self) -> None:
+        #: `offline_max` of its roles, as the voters have last reported it
+        self.offline_max_ms = 0
+        #: Each returns whether something of the node needs the normal rate.
+        self.needs: list[Callable[[], object]] = []
+        #: called after `is_low` has changed
+        self.listeners: list[Callable[[], object]] = []
+        self.is_low = False
+
+    @property
+    def query_s(self) -> float:
+        """The seconds between two routine queries of one kind."""
+        return LOW_RATE_QUERY_S if self.is_low else QUERY_S
+
+    def update(self, grace_ms: int) -> None:
+        """Choose the rate. Call it regularly, with the grace period of the mesh."""
+        is_tolerated = min(self.offline_max_ms, grace_ms) >= TOLERANCE_MS_MIN
+        if (is_tolerated and not any(need() for need in self.needs)) != self.is_low:
+            self.is_low = not self.is_low
+            for listener in self.listeners:
+                listener()
