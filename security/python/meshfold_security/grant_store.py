@@ -83,8 +83,8 @@ class GrantStore:
         advice: Advice = _issue_a_grant,
     ) -> None:
         self._advice = advice
-        self._cluster = cluster
-        self._roots = roots
+        self.cluster = cluster
+        self.roots = roots
         #: the wall clock; `wall_ns` is faster where it exists,
         #: which matters because every decision reads the clock
         self._wall_ns: Callable[[], int] = getattr(clock, "wall_ns", None) or (lambda: clock.now()[0])
@@ -153,10 +153,10 @@ class GrantStore:
         known = self._refused.get(name)
         if known is not None:
             raise FrameRejected(known[1].reason, known[1].detail)
-        if grant.links[0].issuer_pub in self._roots:
+        if grant.links[0].issuer_pub in self.roots:
             self.verifications += 1
         try:
-            grant.verify(cluster=self._cluster, roots=self._roots, now_ms=now_ms)
+            grant.verify(cluster=self.cluster, roots=self.roots, now_ms=now_ms)
         except FrameRejected as error:
             if error.reason in _PERMANENT_REASONS:
                 self._refused[name] = grant.tag, error

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import random
 import shlex
@@ -25,6 +26,7 @@ from meshfold_mesh.member.grace import check_grace
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.apps.runner import App
 from meshfold_mesh.protocol.route_rows import FlowRow
+from meshfold_mesh.rules import parse_rules
 from meshfold_ops.cli.status import Status
 from meshfold_security.policy_record import GRACE_MS
 from meshfold_testing.broker import BrokerStore
@@ -566,11 +568,18 @@ class SimulatedMesh:
     async def apply(self, rules: str | Path) -> CommandResult:
         """Apply rules with `meshfold apply`. Running nodes have their new permissions when this returns.
 
-        :param rules: the content of a `rules.toml`, or its `Path`
-        :raises CommandFailed: if the rules are not valid
+        :param rules: the content of a `rules.toml`, or its `Path`. Gateway files are read beside that path
+        :raises CommandFailed: if the rules are not valid, or an online gateway rejects its file
         """
         text = rules if isinstance(rules, str) else rules.read_text()  # noqa: ASYNC240 - time is simulated
-        path = self.root_key.with_name("rules.toml")
+        path = self.root_key.with_name("rules") / "rules.toml"
+        path.parent.mkdir(exist_ok=True)
+        if isinstance(rules, Path):
+            with contextlib.suppress(ConfigError, OSError):
+                for name in parse_rules(text).gateway_paths:
+                    (path.parent / name).parent.mkdir(parents=True, exist_ok=True)
+                    (path.parent / name).unlink(missing_ok=True)
+                    (path.parent / name).write_bytes((rules.parent / name).read_bytes())
         path.write_text(
             text + "".join(f"\n{head}\n{lines}\n" for head, lines in self._links.items() if head not in text)
         )

@@ -33,6 +33,7 @@ class ConnectorFactory:
     """Creates the connectors of one gateway file.
 
     :param folder: the folder that contains the file. Relative paths start there, and its contents may be read
+        unless the file comes with the rules
     :param require: called for every other resource that a setting needs, before anything is read
     :param named: records the files that connectors read, such as tag lists
     """
@@ -125,6 +126,9 @@ class ConnectorFactory:
         if not text.isprintable():
             raise WiringError(f"{text!r:.100} is not a path", item="config")
 
+        if (bundled := self._named.bundled(text)) is not None:
+            return bundled
+
         def check_folder(real: Path) -> None:
             self._require(Reach("files", str(real)))
 
@@ -132,7 +136,7 @@ class ConnectorFactory:
             if self._is_secret(real):
                 if not may_be_secret:
                     raise WiringError(f"{text} is in the folder of secrets", item="config")
-            elif not real.is_relative_to(os.path.realpath(self._folder)):
+            elif self._named.bundle or not real.is_relative_to(os.path.realpath(self._folder)):
                 check_folder(real)
 
         path = self._folder / text

@@ -6,6 +6,7 @@ module parses those tables.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
@@ -14,6 +15,7 @@ import msgspec
 from meshfold_actors.files.document import GATEWAY_KEYS, network_of
 from meshfold_actors.files.syntax import convert, parse, read_file, syntax_of
 from meshfold_actors.spec import NetworkSpec
+from meshfold_connectors.gateway.variables import substituted
 from meshfold_connectors.route_entry import RouteEntry
 from meshfold_core.errors import MeshfoldError
 
@@ -108,10 +110,17 @@ def may_be_gateway(file: Path) -> bool:
         return True
 
 
-def read_document(data: bytes, file: Path) -> GatewayDocument:
-    """Read the content of a file. Raises `WiringError` with the place of what is not valid."""
+def read_document(
+    data: bytes, file: Path, node: str = "", variables: Mapping[str, object] | None = None
+) -> GatewayDocument:
+    """Read the content of a file. Raises `WiringError` with the place of what is not valid.
+
+    :param variables: None leaves `{self}` and the variables as they are written
+    """
     name = str(file)
     document = parse(data, syntax_of(file), name)
+    if variables is not None:
+        document = substituted(document, name, node, variables)
 
     def entries(key: str, kind: type[T]) -> dict[str, T]:
         table = convert(document.pop(key, {}), dict[str, Any], f"{name}: {key}")

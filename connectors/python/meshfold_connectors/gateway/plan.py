@@ -25,7 +25,7 @@ from meshfold_connectors.connector_classes import Kind, extra_of, find_class, lo
 from meshfold_connectors.endpoint import Reach
 from meshfold_connectors.gateway.connector_factory import ConnectorFactory
 from meshfold_connectors.gateway.document import SinkEntry, SourceEntry, read_document
-from meshfold_connectors.gateway.referenced_files import ReferencedFiles
+from meshfold_connectors.gateway.referenced_files import Bundle, ReferencedFiles
 from meshfold_core.errors import EffectDenied, MeshfoldError, WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.kernel.consumer_hooks import ConsumerHooks
@@ -52,12 +52,16 @@ class GatewayEnvironment:
     """The permissions, actors and packs that the operator provides to a gateway file.
 
     :param enforces: with False, required permissions are only listed, as for `meshfold network check`
+    :param node: what `{self}` stands for. It is empty if the file is only checked
+    :param variables: what each `${NAME}` stands for
     """
 
     effects: Effects
     actors: Mapping[str, object] = field(default_factory=dict[str, object])
     packs: PackSource | None = None
     enforces: bool = True
+    node: str = ""
+    variables: Mapping[str, object] = field(default_factory=dict[str, object])
 
 
 class PlannedConnector(NamedTuple):
@@ -75,7 +79,8 @@ class Plan:
     """One version of a file. It can be run only if it has no `errors`.
 
     :param copies: for a saved version, the copy to read in place of each file that it names
-    :raises WiringError: if the content is not that of a network file
+    :param bundle: for a file that comes with the rules, the files that came with it
+    :raises WiringError: if the content is not that of a network file, or a variable is not defined
     """
 
     def __init__(
@@ -86,16 +91,18 @@ class Plan:
         *,
         with_sinks: bool = True,
         copies: Mapping[Path, Path] | None = None,
+        bundle: Bundle | None = None,
     ) -> None:
         self.file = file
         self.data = data
         self._environment = environment
-        document = self.document = read_document(data, file)
+        document = self.document = read_document(data, file, environment.node, environment.variables)
+        self.bundled = bundle and bundle.copies
         self.errors: list[MeshfoldError] = []
         self.needs: dict[Reach, None] = {}
         #: the files that its connectors have read, and those that its actors have read so far
-        self.connector_files = ReferencedFiles(copies or {})
-        self.actor_files = ReferencedFiles(copies or {})
+        self.connector_files = ReferencedFiles(copies or {}, bundle)
+        self.actor_files = ReferencedFiles(copies or {}, bundle)
         self.routes: dict[str, Route[Any]] = {}
         self.connectors: dict[str, PlannedConnector] = {}
         self.api: HttpApi | None = None
@@ -105,7 +112,10 @@ class Plan:
         #: the connections from or to a route
         self.links: list[ConnectionSpec] = []
         self._arguments = ConnectorFactory(
-            file.absolute().parent, environment.effects, self._require, self.connector_files
+            bundle.folder if bundle else file.absolute().parent,
+            environment.effects,
+            self._require,
+            self.connector_files,
         )
         for name, entry in document.routes.items():
             with self._at(f"routes.{name:.100}"):

@@ -12,12 +12,13 @@ import hashlib
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from meshfold_actors.effects import Effects
 from meshfold_connectors.allowed_path import AllowedPath
+from meshfold_core.errors import WiringError
 
-__all__ = ("ReferencedFiles", "digest_of")
+__all__ = ("Bundle", "ReferencedFiles", "digest_of")
 
 #: A larger file is not read to see whether it has changed.
 _HASHED_BYTES_MAX: Final = 1 << 20
@@ -37,17 +38,32 @@ def digest_of(path: Path) -> bytes:
         return b""
 
 
+class Bundle(NamedTuple):
+    """The files that came with a gateway file in a revision of the rules."""
+
+    #: Other relative paths start in this folder. Unlike the folder of a file on disk, it is not allowed.
+    folder: Path
+    #: the copy of each, by its path relative to the gateway file
+    copies: Mapping[str, Path]
+
+
 class ReferencedFiles:
     """Records the files that connectors or templates read as a part of their settings.
 
     :param copies: for a saved version, the copy to read in place of each file
     """
 
-    def __init__(self, copies: Mapping[Path, Path]) -> None:
+    def __init__(self, copies: Mapping[Path, Path], bundle: Bundle | None = None) -> None:
         self._copies = copies
+        self.bundle = bundle
         self.digests: dict[Path, bytes] = {}
         #: of the regular files that are small enough for `AllowedPath.read`
         self.contents: dict[Path, bytes] = {}
+
+    def bundled(self, path: str | os.PathLike[str]) -> AllowedPath | None:
+        """Return the copy of a file that came with the gateway file. Reading it needs no permission."""
+        copy = self.bundle and self.bundle.copies.get(os.path.normpath(path))
+        return AllowedPath(copy, check_folder=_reject_folder) if copy else None
 
     def record(self, named: AllowedPath) -> AllowedPath:
         """Record a file that the operator has allowed. Return the one to read."""
@@ -71,6 +87,10 @@ class ReferencedFiles:
         return _RecordingEffects(**allowed, named=self)
 
 
+def _reject_folder(path: Path) -> None:
+    raise WiringError("a file of the rules cannot be used as a folder", item="config")
+
+
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class _RecordingEffects(Effects):
     named: ReferencedFiles
@@ -79,6 +99,8 @@ class _RecordingEffects(Effects):
         """Skip resolving the allowed folders again, so that a new symbolic link cannot widen access."""
 
     def read_config(self, path: str | os.PathLike[str]) -> bytes:
+        if (bundled := self.named.bundled(path)) is not None:
+            return bundled.read()
         self.check_path(path)
         named = AllowedPath(Path(path).absolute(), self.check_path)
         self.named.record(named)

@@ -20,6 +20,7 @@ from meshfold_core.files import sync_path
 from meshfold_core.formats import Format
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.files import write_private
+from meshfold_mesh.protocol.gateways import SignedFiles
 
 __all__ = ("SavedVersion", "Version")
 
@@ -39,6 +40,8 @@ class Version(NamedTuple):
     data: bytes
     copies: dict[Path, Path]
     refused_name: str
+    #: set if it came with the rules
+    signed: SignedFiles | None
 
 
 class _Record(msgspec.Struct):
@@ -47,17 +50,21 @@ class _Record(msgspec.Struct):
     data: bytes
     named: dict[bytes, str]
     refused_name: str
+    signed: SignedFiles | None = None
 
 
 _CODEC: Final = Codec("gateway.saved_version", _Record)
 
 
 class SavedVersion:
-    """The saved version of one file. That of another file, which the node has run before, does not count."""
+    """The saved version of one file. That of another file, which the node has run before, does not count.
 
-    def __init__(self, node_folder: Path, file: Path) -> None:
+    :param file: None for the files that the rules assign
+    """
+
+    def __init__(self, node_folder: Path, file: Path | None) -> None:
         self._folder = node_folder / FOLDER
-        self._file = os.fsencode(os.path.abspath(file))
+        self._file = b"" if file is None else os.fsencode(os.path.abspath(file))
 
     def load(self) -> Version | None:
         """Return the version, or None if there is none.
@@ -79,9 +86,15 @@ class SavedVersion:
                 path=str(self._folder),
                 offset=0,
             ) from None
-        return Version(record.data, copies, record.refused_name)
+        return Version(record.data, copies, record.refused_name, record.signed)
 
-    def save(self, data: bytes, named: Mapping[Path, bytes], refused_name: str = "") -> None:
+    def save(
+        self,
+        data: bytes,
+        named: Mapping[Path, bytes],
+        refused_name: str = "",
+        signed: SignedFiles | None = None,
+    ) -> None:
         """Replace the version. It is on disk on return. What is there already is not written again.
 
         :param named: the content of each file that it names
@@ -89,21 +102,29 @@ class SavedVersion:
         :raises UnsupportedFormat: if a newer Meshfold has written the earlier version, which stays
         """
         before = self._read_record()
-        names = {path: _name_of(path, content) for path, content in named.items()}
+        names = {path: copy.name for path, copy in self.stage(named).items()}
         listed = {os.fsencode(path): name for path, name in names.items()}
-        raw = _CODEC.encode(_Record(Format.GATEWAY_FILE.version, self._file, data, listed, refused_name))
-        if before is None:
-            self._folder.mkdir(0o700, exist_ok=True)
-            sync_path(self._folder.parent)
-        for path, name in names.items():
-            copy = self._folder / name
-            if not copy.is_file() or copy.read_bytes() != named[path]:
-                write_private(copy, named[path])
+        record = _Record(Format.GATEWAY_FILE.version, self._file, data, listed, refused_name, signed)
+        raw = _CODEC.encode(record)
         if raw != before:
             write_private(self._folder / _RECORD, raw)
         for entry in self._folder.iterdir():
             if entry.name not in (_RECORD, *names.values()):
                 entry.unlink()
+
+    def stage(self, named: Mapping[Path, bytes]) -> dict[Path, Path]:
+        """Write copies of files, and return them. The next `save` deletes those that it does not list.
+
+        :raises OSError: if they cannot be written
+        """
+        if not (self._folder / _RECORD).exists():
+            self._folder.mkdir(0o700, exist_ok=True)
+            sync_path(self._folder.parent)
+        copies = {path: self._folder / _name_of(path, content) for path, content in named.items()}
+        for path, copy in copies.items():
+            if not copy.is_file() or copy.read_bytes() != named[path]:
+                write_private(copy, named[path])
+        return copies
 
     def _read_record(self) -> bytes | None:
         try:

@@ -71,6 +71,7 @@ from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.site_names import account_of
 from meshfold_mesh.protocol.store import (
     DURABLE_DECLARE,
+    DURABLE_DRY_RUN,
     DURABLE_FOLLOW,
     DURABLE_PULL,
     DURABLE_QUOTA,
@@ -227,19 +228,11 @@ class DurableLog:
         """
         await self._connection.wait_for_login()
         await self._rule.declare_keys(route)
-        description = sent_description(route.schema)
-        query = DeclareRoute(
-            route.address,
-            delivery,
-            WantedRetention(*structs.astuple(retention)),
-            description or outline_of(route.schema.descriptor()),
-            route.secrecy,
-            token="" if token is None else str(token),
-            proof=b"" if token is None else token.proof,
-            large_schema_id=None if description else route.schema.id,
-            must_match=must_match or isinstance(route, LookedUpRoute),
-        )
-        return await self._declare(query)
+        return await self._declare(_declaration_of(route, delivery, retention, token, must_match=must_match))
+
+    async def dry_run(self, route: Route[Any], delivery: str, retention: Retention) -> None:
+        """Raise the error that `declare` would raise, and change nothing."""
+        await self._voters.ask(DURABLE_DRY_RUN, _declaration_of(route, delivery, retention, None))
 
     async def _declare(self, query: DeclareRoute) -> DeclareResponse:
         async with self._local.declaring:
@@ -733,3 +726,20 @@ def _warn_of_other_retention(query: DeclareRoute, declared: DeclareResponse) -> 
             kept.text,
             query.retention.text,
         )
+
+
+def _declaration_of(
+    route: Route[Any], delivery: str, retention: Retention, token: Token | None, *, must_match: bool = False
+) -> DeclareRoute:
+    description = sent_description(route.schema)
+    return DeclareRoute(
+        route.address,
+        delivery,
+        WantedRetention(*structs.astuple(retention)),
+        description or outline_of(route.schema.descriptor()),
+        route.secrecy,
+        token="" if token is None else str(token),
+        proof=b"" if token is None else token.proof,
+        large_schema_id=None if description else route.schema.id,
+        must_match=must_match or isinstance(route, LookedUpRoute),
+    )

@@ -14,6 +14,7 @@ from meshfold_mesh.member.authorization import missing_grant
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.node.lifecycle import NodeLifecycle
+from meshfold_mesh.node.revisions import Revisions
 from meshfold_mesh.node.session import Session
 from meshfold_mesh.protocol.call import NOTHING, Call, RequestT, Responses, ResponseT
 from meshfold_mesh.protocol.policy import SignedChange
@@ -151,6 +152,11 @@ class NodeAdmin:
     def policy(self) -> PolicyRecord:
         """The newest policy record that this node has received."""
         return self._session.trust.policy.record
+
+    @property
+    def revisions(self) -> Revisions:
+        """Signs, receives and checks the gateway files that the rules assign."""
+        return self._session.revisions
 
     def now_ms(self) -> int:
         """Return the current time of this node, in milliseconds since the Unix epoch."""

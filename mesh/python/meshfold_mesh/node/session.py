@@ -58,6 +58,7 @@ from meshfold_mesh.node.introspection.reporter import Reporter
 from meshfold_mesh.node.introspection.route_tables import RouteTables
 from meshfold_mesh.node.introspection.span_attributes import span_attributes
 from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
+from meshfold_mesh.node.revisions import Revisions
 from meshfold_mesh.node.startup import StartupStep, start_in_background, start_within
 from meshfold_mesh.presence.contacts import Contacts
 from meshfold_mesh.presence.credentials import Credentials
@@ -434,6 +435,7 @@ class Session:
         )
         responder.serve(REPORT, self.reporter.respond)
         responder.serve(ROWS, tables.page)
+        self.revisions = Revisions(me, trust, responder, self.reporter, self.store)
         responder.serve(INVOKE, lambda caller, invocation: self.calls.answer(caller, invocation))
         lineage = LineageResolver(
             me, trust.directory, self.requester, self.presence.discovery, self.consumer_runtime, trust.book

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Final, Literal
 
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
+from meshfold_mesh.protocol.gateways import RolloutState
 from meshfold_mesh.protocol.policy import SignedChange
 
 __all__ = (
@@ -61,6 +62,12 @@ class RecordedMember(Record, frozen=True):
     incarnation: str | None
     #: when its identity expires
     not_after_ms: int
+    #: how far the gateway file of the current rules has got at this member
+    gateway: RolloutState = "unassigned"
+    #: the revision of the rules whose gateway file it runs, as it last reported
+    revision: int | None = None
+    #: why it rejects the current revision. Only administrators get it
+    rejected: str = ""
 
 
 class RecordedMembers(Record, frozen=True):
@@ -75,7 +82,7 @@ class MemberSelector(ChangeRequest, frozen=True):
     node: str
 
 
-class RetiredMember(RecordedMember, frozen=True):
+class RetiredMember(RecordedMember, frozen=True, kw_only=True):
     """A member that is revoked from this policy epoch on."""
 
     policy_epoch: int

@@ -194,6 +194,8 @@ class Report(Record, frozen=True, kw_only=True):
     version: VersionText = ""
     app: VersionText = ""
     app_version: VersionText = ""
+    #: the revision of the rules whose gateway file it runs
+    revision: Int64 | None = None
     #: the format level at which it writes, and the newest one that it can read
     format_level: FormatLevel = FIRST_LEVEL
     newest_level: FormatLevel = FIRST_LEVEL

@@ -16,6 +16,7 @@ __all__ = (
     "Revision",
     "RulesPlan",
     "RulesQuery",
+    "RulesSignature",
     "RulesText",
 )
 
@@ -23,10 +24,23 @@ __all__ = (
 EARLIER_MAX: Final = 20
 
 
+class RulesSignature(ChangeRequest, frozen=True):
+    """An administrator's signatures of the gateway files of one revision. See `SignedFiles`."""
+
+    revision: Count
+    signed_ms: Count
+    grant: bytes
+    by_role: dict[str, bytes]
+
+
 class RulesText(ChangeRequest, frozen=True):
     """The text of a `rules.toml`."""
 
     text: str
+    #: the text of each file that `gateway` names in a role, by that path
+    files: dict[str, str] = {}
+    #: `rules_apply` needs it if there are files
+    signature: RulesSignature | None = None
 
 
 class RulesQuery(Record, frozen=True):
@@ -45,6 +59,9 @@ class Revision(Record, frozen=True):
     applied_ms: int = 0
     #: whether this revision or an earlier one says `closed = true`
     closed: bool = False
+    #: as in `RulesText`
+    files: dict[str, str] = {}
+    signature: RulesSignature | None = None
 
 
 class PermissionsChange(Record, frozen=True):
@@ -62,7 +79,7 @@ class RulesPlan(Record, frozen=True):
 
     #: the current revision; after `rules_apply`, this is the new one
     revision: int
-    #: whether the text differs. It can differ without `changes`, for example if a comment was added
+    #: whether the text or a gateway file differs, or the files need a new signature
     differs: bool
     changes: list[PermissionsChange]
     #: the routes that get new keys
@@ -71,6 +88,8 @@ class RulesPlan(Record, frozen=True):
     #: them
     temporary: list[GrantRow]
     notes: list[str]
+    #: whether the mesh is open under these rules
+    is_open: bool = False
 
 
 RULES_EXPORT: Final = Call(

@@ -25,6 +25,7 @@ __all__ = (
     "DURABLE_CHECK",
     "DURABLE_CHUNK",
     "DURABLE_DECLARE",
+    "DURABLE_DRY_RUN",
     "DURABLE_FOLLOW",
     "DURABLE_GENERATION",
     "DURABLE_PROVE",
@@ -629,6 +630,16 @@ DURABLE_DECLARE: Final = Call(
     "durable_declare",
     DeclareRoute,
     DeclareResponse,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+#: Raises the error that `durable_declare` would raise, and changes nothing.
+DURABLE_DRY_RUN: Final = Call(
+    "durable_dry_run",
+    DeclareRoute,
+    Empty,
     answered_by="leader",
     timeout_s=5.0,
     repeatable=True,

@@ -16,6 +16,7 @@ from meshfold_mesh.protocol.limits import LINK_LIMITS, ROLE_LIMITS
 from meshfold_mesh.rules.budget_parser import parse_budgets
 from meshfold_mesh.rules.checks import CHECKED_VERBS, check_can, check_cannot, may_be_one_node
 from meshfold_mesh.rules.document import Document, choices
+from meshfold_mesh.rules.gateways import check_assignments, parse_paths, parse_variables
 from meshfold_mesh.rules.lines import Place
 from meshfold_mesh.rules.link_parser import parse_link
 from meshfold_mesh.rules.reserved_names import reject_reserved_name
@@ -71,7 +72,7 @@ def parse_rules(text: str, source: str = "rules.toml") -> MeshRules:
 
 class _Parser(Document):
     def rules(self, document: dict[str, Any]) -> MeshRules:
-        self.table((), document, ("closed", "roles", "nodes", "links", "secrecy", "checks"))
+        self.table((), document, ("closed", "roles", "nodes", "variables", "links", "secrecy", "checks"))
         if not self.typed(("closed",), document.get("closed", True), bool):
             raise self.error(("closed",), "rules cannot open a mesh", "remove this line")
         tables = self.table(("roles",), document.get("roles", {}))
@@ -84,9 +85,17 @@ class _Parser(Document):
             links=tuple(parse_link(self, *link) for link in links.items()),
             closed="closed" in document,
             secrecy=parse_secrecy(self, document.get("secrecy", {})),
+            variables=parse_variables(self, document.get("variables", {})),
         )
         self._check_sizes(rules)
+        check_assignments(self, rules.roles)
         notes = [f"no node has the role {role.name}" for role in rules.roles if not role.nodes]
+        with_files = [name for role in rules.roles if role.gateway for name in role.nodes]
+        notes += [
+            f"{node} has variables, but no role with a gateway file"
+            for node in rules.variables
+            if not any(may_be_one_node(node, name) for name in with_files)
+        ]
         for place, check in self.items(("checks",), document.get("checks", [])):
             notes += self._check(rules, place, check)
         return replace(rules, notes=tuple(dict.fromkeys(notes)), budgets=self._budgets(rules, links))
@@ -134,6 +143,7 @@ class _Parser(Document):
             store_bytes=self._size_bytes((*place, "store"), table.get("store")),
             dormant_after_ms=self._duration_ms((*place, "dormant_after"), table.get("dormant_after")),
             offline_max_ms=self._duration_ms((*place, "offline_max"), table.get("offline_max")),
+            gateway=parse_paths(self, (*place, "gateway"), table.get("gateway", [])),
             budgets=parse_budgets(self, place, table, ROLE_LIMITS),
         )
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from meshfold_core.model.address import escape_token
 from meshfold_core.model.registry import Action
@@ -123,6 +123,8 @@ class Role:
             yield f"dormant after {duration_text(self.dormant_after_ms)}"
         if self.offline_max_ms is not None:
             yield f"offline for up to {duration_text(self.offline_max_ms)}"
+        if self.gateway:
+            yield f"gateway {self.gateway[0]}{until}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +142,13 @@ class MeshRules:
     closed: bool = False
     #: the table `[secrecy]`, sorted
     secrecy: tuple[SecrecyRule, ...] = ()
+    #: the tables of `[variables]`, by the name of their nodes
+    variables: dict[str, dict[str, Any]] = field(default_factory=dict[str, dict[str, Any]], hash=False)
+
+    @property
+    def gateway_paths(self) -> list[str]:
+        """The files that `gateway` names in any role, relative to the rules file."""
+        return list(dict.fromkeys(path for role in self.roles for path in role.gateway))
 
     def link(self, name: str) -> LinkTable | None:
         """The table of `[links]` with a name."""

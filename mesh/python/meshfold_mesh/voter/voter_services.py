@@ -34,6 +34,7 @@ from meshfold_mesh.voter.members.expected_members import ExpectedMembers
 from meshfold_mesh.voter.members.member_handlers import MemberHandlers
 from meshfold_mesh.voter.members.replica_handlers import ReplicaHandlers
 from meshfold_mesh.voter.members.restores import RestoreDetector
+from meshfold_mesh.voter.members.rollout import Rollout
 from meshfold_mesh.voter.voter_changes import VoterChanges
 from meshfold_mesh.voter.voter_parts import VoterParts
 from meshfold_security import PolicyRecord
@@ -118,7 +119,8 @@ class VoterServices:
             control=control,
         )
         self._grants = grants
-        MemberHandlers(me, trust, leader, control, grants.revoking)
+        self.rollout = Rollout(me, trust, requester, responder, leader, control)
+        MemberHandlers(me, trust, leader, control, grants.revoking, self.rollout)
         ReplicaHandlers(me, trust, connection.subjects, leader, control, grants)
         self._rule_grants = RuleGrants(me.clock, trust.directory, control, grants)
         RuleHandlers(me.clock, trust.book, leader, control, grants, self._rule_grants)
@@ -231,6 +233,7 @@ class VoterServices:
         scope.every("checking the links", LINKS_S, self._check_links, quiet=TRANSIENT, at_once=False)
         scope.every("new grants", EXPIRY_S, self._grants.notify_again)
         scope.every("consumers", EXPIRY_S, self.store.consumer_check.run_if_due, quiet=TRANSIENT)
+        self.rollout.start(scope)
         self.backups.start(scope)
         scope.every("join tokens", FOLDER_S, self._follow_folder, quiet=TRANSIENT)
 

@@ -13,21 +13,28 @@ from typing import Any
 import msgspec
 
 from meshfold_actors.effects import Effects
-from meshfold_actors.files.syntax import read_file
+from meshfold_actors.files.syntax import parse, read_file
 from meshfold_actors.network import Network
+from meshfold_connectors.gateway.assigned import AssignedGateway
+from meshfold_connectors.gateway.lifecycle import GatewayLifecycle
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 from meshfold_connectors.gateway.probe import ProbedReading, ProbeResult
 from meshfold_connectors.gateway.runner import Gateway
-from meshfold_core.errors import ConfigError
+from meshfold_connectors.gateway.summary import summary_of
+from meshfold_connectors.gateway.variables import ANY_NODE
+from meshfold_core.errors import ConfigError, WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.logs import printable
 from meshfold_mesh.member.config.settings import load_allow_settings
 from meshfold_mesh.node import Node
+from meshfold_mesh.rules.verbs import SELF
 from meshfold_ops.cli.network_files import actors_of, findings_of
+from meshfold_ops.cli.support import say
 from meshfold_ops.packs.store import Packs
 
 __all__ = (
     "actors_in",
+    "announce",
     "checked_plan",
     "environment_of",
     "open_gateway",
@@ -38,10 +45,16 @@ __all__ = (
 
 
 def environment_of(
-    config: Path | None, modules: list[str] | None, allowed: Mapping[str, Any], *, enforces: bool = True
+    config: Path | None,
+    modules: list[str] | None,
+    allowed: Mapping[str, Any],
+    variables: list[str] | None = None,
+    *,
+    enforces: bool = True,
 ) -> GatewayEnvironment:
     """Return the effects, actors and packs that the operator's settings make available to a gateway file.
 
+    :param variables: the values of `--var`
     :raises ConfigError: if the settings or options are invalid
     """
     return GatewayEnvironment(
@@ -49,7 +62,39 @@ def environment_of(
         actors_of(modules),
         Packs.open(config),
         enforces,
+        variables=dict(map(_variable, variables or ())),
     )
+
+
+def _variable(text: str) -> tuple[str, object]:
+    """Parse `NAME=VALUE`. A value that is not TOML is a string."""
+    name, is_assignment, value = text.partition("=")
+    if not is_assignment:
+        raise ConfigError(f"{text!r:.100} has no value", fix="write --var NAME=VALUE", item="--var")
+    try:
+        return name, parse(f"value = {value}", "toml", "--var")["value"]
+    except WiringError:
+        return name, value
+
+
+def announce(gateway: GatewayLifecycle) -> None:
+    """Print what the gateway reads and writes, whenever that changes."""
+    last: list[str] = []
+
+    def show(plan: Plan) -> None:
+        if isinstance(gateway, AssignedGateway):
+            revision = gateway.revision
+            say(
+                "waiting for a gateway file"
+                if revision is None
+                else f"{plan.file} runs at revision {revision}"
+            )
+        if (lines := summary_of(plan)) != last:
+            last[:] = lines
+            for line in lines:
+                say(line)
+
+    gateway.on_start = show
 
 
 def checked_plan(file: Path, environment: GatewayEnvironment, *, with_sinks: bool = True) -> Plan:
@@ -60,17 +105,23 @@ def checked_plan(file: Path, environment: GatewayEnvironment, *, with_sinks: boo
     return plan
 
 
-def actors_in(file: Path, modules: list[str] | None, config: Path | None) -> Network:
+def actors_in(
+    file: Path, modules: list[str] | None, config: Path | None, variables: list[str] | None
+) -> Network:
     """Return the actors of a gateway, with its routes as exposed ports."""
-    return checked_plan(file, environment_of(config, modules, {}, enforces=False)).declare(Graph())[0]
+    return checked_plan(file, environment_of(config, modules, {}, variables, enforces=False)).declare(
+        Graph()
+    )[0]
 
 
-def review_gateway(file: Path, modules: list[str] | None, config: Path | None) -> dict[str, Any]:
+def review_gateway(
+    file: Path, modules: list[str] | None, config: Path | None, variables: list[str] | None = None
+) -> dict[str, Any]:
     """Return the result of `review` for a gateway, with an additional `needs` entry.
 
     That entry lists the effects to allow, the extras to install, and the rules that the node requires.
     """
-    plan = Plan(file, read_file(file), environment_of(config, modules, {}, enforces=False))
+    plan = Plan(file, read_file(file), environment_of(config, modules, {}, variables, enforces=False))
     with Graph() as graph:
         net = None if plan.errors else plan.declare(graph)[0]
         findings = findings_of(net)
@@ -82,7 +133,7 @@ def review_gateway(file: Path, modules: list[str] | None, config: Path | None) -
     allow: dict[str, list[str]] = {}
     for effect, target in plan.needs:
         allow.setdefault(effect, []).append(target)
-    return {
+    review = {
         "network": plan.network.name,
         "actors": len(plan.network.actors),
         "sources": len(plan.document.sources),
@@ -91,6 +142,8 @@ def review_gateway(file: Path, modules: list[str] | None, config: Path | None) -
         **findings,
         "needs": {"allow": allow, "extras": plan.extras, "rules": plan.rules},
     }
+    named: dict[str, Any] = json.loads(json.dumps(review).replace(ANY_NODE, SELF))
+    return named
 
 
 def open_gateway(file: Path, environment: GatewayEnvironment, find_folder: Callable[[], Path]) -> Gateway:
@@ -100,6 +153,7 @@ def open_gateway(file: Path, environment: GatewayEnvironment, find_folder: Calla
     :raises MeshfoldError: the first error of the file, unless that folder has a saved version that may run
     """
     gateway = Gateway(file, environment)
+    announce(gateway)
     if gateway.refusal is not None:
         try:
             folder = find_folder()

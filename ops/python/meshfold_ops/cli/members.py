@@ -460,7 +460,9 @@ def run(
     app_name: Annotated[
         str | None,
         typer.Option(
-            "--app", help="app to run: sampler, reader, api, a gateway file, or package.module:function"
+            "--app",
+            help="app to run: gateway (the file that the rules assign), the path of a gateway file, api,"
+            " sampler, reader, or package.module:function",
         ),
     ] = None,
     read: Annotated[

@@ -124,7 +124,13 @@ def run_network(
 
 
 def run_gateway(
-    file: Path, modules: list[str] | None, where: RunTarget, for_s: float | None, *, has_other_options: bool
+    file: Path,
+    modules: list[str] | None,
+    variables: list[str] | None,
+    where: RunTarget,
+    for_s: float | None,
+    *,
+    has_other_options: bool,
 ) -> None:
     """Run a gateway until it receives a signal, or for `for_s` seconds."""
     from meshfold_ops.cli.gateways import environment_of, open_gateway, serve_gateway
@@ -135,7 +141,9 @@ def run_gateway(
             fix="select the node with --node or --dir, and omit --store, --once and --watch",
             item="--node",
         )
-    gateway = open_gateway(file, environment_of(where.config, modules, where.allowed), where.node_folder)
+    gateway = open_gateway(
+        file, environment_of(where.config, modules, where.allowed, variables), where.node_folder
+    )
     with _naming_options():
         serve_gateway(gateway, where.open_node, for_s)
 

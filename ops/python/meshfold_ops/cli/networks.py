@@ -23,6 +23,9 @@ Actors = Annotated[
     typer.Option("--actors", help="Python file or module that defines your own actors; can be repeated"),
 ]
 For = Annotated[str | None, typer.Option("--for", help="stop after this time, such as 15s")]
+Variables = Annotated[
+    list[str] | None, typer.Option(metavar="NAME=VALUE", help="value of a variable of a gateway file")
+]
 AllowFiles = Annotated[
     list[str] | None, typer.Option(help="directory that templates and connectors may read and write")
 ]
@@ -68,6 +71,7 @@ def run(
     watch: Annotated[
         bool, typer.Option("--watch", help="show the table of `meshfold network watch` instead of the values")
     ] = False,
+    var: Variables = None,
     config: Config = None,
 ) -> None:
     """Run a network file.
@@ -88,7 +92,7 @@ def run(
     where = RunTarget(call, node, folder, config, allowed)
     has_other_options = once or watch or store is not None
     if may_be_gateway(file) if where.has_node and not has_other_options else is_gateway(file):
-        return run_gateway(file, actors, where, for_s, has_other_options=has_other_options)
+        return run_gateway(file, actors, var, where, for_s, has_other_options=has_other_options)
     holds = run_network(file, actors, where, store, for_s=for_s, once=once, watch=watch)
     raise typer.Exit(0 if holds else 1)
 
@@ -98,6 +102,7 @@ def check(
     file: File,
     actors: Actors = None,
     strict: Annotated[bool, typer.Option("--strict", help="also exit with 1 if there are warnings")] = False,
+    var: Variables = None,
     config: Config = None,
     as_json: AsJson = False,
 ) -> None:
@@ -120,7 +125,7 @@ def check(
     if is_gateway(file):
         from meshfold_ops.cli.gateways import review_gateway
 
-        reviewed = review_gateway(file, actors, config)
+        reviewed = review_gateway(file, actors, config, var)
     else:
         reviewed = review(file, actors, config)
     lines = [f"{kind}: {text}" for kind in ("error", "warning") for text in reviewed[f"{kind}s"]]
@@ -146,6 +151,8 @@ def probe(
     allow_connect: AllowConnect = None,
     allow_devices: AllowDevices = None,
     allow_secrets: AllowSecrets = None,
+    var: Variables = None,
+    node: Annotated[str, typer.Option(help="the name that {self} stands for")] = "",
     config: Config = None,
     as_json: AsJson = False,
 ) -> None:
@@ -157,6 +164,7 @@ def probe(
     Example: meshfold network probe gateway.toml --allow-connect press.local:502
     """
     import asyncio
+    import dataclasses
 
     import msgspec
 
@@ -169,7 +177,7 @@ def probe(
         "devices": allow_devices,
         "secrets": allow_secrets,
     }
-    environment = environment_of(config, actors, allowed)
+    environment = dataclasses.replace(environment_of(config, actors, allowed, var), node=node)
     plan = checked_plan(file, environment, with_sinks=False)
     probed = asyncio.run(probing.probe(plan, parse_duration(timeout, "--timeout")))
     emit({"sources": msgspec.to_builtins(probed)}, as_json=as_json, lines=lambda _: probe_lines(probed))
@@ -185,6 +193,7 @@ def show(
         Literal["text", "mermaid"], typer.Option("--as", help="output format: text or mermaid")
     ] = "text",
     expand: Annotated[bool, typer.Option("--expand", help="show the actors inside subgraphs")] = False,
+    var: Variables = None,
     config: Config = None,
     as_json: AsJson = False,
 ) -> None:
@@ -199,7 +208,7 @@ def show(
     if is_gateway(file):
         from meshfold_ops.cli.gateways import actors_in
 
-        net = actors_in(file, actors, config)
+        net = actors_in(file, actors, config, var)
     else:
         net = load(file, actors, packs=Packs.open(config))
     diagram = net.diagram(kind, expand=expand)

@@ -32,7 +32,7 @@ from meshfold_security import Identity
 from meshfold_security.join import TOKEN_TEXT_MAX
 
 if TYPE_CHECKING:
-    from meshfold_connectors.gateway.runner import Gateway
+    from meshfold_connectors.gateway.lifecycle import GatewayLifecycle
 
 __all__ = ("find_node_folder", "run_in_foreground")
 
@@ -73,15 +73,22 @@ def run_in_foreground(
             return
 
 
-def _gateway_of(app: str | None, config: Path | None, options: dict[str, Any]) -> Gateway | None:
-    """Return the gateway, if the app is a file."""
-    if app is None or not app.endswith(GATEWAY_SUFFIXES):
+def _gateway_of(app: str | None, config: Path | None, options: dict[str, Any]) -> GatewayLifecycle | None:
+    """Return the gateway, if the app is `gateway` or a file."""
+    if app is None or not (app == "gateway" or app.endswith(GATEWAY_SUFFIXES)):
         return None
-    from meshfold_ops.cli.gateways import environment_of, open_gateway
+    from meshfold_connectors.gateway.assigned import AssignedGateway
+    from meshfold_ops.cli.gateways import announce, environment_of, open_gateway
 
-    return open_gateway(
-        Path(app), environment_of(config, None, {}), lambda: find_node_folder(None, config, options)
+    environment = environment_of(config, None, {})
+    if app != "gateway":
+        return open_gateway(Path(app), environment, lambda: find_node_folder(None, config, options))
+    settings_file = config or os.environ.get("MESHFOLD_CONFIG")
+    gateway = AssignedGateway(
+        environment, Path(settings_file).absolute().parent if settings_file else Path.cwd()
     )
+    announce(gateway)
+    return gateway
 
 
 def _with_traceback(app: App) -> App:

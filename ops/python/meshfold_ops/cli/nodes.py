@@ -22,6 +22,7 @@ from meshfold_mesh.protocol.members import (
     RetiredMember,
 )
 from meshfold_ops.cli.options import Invocation, on_mesh
+from meshfold_ops.lookup.revisions import revision_text
 
 if TYPE_CHECKING:
     from meshfold_security import PolicyRecord
@@ -50,6 +51,7 @@ def ls(call: Invocation) -> None:
         return [
             f"{row.name:<16} {row.id}  {_state(row):<8}{' voter' if row.voter else ''}"
             f" identity until {time.strftime('%Y-%m-%d', time.gmtime(row.not_after_ms / 1000))}"
+            + revision_text(row)
             for row in response.nodes
         ]
 

@@ -37,6 +37,8 @@ class NodeLine(Record, frozen=True):
     version: str = ""
     app: str = ""
     app_version: str = ""
+    #: the revision of the rules whose gateway file it runs
+    revision: int | None = None
 
 
 class Status(Record, frozen=True, kw_only=True):
@@ -91,6 +93,7 @@ async def status_of(node: Node) -> Status:
                 report.version,
                 report.app,
                 report.app_version,
+                report.revision,
             )
             for report in reports.values()
         ],
@@ -133,6 +136,7 @@ def _lines(state: Status) -> list[str]:
             + (f"  server {node.server[:24]}" if clustered else "")
             + (f"  meshfold {node.version or 'unknown'}" if mixed else "")
             + (f"  {node.app or 'app'} {node.app_version}" if node.app_version else "")
+            + ("" if node.revision is None else f"  revision {node.revision}")
             for node in state.nodes
         ),
         *(_group(group, answering) for group in state.groups),

@@ -82,7 +82,9 @@ def load_app(name: str | None, read: list[str]) -> App:
         app: Any = getattr(import_user_module(module, "app"), attribute)
     except (ImportError, AttributeError, ValueError) as error:
         raise ConfigError(
-            f"no app {name!r}: {error}", fix="use sampler, reader, api or package.module:function", item="app"
+            f"no app {name!r}: {error}",
+            fix="use gateway, api, sampler, reader or package.module:function",
+            item="app",
         ) from None
     if not inspect.iscoroutinefunction(app):
         raise ConfigError(f"{name} is not an `async def app(node, stop)`", item="app")

@@ -24,7 +24,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_mesh.log.lazy_log import LazyLog
-from meshfold_mesh.member.authorization import administers
+from meshfold_mesh.member.authorization import administers, require_admin
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -187,6 +187,10 @@ class Inspector:
     def administers(self) -> bool:
         """Whether the node holds KEY_ADMIN on `>`."""
         return administers(self._trust.book, self._me.identity)
+
+    def require_admin(self, to: str) -> None:
+        """See `require_admin`."""
+        require_admin(self._trust.book, self._me.identity, to)
 
     def require(self, action: Action, route: Route[Any]) -> None:
         """Check that the node may perform an action on a route.

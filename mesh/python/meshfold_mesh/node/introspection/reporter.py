@@ -119,6 +119,8 @@ class Reporter:
         self._links: Callable[[Identity], list[LinkSummary]] = lambda sender: []
         #: None until the node has a source or a sink
         self.connectors: ConnectorRegistry | None = None
+        #: See `Report.revision`.
+        self.revision: int | None = None
 
     def show_links(self, section: Callable[[Identity], list[LinkSummary]]) -> None:
         """Add the links that this node runs to its reports. `section` receives the requester."""
@@ -175,6 +177,7 @@ class Reporter:
             newest_level=NEWEST_LEVEL,
             app=as_version_text(me.context.app),
             app_version=as_version_text(me.context.app_version),
+            revision=self.revision,
             server=str(connection.transport.server.get("server_name") or "")[:256],
             connected=connection.transport.connected,
             echo_age_s=None if echo_age_s is None else round(echo_age_s, 3),
@@ -357,6 +360,7 @@ class Reporter:
         if self._voter.services is not None:
             yield from self._voter.services.restores.problems()
             yield from self._voter.services.control.dormancy.problems()
+            yield from self._voter.services.rollout.problems()
         for tag, why in self._opener.starts.fenced.items():
             name = trust.directory.name_of(tag)
             text = f"ALARM: two copies of {name}, both refused: {why}"

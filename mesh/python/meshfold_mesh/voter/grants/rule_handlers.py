@@ -15,11 +15,12 @@ from typing import Final
 import msgspec
 from msgspec import structs
 
-from meshfold_core.errors import ConfigError, VersionConflict
+from meshfold_core.errors import ConfigError, FrameRejected, VersionConflict
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.authorization import require_admin
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
+from meshfold_mesh.member.signed_files import verify_files, with_signatures
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.grants import GrantRow
 from meshfold_mesh.protocol.rules import (
@@ -31,11 +32,13 @@ from meshfold_mesh.protocol.rules import (
     Revision,
     RulesPlan,
     RulesQuery,
+    RulesSignature,
     RulesText,
 )
 from meshfold_mesh.protocol.site_names import LINK_PREFIX
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.rules import MeshRules, parse_rules
+from meshfold_mesh.rules.gateways import files_by_role
 from meshfold_mesh.rules.roles import date_text
 from meshfold_mesh.rules.verbs import spell
 from meshfold_mesh.voter.control import Control
@@ -44,6 +47,7 @@ from meshfold_mesh.voter.grants.rule_grants import RuleGrants, rotated_paths
 from meshfold_mesh.voter.policy.policy_rules import topmost
 from meshfold_security import GrantStore, Identity
 from meshfold_security.epochs import DEPTH
+from meshfold_security.identity import SKEW_MS
 
 __all__ = ("RuleHandlers",)
 
@@ -51,6 +55,7 @@ PLANS_KEY: Final = "rules-planned"
 #: The maximum plans that are remembered, and temporary grants that a plan lists.
 PLANS_MAX: Final = 64
 TEMPORARY_MAX: Final = 1024
+SIGNATURE_AGE_MS_MAX: Final = 300_000
 _PLANS: Final = Codec("control.rule_plans", dict[str, str], "json")
 
 
@@ -97,7 +102,7 @@ class RuleHandlers:
         """Handle `rules_plan`: what applying a text would change. Raises the same errors as `parse_rules`."""
         require_admin(self._book, sender, "plan rules")
         async with self._deciding:
-            plan = await self._plan(sender, parse_rules(request.text))
+            plan = await self._plan(sender, parse_rules(request.text), request.files)
             if plan.differs:
                 await self._remember(request.text, _outcome(plan))
             return plan
@@ -109,25 +114,59 @@ class RuleHandlers:
 
         :raises ConfigError: in the same cases as `parse_rules`
         :raises VersionConflict: if the text was planned, and the mesh has changed since
+        :raises FrameRejected: if the signature of the gateway files is not valid
         """
         require_admin(self._book, sender, "apply rules")
         async with self._deciding:
             rules = parse_rules(request.text)
             closed = rules.closed or self._rules.revision.closed
-            plan = await self._plan(sender, rules)
+            plan = await self._plan(sender, rules, request.files)
             if plan.differs:
                 if self._planned().get(_digest(request.text.encode()), _outcome(plan)) != _outcome(plan):
                     raise VersionConflict(
                         "the mesh has changed since these rules were planned, so nothing was applied",
                         fix="run `meshfold plan` again",
                     )
+                number = plan.revision + 1
+                signature = self._checked_signature(rules, request, number)
+                now_ms = self._clock.now_ms()
                 await self._rules.write(
-                    Revision(plan.revision + 1, request.text, sender.name, self._clock.now_ms(), closed)
+                    Revision(number, request.text, sender.name, now_ms, closed, request.files, signature)
                 )
                 plan = structs.replace(plan, revision=plan.revision + 1)
                 await self._remember(request.text, None)
             await self._rule_grants.follow()
             return plan
+
+    def _checked_signature(self, rules: MeshRules, request: RulesText, number: int) -> RulesSignature | None:
+        if not (by_role := files_by_role(rules, request.files, number)):
+            return None
+        if (signature := request.signature) is None:
+            raise ConfigError(
+                "the gateway files are not signed", fix="use `meshfold apply`", item="signature"
+            )
+        if signature.revision != number:
+            raise VersionConflict(
+                "other rules were applied at the same time", fix="run `meshfold plan` again"
+            )
+        now_ms = self._clock.now_ms()
+        last = self._rules.revision.signature
+        # Nodes order revisions by this time. The last one can be from a clock that has been corrected since.
+        last_ms = last.signed_ms if last and last.signed_ms <= now_ms + SKEW_MS else 0
+        if not max(last_ms, now_ms - SIGNATURE_AGE_MS_MAX) <= signature.signed_ms <= now_ms + SKEW_MS:
+            fix = "correct the clock of this machine or of the voters"
+            raise ConfigError("the time of the signature is not the voters' time", fix=fix, item="signature")
+        for signed in with_signatures(by_role, signature).values():
+            verify_files(self._book, signed)
+        return structs.replace(signature, by_role={role: signature.by_role[role] for role in by_role})
+
+    def _needs_new_signature(self) -> bool:
+        try:
+            for signed in self._rules.gateways.values():
+                verify_files(self._book, signed)
+        except FrameRejected:
+            return True
+        return False
 
     def _planned(self) -> dict[str, str]:
         saved = self._log.state.values.get(PLANS_KEY)
@@ -143,7 +182,9 @@ class RuleHandlers:
                 plans.append((name, outcome))
             await self._log.put(PLANS_KEY, _PLANS.encode(dict(plans[-PLANS_MAX:])))
 
-    async def _plan(self, sender: Identity, rules: MeshRules) -> RulesPlan:
+    async def _plan(self, sender: Identity, rules: MeshRules, files: dict[str, str]) -> RulesPlan:
+        current = self._rules.revision
+        files_by_role(rules, files, current.revision)
         differences = await self._rule_grants.differences(rules)
         now_ms = self._clock.now_ms()
         listed = (await self._grants.listing(sender, NOTHING)).grants
@@ -167,6 +208,8 @@ class RuleHandlers:
                 "this mesh is open: whatever the rules say, every node may read everything and lead"
                 " every election. To close it, begin the rules with `closed = true`"
             )
+        if needs_signature := self._needs_new_signature():
+            notes.append("the gateway files need a new signature, because a key of the last one is revoked")
         notes += _secrecy_changes(self._rules.current, rules)
         notes += [
             f"{name} administers the mesh by its invitation" for name in _invited_administrators(listed)
@@ -183,12 +226,13 @@ class RuleHandlers:
         paths = topmost([*rotated_paths(differences), *withdrawn])
         patterns = (".".join(path if len(path) == DEPTH else (*path, ">")) for path in paths)
         return RulesPlan(
-            revision=self._rules.revision.revision,
-            differs=rules.text != self._rules.revision.text,
+            revision=current.revision,
+            differs=(rules.text, files) != (current.text, current.files) or needs_signature,
             changes=_changes(self._rules.current, rules, members, now_ms),
             rotates=list(dict.fromkeys(map(spell, patterns))),
             temporary=temporary[:TEMPORARY_MAX],
             notes=notes,
+            is_open=self._rules.is_open and not rules.closed,
         )
 
 

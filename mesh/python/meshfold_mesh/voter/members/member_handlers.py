@@ -12,7 +12,7 @@ from msgspec import structs
 
 from meshfold_core.errors import ConfigError
 from meshfold_core.model.registry import Action
-from meshfold_mesh.member.authorization import require_action, require_admin
+from meshfold_mesh.member.authorization import administers, require_action, require_admin
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import Empty
@@ -30,6 +30,7 @@ from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.members.invite_log import InviteLog
+from meshfold_mesh.voter.members.rollout import Rollout
 from meshfold_security import Grant, Identity
 
 __all__ = ("MemberHandlers",)
@@ -42,8 +43,15 @@ class MemberHandlers:
     """
 
     def __init__(
-        self, me: ThisNode, trust: MeshTrust, handlers: Handlers, control: Control, revoking: asyncio.Lock
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        handlers: Handlers,
+        control: Control,
+        revoking: asyncio.Lock,
+        rollout: Rollout,
     ) -> None:
+        self._rollout = rollout
         self._revoking = revoking
         self._me = me
         self._trust = trust
@@ -58,6 +66,8 @@ class MemberHandlers:
         if not self._trust.book.grants_of(sender.tag):
             require_action(self._trust.book, sender, Action.META_READ, "list members")
         rows = [self._row(member) for member in await self._control.members.all()]
+        if not administers(self._trust.book, sender):
+            rows = [structs.replace(row, rejected="") for row in rows]
         return RecordedMembers(sorted(rows, key=lambda row: (row.name, row.id)))
 
     async def approve(self, sender: Identity, request: MemberSelector) -> RecordedMember:
@@ -154,6 +164,7 @@ class MemberHandlers:
         trust = self._trust
         own = self._me.is_ours(identity)
         incarnation = self._me.graph.incarnation if own else trust.directory.incarnation(identity.tag)
+        gateway, revision, rejected = self._rollout.state_of(identity)
         return RecordedMember(
             name=identity.name,
             id=identity.tag.hex(),
@@ -164,4 +175,7 @@ class MemberHandlers:
             voter=identity.tag in trust.voters_by_tag,
             incarnation=incarnation.hex() if incarnation is not None else None,
             not_after_ms=identity.not_after_ms,
+            gateway=gateway,
+            revision=revision,
+            rejected=rejected,
         )

@@ -15,7 +15,7 @@ from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_security import Identity
 
-__all__ = ("LEVELS", "LIVES", "PREFIX", "RESTORED", "RETIRED", "SEEN", "MemberRegistry")
+__all__ = ("GATEWAYS", "LEVELS", "LIVES", "PREFIX", "RESTORED", "RETIRED", "SEEN", "MemberRegistry")
 
 PREFIX: Final = "member/"
 #: The prefix of the log keys that mark retired nodes that the policy no longer lists. It is followed by the
@@ -29,6 +29,8 @@ RESTORED: Final = "restored/"
 SEEN: Final = "seen/"
 #: The same for the newest format level that it can read, unless that is the first level.
 LEVELS: Final = "level/"
+#: The prefix of the state of each member's gateway.
+GATEWAYS: Final = "gateway/"
 
 
 class MemberRegistry:
@@ -115,7 +117,7 @@ class MemberRegistry:
 
     async def forget(self, member: Identity) -> None:
         """Delete what the log has of a retired member. Raises the control log's errors."""
-        for prefix in (LIVES, RESTORED, SEEN, LEVELS, PREFIX):
+        for prefix in (LIVES, RESTORED, SEEN, LEVELS, GATEWAYS, PREFIX):
             await self._log.delete(prefix + member.tag.hex())
 
     def check_free(self, name: str, node_pub: bytes) -> None:

@@ -10,9 +10,12 @@ from meshfold_core.errors import VersionConflict
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.consumer_names import allow_running
+from meshfold_mesh.member.signed_files import with_signatures
+from meshfold_mesh.protocol.gateways import SignedFiles
 from meshfold_mesh.protocol.rules import EARLIER_MAX, Revision
 from meshfold_mesh.protocol.site_names import LINK_PREFIX
 from meshfold_mesh.rules import NO_RULES, GrantedPermissions, MeshRules, parse_rules
+from meshfold_mesh.rules.gateways import files_by_role, is_for
 from meshfold_mesh.voter.state.renewal_policy import RenewalPolicy
 from meshfold_security import Grant
 from meshfold_security.secrecy_rules import ANY_SECRECY, SecrecyRule
@@ -56,6 +59,7 @@ class RulesLog:
         self._version = 0
         self._revision = Revision()
         self._rules = NO_RULES
+        self._gateways: dict[str, SignedFiles] = {}
         #: by node
         self._shares: dict[str, _Share] = {}
         #: counts the grants that were written while the rules changed, which triggers another reconciliation
@@ -66,6 +70,8 @@ class RulesLog:
         if saved is not None and saved.version != self._version:
             revision = _REVISION.decode(saved.value)
             self._rules = parse_rules(revision.text, f"revision {revision.revision} of the rules")
+            by_role = files_by_role(self._rules, revision.files, revision.revision)
+            self._gateways = with_signatures(by_role, revision.signature) if revision.signature else {}
             self._revision = revision
             self._version = saved.version
             self._shares.clear()
@@ -81,6 +87,19 @@ class RulesLog:
         """Its rules."""
         self._read()
         return self._rules
+
+    @property
+    def gateways(self) -> dict[str, SignedFiles]:
+        """Its gateway files, by role."""
+        self._read()
+        return self._gateways
+
+    def gateway_of(self, node: str) -> SignedFiles | None:
+        """Return the gateway files that are assigned to a node."""
+        if not (gateways := self.gateways):
+            return None
+        own = (gateways.get(role.name) for role in self.current.roles_at(node, self._clock.now_ms()))
+        return next((signed for signed in own if signed and is_for(signed.content, node)), None)
 
     @property
     def is_open(self) -> bool:

@@ -36,6 +36,7 @@ from meshfold_mesh.protocol.store import (
     DURABLE_CHECK,
     DURABLE_CHUNK,
     DURABLE_DECLARE,
+    DURABLE_DRY_RUN,
     DURABLE_FOLLOW,
     DURABLE_GENERATION,
     DURABLE_PROVE,
@@ -179,6 +180,7 @@ class StoreHandlers:
         )
         LimitHandlers(trust.book, handlers, self._catalog, self._monitor, self._gauge, self._require)
         handlers.serve(DURABLE_DECLARE, self.declare)
+        handlers.serve(DURABLE_DRY_RUN, self.dry_run)
         handlers.serve(DURABLE_FOLLOW, self.follow)
         handlers.serve(DURABLE_PULL, self.pull)
         handlers.serve(DURABLE_RELEASE, self.release)
@@ -278,6 +280,13 @@ class StoreHandlers:
         async with self._declaring.slot(self._me.budgets.party_of(sender.name)):
             await self._request_work.acquire(sender, work_of(query.description))
             return await self._declare(sender, query)
+
+    async def dry_run(self, sender: Identity, query: DeclareRoute) -> Empty:
+        """Handle `durable_dry_run`."""
+        address = self._require(sender, Action.OWN, query.route)
+        await self._request_work.acquire(sender, work_of(query.description))
+        self._declarations.rules.record(sender, address, query, self._catalog.declaration(address.text))
+        return NOTHING
 
     async def _declare(self, sender: Identity, query: DeclareRoute) -> DeclareResponse:
         address = self._require(sender, Action.OWN, query.route)

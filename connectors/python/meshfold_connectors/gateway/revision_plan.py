@@ -1,0 +1,101 @@
+"""The plan of a revision of the rules for one node, and whether that node would accept it."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import tempfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from meshfold_connectors.gateway.lifecycle import check_local_schemas, needs_new_node
+from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
+from meshfold_connectors.gateway.referenced_files import Bundle
+from meshfold_connectors.gateway.saved_version import SavedVersion
+from meshfold_core.errors import GrantDenied, MeshfoldError, StoreUnavailable, WiringError
+from meshfold_mesh.node import Node
+from meshfold_mesh.protocol.gateways import REASON_CHARS_MAX, GatewayCheck, GatewayFiles
+from meshfold_mesh.rpc.voter_client import TRANSIENT
+from meshfold_mesh.rules.gateways import variables_of
+
+__all__ = ("check_name", "check_revision", "plan_of", "referenced_by")
+
+ERRORS_MAX: Final = 8
+
+
+def referenced_by(content: GatewayFiles) -> Mapping[Path, bytes]:
+    """Return the files that came with the gateway file."""
+    return {Path(path): text.encode() for path, text in content.files[1:]}
+
+
+def plan_of(
+    content: GatewayFiles, environment: GatewayEnvironment, folder: Path, saved: SavedVersion
+) -> Plan:
+    """Return the plan, which may have errors.
+
+    :param folder: where relative paths start
+    :param saved: where the files that came with it are written
+    :raises WiringError: in the same cases as `Plan`
+    :raises StoreUnavailable: if those files cannot be written
+    """
+    try:
+        copies = saved.stage(files) if (files := referenced_by(content)) else {}
+    except OSError as error:
+        raise StoreUnavailable(f"its files cannot be written: {error}", path=str(error.filename)) from None
+    name, text = content.files[0]
+    own = dataclasses.replace(environment, variables=variables_of(content, environment.node))
+    bundle = Bundle(folder, {str(path): copy for path, copy in copies.items()})
+    return Plan(Path(name), text.encode(), own, bundle=bundle)
+
+
+def check_name(before: Plan, after: Plan) -> None:
+    """Reject a network with another name that would publish the results of the stored input again.
+
+    :raises WiringError: if it would
+    """
+    both = {route.text for route in before.outputs} & {route.text for route in after.outputs}
+    if both and before.consumer_name != after.consumer_name:
+        raise WiringError(
+            f'the `name` of the network has changed from "{before.network.name}" to "{after.network.name}",'
+            f" so its actors would start again and repeat their results on {min(both)}",
+            fix="keep the name",
+            item="name",
+        )
+
+
+async def check_revision(
+    node: Node, content: GatewayFiles, environment: GatewayEnvironment, folder: Path, before: Plan
+) -> GatewayCheck:
+    """Return what the node would do with a revision. It starts nothing, and reads no secret."""
+
+    def prepare() -> Plan:
+        if not referenced_by(content):
+            return plan_of(content, environment, folder, SavedVersion(node.admin.folder, None))
+        with tempfile.TemporaryDirectory(prefix="gateway-check-", dir=node.admin.folder) as temporary:
+            return plan_of(content, environment, folder, SavedVersion(Path(temporary), None))
+
+    try:
+        plan = await asyncio.to_thread(prepare)
+        if plan.errors:
+            return GatewayCheck(errors=_texts(plan.errors))
+        check_name(before, plan)
+        check_local_schemas(before, plan)
+    except (MeshfoldError, OSError) as error:
+        return GatewayCheck(errors=_texts([error]))
+    revisions = node.admin.revisions
+    errors: list[MeshfoldError] = []
+    notes = ["restarts its node"] if needs_new_node(before, plan) else []
+    for route in plan.written.values():
+        try:
+            await revisions.dry_run(route)
+        except (GrantDenied, *TRANSIENT):
+            notes.append(f"cannot check the schema of {route.text} yet")
+        except MeshfoldError as error:
+            errors.append(error)
+    permissions = [revisions.permission(verb, target) for verb, own in plan.rules.items() for target in own]
+    return GatewayCheck(errors=_texts(errors), notes=notes, permissions=permissions)
+
+
+def _texts(errors: Sequence[Exception]) -> list[str]:
+    return [str(error)[:REASON_CHARS_MAX] for error in errors[:ERRORS_MAX]]

@@ -1,0 +1,107 @@
+"""`Revisions`: a node's side of the gateway files that the rules assign."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, cast
+
+from meshfold_core.errors import FrameRejected
+from meshfold_core.model.route import Route
+from meshfold_mesh.log.lazy_log import LazyLog
+from meshfold_mesh.member.authorization import require_admin
+from meshfold_mesh.member.signed_files import sign_files, verify_files
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.node.introspection.reporter import Reporter
+from meshfold_mesh.protocol.call import Empty
+from meshfold_mesh.protocol.gateways import (
+    GATEWAY_CHANGED,
+    GATEWAY_CHECK,
+    GatewayCheck,
+    GatewayFiles,
+    GatewayMode,
+    NeededPermission,
+    SignedFiles,
+)
+from meshfold_mesh.protocol.replicas import member_of
+from meshfold_mesh.protocol.rules import RulesSignature
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_mesh.rules.roles import Permission
+from meshfold_mesh.rules.verbs import Verb
+from meshfold_security import Identity
+from meshfold_security.capability import Capability, covers
+
+__all__ = ("Revisions",)
+
+
+class Revisions:
+    """Use it in the event loop of its node."""
+
+    def __init__(
+        self, me: ThisNode, trust: MeshTrust, responder: Responder, reporter: Reporter, store: LazyLog
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._reporter = reporter
+        self._store = store
+        #: Handles `gateway_check`. Setting it opts this node in.
+        self.check: Callable[[GatewayFiles], Awaitable[GatewayCheck]] | None = None
+        #: set when the leader announces a revision
+        self.changed = asyncio.Event()
+        responder.serve(GATEWAY_CHANGED, self._answer_changed)
+        responder.serve(GATEWAY_CHECK, self._answer_check)
+
+    async def _answer_changed(self, sender: Identity, request: Empty) -> GatewayMode:
+        if sender.tag not in self._trust.voters_by_tag:
+            raise FrameRejected("member", f"{sender.name} is not a voter")
+        self.changed.set()
+        return GatewayMode(self.check is not None)
+
+    async def _answer_check(self, sender: Identity, content: GatewayFiles) -> GatewayCheck:
+        require_admin(self._trust.book, sender, "check a gateway file")
+        return GatewayCheck(is_enabled=False) if self.check is None else await self.check(content)
+
+    def sign(self, by_role: Mapping[str, GatewayFiles]) -> RulesSignature:
+        """See `sign_files`."""
+        return sign_files(self._me, self._trust.book, by_role)
+
+    def verify(self, signed: SignedFiles, accepted: SignedFiles | None) -> None:
+        """Check that files are signed, assigned to this node, and not older than those it has accepted.
+
+        After the voters were restored from a backup, a newer revision can have a lower number.
+
+        :raises FrameRejected: if not
+        """
+        from meshfold_mesh.rules.gateways import is_for
+
+        verify_files(self._trust.book, signed)
+        if not is_for(signed.content, self._me.name):
+            raise FrameRejected("member", "the gateway files are for other nodes")
+        if accepted is None or accepted == signed:
+            return
+        if signed.content.revision <= accepted.content.revision and signed.signed_ms <= accepted.signed_ms:
+            raise FrameRejected("replay", f"it is older than revision {accepted.content.revision}")
+
+    def show_running(self, revision: int | None) -> None:
+        """Put the revision that runs into the reports of this node."""
+        self._reporter.revision = revision
+
+    @property
+    def capabilities(self) -> frozenset[Capability]:
+        """What this node may do now."""
+        grants = self._trust.book.grants_of(self._me.identity.tag)
+        return frozenset(capability for grant in grants for capability in grant.capabilities)
+
+    def permission(self, verb: str, target: str) -> NeededPermission:
+        """Look up a permission of `rules.toml` in the grants of this node."""
+        needed = Permission(cast("Verb", verb), target).capabilities(member_of(self._me.name))[0]
+        return NeededPermission(verb, target, any(covers(held, needed) for held in self.capabilities))
+
+    async def dry_run(self, route: Route[Any]) -> None:
+        """Raise the error with which a durable route would be rejected if this node published on it."""
+        from meshfold_mesh.log.options import ShareOptions
+
+        if not route.local:
+            options = ShareOptions.of(route)
+            await self._store.routes.log.dry_run(route, options.delivery, options.retention)
