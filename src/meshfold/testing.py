@@ -15,7 +15,10 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from meshfold_testing.commands import CommandFailed
     from meshfold_testing.commands import CommandResult as CommandResult
+    from meshfold_testing.connectors import SimulatedSink as SimulatedSink
+    from meshfold_testing.connectors import SimulatedSource as SimulatedSource
     from meshfold_testing.faults import Fault as Fault
+    from meshfold_testing.gateway_app import GatewayApp
     from meshfold_testing.mesh import SimulatedMesh
     from meshfold_testing.runner import simulate
     from meshfold_testing.timeline import MeshFailed
@@ -24,6 +27,7 @@ if TYPE_CHECKING:
 
 __all__ = (
     "CommandFailed",
+    "GatewayApp",
     "MeshFailed",
     "SimulatedMesh",
     "simulate",
@@ -34,7 +38,10 @@ _MODULES = {
     "CommandResult": "commands",
     "TimelineEntry": "timeline",
     "Fault": "faults",
+    "GatewayApp": "gateway_app",
     "MeshFailed": "timeline",
+    "SimulatedSink": "connectors",
+    "SimulatedSource": "connectors",
     "SimulatedMesh": "mesh",
     "Timeline": "timeline",
     "simulate": "runner",

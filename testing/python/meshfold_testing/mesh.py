@@ -31,6 +31,7 @@ from meshfold_testing.broker import BrokerStore
 from meshfold_testing.commands import CommandFailed, CommandResult, run_on
 from meshfold_testing.durations import Duration, seconds_of
 from meshfold_testing.faults import Fault
+from meshfold_testing.gateway_app import GatewayApp
 from meshfold_testing.machine.scheduler import START_NS, Machine, nanoseconds
 from meshfold_testing.programs import BrokerProgram, NodeProgram, Program
 from meshfold_testing.simulation import Simulation
@@ -43,8 +44,8 @@ T = TypeVar("T")
 
 #: A node, or the name of a node, or `broker`, or `relay`.
 Who = Node | str
-#: A name, an app, or a name and an app.
-Member = str | App | tuple[str, App]
+#: A name, an app, or a name and an app. A path is a gateway file.
+Member = str | App | Path | tuple[str, App | Path]
 
 #: The polling interval of `until`, in seconds.
 POLL_S: Final = 0.02
@@ -192,7 +193,8 @@ class SimulatedMesh:
 
         :param members: each is a name, an `async def app(node, stop)`, or a tuple of both. An app without a
             name runs on a node named after it, so `tracker_app` runs on `tracker`. A name without an app runs
-            the node's previous app, if it had one
+            the node's previous app, if it had one. The app can also be a `GatewayApp`, or the `Path` of a
+            gateway file. Without a name, `line-7.toml` runs on `line-7`
         :raises WiringError: if one of the nodes is already running
         :raises CommandFailed: if a name is not valid
         :raises TimeoutError: if a node has not started after two simulated minutes, for example because it
@@ -205,13 +207,13 @@ class SimulatedMesh:
         nodes = tuple(program.nodes[-1] for program in programs)
         return nodes[0] if len(nodes) == 1 else nodes
 
-    async def _prepare(self, name: str, app: App | None) -> NodeProgram:
+    async def _prepare(self, name: str, app: App | Path | None) -> NodeProgram:
         if name not in self._programs:
             invited = await self._command(["invite", name, "--json"], check=True)
             self._add_node(name).token = invited.json["token"]
         program = self._node_program(name)
         _check_stopped(program)
-        program.app = app or program.app
+        program.set_app(app)
         return program
 
     async def _start(self, programs: Sequence[Program], settle_s: float) -> None:
@@ -239,7 +241,7 @@ class SimulatedMesh:
         if errors:
             raise errors[0][1]
 
-    def launch(self, who: Who, app: App | None = None) -> None:
+    def launch(self, who: Who, app: App | Path | None = None) -> None:
         """Start a stopped node or the broker, without waiting for it to be ready.
 
         Use this for a start that may not succeed, for example during a network partition.
@@ -250,7 +252,7 @@ class SimulatedMesh:
         program = self._program(who)
         _check_stopped(program)
         if app is not None:
-            self._node_program(who).app = app
+            self._node_program(who).set_app(app)
         program.launch()
 
     async def stop(self, who: Who) -> None:
@@ -283,8 +285,8 @@ class SimulatedMesh:
     @overload
     async def restart(self, who: Literal["broker", "relay"]) -> None: ...  # type: ignore[overload-overlap]
     @overload
-    async def restart(self, who: Who, app: App | None = None) -> Node: ...
-    async def restart(self, who: Who, app: App | None = None) -> Node | None:
+    async def restart(self, who: Who, app: App | Path | None = None) -> Node: ...
+    async def restart(self, who: Who, app: App | Path | None = None) -> Node | None:
         """Stop a node if it is running, start it again from the same folder, and return its new `Node`.
 
         For `broker` and `relay`, the result is None. Raises the same errors as `start`.
@@ -294,13 +296,24 @@ class SimulatedMesh:
         program = self._program(who)
         await self.stop(who)
         if app is not None:
-            self._node_program(who).app = app
+            self._node_program(who).set_app(app)
         await self._start([program], SETTLE_S)
         return program.nodes[-1] if isinstance(program, NodeProgram) else None
 
     def node(self, who: Who) -> Node | None:
         """Return the `Node` of the current process, or None if it is not running or is still starting."""
         return self._node_program(who).node
+
+    def gateway(self, who: Who) -> GatewayApp:
+        """Return the app of a node that runs a gateway file, to reach its simulated sources and sinks.
+
+        :raises WiringError: if the node has another app
+        """
+        program = self._node_program(who)
+        if not isinstance(program.app, GatewayApp):
+            fix = "start it with a GatewayApp, or with the Path of the file"
+            raise WiringError(f"{program.name} does not run a gateway file", fix=fix, item=program.name)
+        return program.app
 
     def is_running(self, who: Who) -> bool:
         """Return whether the process is alive. A process that exits is not restarted automatically."""
@@ -700,12 +713,13 @@ async def _flow_rows(node: Node) -> Sequence[FlowRow]:
         return ()
 
 
-def _name_and_app(member: Member) -> tuple[str, App | None]:
+def _name_and_app(member: Member) -> tuple[str, App | Path | None]:
     if isinstance(member, str):
         return member, None
     if isinstance(member, tuple):
         return member
-    name: str | None = getattr(member, "__name__", None)
+    file = member.file if isinstance(member, GatewayApp) else member
+    name: str | None = file.stem if isinstance(file, Path) else getattr(member, "__name__", None)
     if name is None:
         raise WiringError(f"{member!r} has no name", fix="pass a tuple of a name and the app", item="member")
     return name.removesuffix("_app").strip("_").replace("_", "-"), member

@@ -19,6 +19,7 @@ from meshfold_mesh.node import Node
 from meshfold_mesh.node.apps.runner import App, load_app, run_node
 from meshfold_mesh.transport.broker import BrokerAccounts
 from meshfold_testing.broker import Broker, BrokerStore
+from meshfold_testing.gateway_app import GatewayApp
 from meshfold_testing.machine.scheduler import Machine, Process
 from meshfold_testing.machine.threads import start_program
 from meshfold_testing.timeline import Timeline
@@ -115,7 +116,7 @@ class NodeProgram(Program):
         self.token = ""
         #: whether it runs as one of several replicas
         self.is_replica = False
-        #: the nodes of all its processes
+        #: the nodes of all its processes. A gateway can open several in one process
         self.nodes: list[Node] = []
 
     @property
@@ -123,13 +124,31 @@ class NodeProgram(Program):
         """The node, if it runs and has started."""
         return self.nodes[-1] if self.is_running and self.has_started else None
 
+    def set_app(self, app: App | Path | None) -> None:
+        """Choose the app of the next start. None keeps it. A gateway keeps its options for another file."""
+        if isinstance(app, Path):
+            self.app = self.app.with_file(app) if isinstance(self.app, GatewayApp) else GatewayApp(app)
+        elif app is not None:
+            self.app = app
+
     async def _main(self) -> None:
+        if not isinstance(self.app, GatewayApp):
+            await self._run_node(self.app)
+            return
+        gateway = self.app.load()
+        await self._run_node(gateway.run)
+        while gateway.pop_restart_request():
+            self.has_started = False
+            self._timeline.add(self.machine.name, "restarts its node for a change of the gateway file")
+            await self._run_node(gateway.run)
+
+    async def _run_node(self, app: App) -> None:
         if not (self.folder / "context.json").exists() and not (self.folder / "member.json").exists():
             await join(self.token, self.folder, wait_s=math.inf)
         context, _ = find_mesh(None, None, {"dir": str(self.folder)})
         node = Node(self.name, context, wait_s=math.inf, replicas=self.is_replica)
         self.nodes.append(node)
-        await run_node(node, self.app, on_ready=self._on_ready)
+        await run_node(node, app, on_ready=self._on_ready)
 
     async def _on_ready(self, node: Node) -> None:
         self.has_started = True

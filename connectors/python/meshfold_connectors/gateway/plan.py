@@ -7,7 +7,7 @@ Creating a plan opens no connection and reads no secret.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -52,12 +52,15 @@ class GatewayEnvironment:
     """The permissions, actors and packs that the operator provides to a gateway file.
 
     :param enforces: with False, required permissions are only listed, as for `meshfold network check`
+    :param replace_connector: for tests. It gets the kind, the name and the validated connector of each source
+        and sink, and returns the connector to run in its place. The HTTP API is then not served
     """
 
     effects: Effects
     actors: Mapping[str, object] = field(default_factory=dict[str, object])
     packs: PackSource | None = None
     enforces: bool = True
+    replace_connector: Callable[[Kind, str, Any], Any] | None = None
 
 
 class PlannedConnector(NamedTuple):
@@ -200,12 +203,15 @@ class Plan:
             self._sources.append(checked)
         else:
             SinkOptions.of(name, connector, route, **options)
+        if self._environment.replace_connector is not None:
+            connector = self._environment.replace_connector(kind, name, connector)
         self.connectors[name] = PlannedConnector(kind, connector, route, options, (entry, route, digests))
 
     def _add_api(self, settings: dict[str, Any]) -> None:
         self.public = convert(settings.get("public", []), list[str], "public")
         public = [self._route(name).text for name in self.public]
-        self.api = self._arguments.make(load_class("HttpApi"), settings | {"public": public})
+        api = self._arguments.make(load_class("HttpApi"), settings | {"public": public})
+        self.api = api if self._environment.replace_connector is None else None
 
     def _require_free(self, binding: WriteBinding[Any, Any], address: str) -> None:
         for name, planned in self.connectors.items():
