@@ -297,7 +297,6 @@ async def test_changes_are_applied_without_loss_and_those_that_do_not_fit_are_no
         await until(lambda: "once" in gateway.plan.network.actors)
         await refuse('"second"', '""', "Memory cannot be created")
         await refuse("width", "with", "did you mean")
-        await refuse('"5s"', '"7s"', 'line/five does not fit: `width` has changed from "5s" to "7s"')
         assert (len(nodes), Counter.opened) == (1, [0])
 
         await refuse('sums", schema = "float"', 'sums", schema = "str"', "is not applied")
@@ -307,10 +306,10 @@ async def test_changes_are_applied_without_loss_and_those_that_do_not_fit_are_no
         await more_sums("second")
 
     # The version that was accepted last needs a node without the new route.
-    change('"5s"', '"7s"')
+    change('sums", schema = "float"', 'sums", schema = "json"')
     change('"30d"', '"40d"')
     async with running(bench, file) as (gateway, nodes):
-        await until(lambda: "`width` has changed" in "".join(nodes[-1].graph.problems.lines()))
+        await until(lambda: "is not applied" in "".join(nodes[-1].graph.problems.lines()))
         sums = await more_sums("second")
         assert (len(nodes), gateway.plan.routes["sums"].retention) == (2, "30d")
     assert sums == [sum(range(5 * place, 5 * place + 5)) for place in range(len(sums))]

@@ -202,12 +202,12 @@ async def test_an_input_that_nobody_publishes_is_a_warning(
     assert "which no node" not in (await simulated_mesh.command("status")).out
 
 
-@pytest.mark.parametrize("mistake", ["", "narrow output", "other width"])
+@pytest.mark.parametrize("mistake", ["", "narrow output"])
 async def test_a_widened_input_keeps_its_windows_or_can_be_undone(
     simulated_mesh: SimulatedMesh, tmp_path: Path, mistake: str
 ) -> None:
     mesh = simulated_mesh
-    mesh.allow_failures("not applied|does not fit")
+    mesh.allow_failures("not applied")
     floats = f"""{HEAD}
     sources.meter = {{ use = "counting", into = "raw" }}
     actors.step = {{ use = "window", config = {{ width = "4s", aggregate = "sum" }} }}
@@ -216,7 +216,6 @@ async def test_a_widened_input_keeps_its_windows_or_can_be_undone(
     edits = {
         "": floats,
         "narrow output": ints.replace('"int"', '"float"', 1),
-        "other width": floats.replace("4s", "5s"),
     }
     file = tmp_path / "line.toml"
     file.write_text(ints)

@@ -152,7 +152,7 @@ def plant(simulated_mesh: SimulatedMesh, tmp_path: Path, monkeypatch: pytest.Mon
         return metadata.EntryPoints([point]) if group == "meshfold.sources" else installed(group=group)
 
     monkeypatch.setattr(metadata, "entry_points", entry_points)
-    simulated_mesh.allow_failures("is not applied|line cannot continue|an actor cannot start")
+    simulated_mesh.allow_failures("is not applied|an actor cannot start")
     return Plant(simulated_mesh, tmp_path)
 
 
@@ -192,7 +192,6 @@ async def test_after_each_kind_of_refusal_the_last_accepted_version_starts(
     for name, old, new, why in (
         ("line.toml", "config.level", "config.levl", "did you mean level"),
         ("line.toml", "routes.raw", "routes raw", "line.toml: "),
-        ("line.toml", '"3s"', '"7s"', '`width` has changed from "3s" to "7s"'),
         ("line.toml", 'name = "line"', 'name = "lime"', 'from "line" to "lime"'),
         ("level.txt", "2", "two", "Meter cannot be created"),
         ("offset.txt", "0", "zero", "the offset is not a number"),

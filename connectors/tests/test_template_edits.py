@@ -26,6 +26,7 @@ from meshfold_actors.actor import NativeActor
 from meshfold_actors.runtime.installed import InstalledActor
 from meshfold_connectors.conformance.harness import Harness, until
 from meshfold_connectors.gateway.runner import Gateway
+from meshfold_connectors.gateway.state_changes import rebuilt_actors
 from meshfold_core.operators.operator import installed_actors
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 
@@ -68,9 +69,6 @@ class Edit(NamedTuple):
     parameter: Parameter
     configs: tuple[dict[str, Any], dict[str, Any]]
     ports: tuple[str | None, str | None]
-
-    def value(self, version: int) -> Any:
-        return self.configs[version].get(self.parameter.name, self.parameter.default)
 
 
 class Catalog:
@@ -172,11 +170,6 @@ def gauges(node: Node) -> set[tuple[str, str, int]]:
     return {(name, gauge, count) for name, stage in stages for gauge, count in stage.gauges.items() if count}
 
 
-async def until_decided(gateway: Gateway, file: Path) -> None:
-    before = gateway.refusal
-    await until(lambda: gateway.refusal is not before or gateway.plan.data == file.read_bytes())
-
-
 async def until_it_runs(gateway: Gateway, nodes: list[Node], file: Path) -> None:
     """Wait until the installed actors are those of the file, and that is saved."""
     wanted = {name: actor["config"] for name, actor in json.loads(file.read_text())["actors"].items()}
@@ -201,7 +194,7 @@ async def until_it_runs(gateway: Gateway, nodes: list[Node], file: Path) -> None
 
 
 @pytest.mark.slow
-async def test_each_parameter_of_each_template_is_applied_with_the_state_kept_or_is_refused_by_name(
+async def test_each_parameter_of_each_template_is_applied_with_the_state_kept_or_rebuilt(
     bench: Harness, tmp_path: Path, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("meshfold_connectors.gateway.runner.POLL_S", 0.02)
@@ -212,22 +205,20 @@ async def test_each_parameter_of_each_template_is_applied_with_the_state_kept_or
         for parameter in info.parameters
         for number, edit in enumerate(catalog.edits(info, parameter))
     }
-    refused = {
+    rebuilt = {
         name: edit for name, edit in edits.items() if edit.parameter.name in edit.info.state_parameters
     }
-    applied = [name for name in edits if name not in refused]
+    applied = [name for name in edits if name not in rebuilt]
     file = tmp_path / "all.json"
-    write(file, refused, ())
+    write(file, edits, ())
     async with running(bench, file, catalog.effects) as (gateway, nodes):
         await until_it_runs(gateway, nodes, file)
-        for name, edit in refused.items():
-            write(file, refused, [name])
-            await until_decided(gateway, file)
-            old, new = (json.dumps(edit.value(version)).replace("null", "unset") for version in (0, 1))
-            change = f"`{edit.parameter.name}` has changed from {old} to {new}"
-            if edit.info.name == "machine" and edit.parameter.name == "states":
-                change = "`states` has changed from {"
-            assert f"all/{name} does not fit: {change}" in str(gateway.refusal)
+        first = gateway.plan
+        write(file, edits, list(rebuilt))
+        await until_it_runs(gateway, nodes, file)
+        assert rebuilt_actors(first, gateway.plan) == sorted(rebuilt)
+        (runner,) = nodes[-1]._running().consumer_runtime.consumers.runners()
+        await until(lambda: runner.counters.get("states_dropped"))
 
         write(file, edits, ())
         await until_it_runs(gateway, nodes, file)

@@ -7,6 +7,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from meshfold_actors.actor import HOOKS, Native, NativeActor, Wiring, function_of
 from meshfold_actors.report import NetworkEvent, Reports, clear_stop
 from meshfold_actors.runtime.inbox import describe_inbox
@@ -300,12 +302,7 @@ class InstalledActor(Background):
         return gauges["depth"] + aside, gauges["ticks"] + aside > 0
 
     def state_shape(self, *, is_final: bool) -> ActorShape:
-        actor = self.member.actor
-        if isinstance(actor, NativeActor):
-            remembers = actor.remembers
-        else:
-            remembers = self.memory.state is not None or bool(self.memory.pools)
-        is_empty = is_final and not remembers and actor.wait != "latest" and not any(self._waiting())
+        is_empty = is_final and not self.remembers and not any(self._waiting())
         return self._state_shape().describe(is_empty=is_empty)
 
     def check_state(self, name: str, saved: ActorShape) -> None:
@@ -420,6 +417,30 @@ class InstalledActor(Background):
     def has_worker(self) -> bool:
         """See `Background.has_worker`."""
         return self.worker is not None
+
+    @property
+    def is_native(self) -> bool:
+        """See `Background.is_native`."""
+        return isinstance(self.member.actor, NativeActor)
+
+    @property
+    def remembers(self) -> bool:
+        """See `Background.remembers`."""
+        actor = self.member.actor
+        if actor.wait == "latest":
+            return True
+        if isinstance(actor, NativeActor):
+            return actor.remembers
+        return self.memory.state is not None or bool(self.memory.pools)
+
+    @property
+    def definition(self) -> str:
+        """See `Background.definition`."""
+        # An object without a plain form counts by its class, because its `repr` may differ in each process.
+        settings = msgspec.to_builtins(
+            self.member.actor.config, enc_hook=lambda given: type(given).__name__, str_keys=True
+        )
+        return repr((self.member.spec.use, settings))
 
     def halt_worker(self) -> None:
         """See `Background.halt_worker`."""

@@ -103,7 +103,7 @@ class _Installation:
         if not plan.has_consumer:
             return
         declare = self._node.pipeline(
-            plan.consumer_name, retry=plan.retry, since=plan.since, failover=plan.failover
+            plan.consumer_name, retry=plan.retry, since=plan.since, failover=plan.failover, reset_state=True
         )
         self._actors = await asyncio.to_thread(declare, plan.install)
         try:

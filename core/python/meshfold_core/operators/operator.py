@@ -101,6 +101,21 @@ class Background(Closing):
     def has_worker(self) -> bool:
         """Whether it has a queue, and so may do something between two turns."""
 
+    @property
+    @abstractmethod
+    def is_native(self) -> bool:
+        """Whether it consists of stages of the engine, and so has no side effects."""
+
+    @property
+    @abstractmethod
+    def remembers(self) -> bool:
+        """Whether a tick can affect later ticks."""
+
+    @property
+    @abstractmethod
+    def definition(self) -> str:
+        """A text that differs for another template or other settings. It may contain private settings."""
+
     @abstractmethod
     def halt_worker(self) -> None:
         """Prevent its worker, if it has one, from starting another tick. It does not wait."""

@@ -722,7 +722,7 @@ class Node:
             60 MiB. Defaults to 16 MiB. The broker stores up to four times this amount
         :param reset_state: discard the saved state of operators that have changed in this version, and
             rebuild it from the retained input without publishing. Results that depend on expired input are
-            tainted STATE_PARTIAL.
+            tainted STATE_PARTIAL. A `window` actor is also rebuilt if it is new, or its input has changed.
             Without it, the consumer fails with an error that names those operators
         :raises GrantDenied: if no role of this node `reads` the inputs and `publishes` the outputs or, with
             failover, `runs` the name

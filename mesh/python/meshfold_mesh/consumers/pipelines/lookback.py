@@ -7,20 +7,45 @@ from typing import Any, Final
 
 from meshfold_core.graph import Graph
 from meshfold_core.model.route import Route
-from meshfold_core.operators.graph_state import named_operators
 from meshfold_core.operators.stage import STATELESS
+from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.output_progress import ANNOUNCER
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_native import StageInfo
 
-__all__ = ("is_stateful", "lookahead_ns", "lookbacks", "uses_clock", "window_ns")
+__all__ = (
+    "is_clocked",
+    "is_stateful",
+    "is_stateless",
+    "lookahead_ns",
+    "lookbacks",
+    "rebuilt_from",
+    "uses_clock",
+    "window_ns",
+)
 
 #: Stages that use event time on durable inputs, and otherwise the clock.
 _PACING: Final = frozenset(["coalesce", "debounce", "sample", "throttle"])
 #: Stages that act on the clock. So do `lookup_join` with `wait`, and `resequence` with `ns`.
-_CLOCKED: Final = frozenset(
-    ["await_ack", "fan_in", "inbox", "quorum", "shadow", "silent_for", "template", "watchdog"]
+_CLOCKED: Final = frozenset(["await_ack", "fan_in", "inbox", "quorum", "shadow", "silent_for", "watchdog"])
+#: The behaviors of templates that act on the clock, or that give other results in a replay.
+_CLOCKED_TEMPLATES: Final = frozenset(
+    [
+        "collect",
+        "cron",
+        "delay",
+        "from_stream",
+        "gather",
+        "interval",
+        "machine",
+        "measure",
+        "now",
+        "pace",
+        "random",
+    ]
 )
+#: Stages of actors that only compare an event with the previous ones of its key.
+_COMPARING: Final = frozenset(["dedupe", "distinct", "hysteresis", "with_key"])
 #: Upper bounds of the length of calendar windows, allowing for daylight saving time.
 _CALENDAR_HOURS: Final = {"hour": 2, "day": 26, "week": 7 * 24 + 2, "month": 31 * 24 + 2}
 _YEAR_HOURS: Final = 367 * 24
@@ -42,13 +67,20 @@ def _of_stage(stage: StageInfo, *, with_meters: bool = True) -> int:
     return 0 if stage.kind in (*STATELESS, ANNOUNCER, "first_result") else END_OF_TIME_NS
 
 
+def is_clocked(stage: StageInfo) -> bool:
+    """Return whether the final results of a stage may depend on the clock, although its input is stored."""
+    return (
+        stage.kind in _CLOCKED
+        or (stage.kind == "template" and stage.config["behavior"] in _CLOCKED_TEMPLATES)
+        or (stage.kind == "lookup_join" and "wait" in stage.config)
+        or (stage.kind == "resequence" and "ns" in stage.config)
+    )
+
+
 def uses_clock(graph: Graph, *, has_live_inputs: bool) -> bool:
     """Return whether the final results of a graph may depend on the clock."""
     return any(
-        stage.kind in _CLOCKED
-        or (stage.kind == "lookup_join" and "wait" in stage.config)
-        or (stage.kind == "resequence" and "ns" in stage.config)
-        or (has_live_inputs and stage.kind in _PACING)
+        is_clocked(stage) or (has_live_inputs and stage.kind in _PACING)
         for info in graph.operators()
         for stage in info.stages
     )
@@ -79,31 +111,64 @@ def is_stateful(graph: Graph) -> bool:
     return any(stage.kind not in STATELESS for info in graph.operators() for stage in info.stages)
 
 
+def _of_operator(graph: Dependencies, name: str) -> int:
+    """An actor takes a key without retained events for a new one, so meters and comparisons have a limit."""
+    stages = graph.operators[name].stages
+    if name not in graph.actors:
+        return sum(map(_of_stage, stages))
+    if not graph.actors[name].remembers:
+        return 0
+    if any(stage.kind in _COMPARING for stage in stages):
+        return 1
+    own = sum(_of_stage(stage, with_meters=False) for stage in stages)
+    return own if own == sum(map(_of_stage, stages)) else 2 * own
+
+
+def is_stateless(graph: Dependencies, name: str) -> bool:
+    """Return whether the results of an operator depend on no earlier event."""
+    return not _of_operator(graph, name)
+
+
+def rebuilt_from(graph: Dependencies, inputs: Sequence[Route[Any]], name: str) -> set[Route[Any]]:
+    """Return the inputs on which the state of an operator may depend."""
+    if is_stateless(graph, name):
+        return set()
+    routes = graph.before([name]).routes
+    is_unknown = any(graph.has_unknown_writer(route) and route not in inputs for route in routes)
+    return set(inputs) if is_unknown else routes.intersection(inputs)
+
+
 def lookbacks(
-    graph: Graph, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]], kept: Collection[str]
+    graph: Dependencies,
+    inputs: Sequence[Route[Any]],
+    outputs: Sequence[Route[Any]],
+    kept: Collection[str],
+    retained_ns: int = 0,
 ) -> dict[str, int]:
     """Return the lookback in ns, by address, of the outputs that depend on state which is rebuilt.
 
     :param kept: the operators whose state is not rebuilt
+    :param retained_ns: for how long the input has been complete. Results with a shorter lookback are complete
+        again, and so leave no trace in the state that is kept
     """
-    operators = named_operators(graph)
-    own = {name: sum(map(_of_stage, info.stages)) for name, info in operators.items()}
-    # An observer or an actor can publish on any route, from the results of any operator.
+    operators = graph.operators
+    own = {name: _of_operator(graph, name) for name in operators}
+    # An observer can publish on any route, from the results of any operator.
     unknown = sum(own.values()) if any(ns for name, ns in own.items() if name not in kept) else 0
-    writers: dict[Route[Any] | None, list[str]] = {}
-    for name, info in operators.items():
-        for written in (info.sink, *(side.route for side in info.sides)):
-            writers.setdefault(written, []).append(name)
     known = dict.fromkeys(inputs, 0)
 
     def of_operator(name: str) -> int:
         upstream = max((of_route(port.route) for port in operators[name].inputs), default=0)
-        return upstream + own[name] if upstream or name not in kept else 0
+        return upstream + own[name] if upstream > retained_ns or name not in kept else upstream
 
     def of_route(route: Route[Any]) -> int:
         if route not in known:
             known[route] = END_OF_TIME_NS  # applies if the route is in a cycle
-            known[route] = max(map(of_operator, writers.get(route, ())), default=unknown)
+            found = [
+                *map(of_operator, graph.writers.get(route, ())),
+                *map(of_route, graph.sources.get(route, ())),
+            ]
+            known[route] = unknown if graph.has_unknown_writer(route) else max(found, default=0)
         return known[route]
 
     return {route.address: ns for route in outputs if (ns := of_route(route))}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import combinations
 from typing import Any, Final
@@ -26,12 +26,12 @@ from meshfold_mesh.consumers.packed import convert_event, described, split_descr
 from meshfold_mesh.consumers.partitions.assignment import task_names
 from meshfold_mesh.consumers.partitions.keyless import Keyless, is_table, keyless_policy
 from meshfold_mesh.consumers.partitions.keys import Partitioner
-from meshfold_mesh.consumers.pipelines.lookback import is_stateful, uses_clock
+from meshfold_mesh.consumers.pipelines.lookback import is_clocked, is_stateful, uses_clock
 from meshfold_mesh.consumers.pipelines.output_progress import OutputProgress
 from meshfold_mesh.consumers.pipelines.saved_operators import SavedOperators
 from meshfold_mesh.consumers.pipelines.step_attempts import DEFAULT_RETRY, StepAttempts
 from meshfold_mesh.consumers.pipelines.step_planner import EVENTS_MAX, GROWTH, STEP_S
-from meshfold_mesh.consumers.pipelines.task import Clearing, Task, TaskContext, TaskSpec
+from meshfold_mesh.consumers.pipelines.task import Clearing, LostState, Task, TaskContext, TaskSpec
 from meshfold_mesh.consumers.pipelines.task_actors import TaskActors
 from meshfold_mesh.log import ProducerId
 from meshfold_mesh.member.consumer_names import TaskName
@@ -300,14 +300,13 @@ class OperatorsTask(Task):
         wiring.build(self._graph)
         self._actors = actors = TaskActors(self._graph, hooks, context.saved)
         self.has_workers = actors.has_workers
-        self.has_actors = wiring.has_actors
         #: by their numbers. The queue of a connection does nothing by itself
         self._operator_outputs = {
             info.id: [] if info.sink is None else [info.sink]
             for info in self._graph.operators()
             if info.label != "connect"
         } | actors.outputs
-        self.uses_clock = wiring.has_actors or uses_clock(
+        self.uses_clock = actors.has_side_effects or uses_clock(
             self._graph, has_live_inputs=bool(wiring.live_inputs)
         )
         kinds = {stage.kind for info in self._graph.operators() for stage in info.stages}
@@ -320,9 +319,11 @@ class OperatorsTask(Task):
         self._attempts = StepAttempts(context, savepoints, hooks, actors.policies, listed_under)
         #: how many results of actors the next step may deliver
         self._results_max = 1
-        self._operators = SavedOperators(self._graph, context.saved, reset_state=wiring.reset_state)
+        self._operators = SavedOperators(
+            self._graph, context.saved, hooks.initial, wiring.outputs, reset_state=wiring.reset_state
+        )
         if self._operators.dropped:
-            self._counters["states_dropped"] += self._operators.dropped
+            self._counters["states_dropped"] += len(self._operators.dropped)
         for route in self._routes:
             if (event := context.saved.get(_LATEST + route.address)) is not None:
                 self._restore_latest(route, *split_described(event))
@@ -467,16 +468,22 @@ class OperatorsTask(Task):
         if clearing != "changed":
             self._kept = {}
         elif not self._context.is_replay:
-            self._kept = {
-                _KEPT + name: data
-                for name, data in self.save(whole=True).items()
-                if isinstance(data, bytes) and self._operators.is_unchanged(name)
-            }
+            unchanged = self._operators.unchanged(self.save(whole=True))
+            self._kept = {_KEPT + name: data for name, data in unchanged.items()}
         self._is_cleared = True
 
-    def unchanged_operators(self) -> list[str] | None:
-        """See `Task.unchanged_operators`."""
-        return self._operators.restored if self._operators.dropped else None
+    def lost_state(self) -> LostState | None:
+        """See `Task.lost_state`."""
+        return self._operators.lost
+
+    def can_replay(self, kept: Collection[str]) -> bool:
+        """See `Task.can_replay`. What an actor has emitted by the clock is not stored."""
+        graph = self._operators.dependencies
+        rebuilt = graph.operators.keys() - kept
+        needed = (rebuilt | graph.before(rebuilt).operators) & graph.actors.keys()
+        return not self._actors.has_side_effects and not any(
+            is_clocked(stage) for name in needed for stage in graph.operators[name].stages
+        )
 
     def restore_unchanged(self) -> None:
         """See `Task.restore_unchanged`."""

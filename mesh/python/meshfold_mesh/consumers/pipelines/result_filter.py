@@ -25,20 +25,21 @@ RUNS_MAX: Final = 1024
 class ResultFilter:
     """The filter of one run.
 
+    :param since_ns: the time of the first published result of each output
     :param incarnation: that of the published results
     :param numbers: the last published sequence number of each route, by address
     """
 
     def __init__(
-        self, since_ns: int, outputs: Sequence[Route[Any]], incarnation: bytes, numbers: Mapping[str, int]
+        self, since_ns: Mapping[Route[Any], int], incarnation: bytes, numbers: Mapping[str, int]
     ) -> None:
         self.graph_incarnation = os.urandom(8)
-        self.numbers = {route.address: numbers.get(route.address, 0) for route in outputs}
-        self._since_ns = since_ns
+        self.numbers = {route.address: numbers.get(route.address, 0) for route in since_ns}
+        self._since_ns = {route.address: ns for route, ns in since_ns.items()}
         self._incarnations = self.graph_incarnation, incarnation
-        self._tags = {route.address: route.tag for route in outputs}
+        self._tags = {route.address: route.tag for route in since_ns}
         #: by route tag: the first and the last number in the graph, and the first published number
-        self._runs: dict[bytes, list[tuple[int, int, int]]] = {route.tag: [] for route in outputs}
+        self._runs: dict[bytes, list[tuple[int, int, int]]] = {route.tag: [] for route in since_ns}
 
     def apply(self, outputs: Sequence[OutputBatch]) -> list[OutputBatch]:
         """Return what is published of the outputs of one checkpoint."""
@@ -53,7 +54,7 @@ class ResultFilter:
         address = output.address
         runs = self._runs[self._tags[address]]
         before = self.numbers[address]
-        for first, last in runs_since(output.meta, self._since_ns):
+        for first, last in runs_since(output.meta, self._since_ns[address]):
             if runs and runs[-1][1] + 1 == first:
                 runs[-1] = runs[-1][0], last, runs[-1][2]
             else:

@@ -11,7 +11,7 @@ This module uses no network and no clock.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -53,10 +53,13 @@ class Rewind(msgspec.Struct, array_like=True):
     #: The same for each route with expired events, until its first retained event gives a closer bound.
     #: None until the voters have described the routes.
     expired: dict[str, int] | None = None
+    #: The outputs that a silent rewind continues, with the time of the first result that it publishes.
+    #: The previous version had not closed those windows, so their results would be lost.
+    continued: dict[str, int] = {}
 
     @property
     def is_silent(self) -> bool:
-        """Whether it publishes nothing."""
+        """Whether it repeats no result."""
         return self.since_ns == END_OF_TIME_NS
 
     @property
@@ -73,12 +76,14 @@ class Rewind(msgspec.Struct, array_like=True):
         """Record that events up to this event time may be missing."""
         self.gap_ns = max(self.gap_ns, until_ns)
 
-    def check_retention(self, states: Mapping[str, RouteState]) -> None:
+    def check_retention(self, states: Mapping[str, RouteState], is_needed: Callable[[str], bool]) -> None:
         """Record which routes lacked events when the replay started: expired, purged or lost ones."""
         if self.expired is not None or not states:
             return
         self.expired = {}
         for address, state in states.items():
+            if not is_needed(address):
+                continue
             count = self.passed.passed.get(address)
             is_purged = (
                 count is not None

@@ -76,9 +76,10 @@ class Rewinder:
         """Rebuild the state that `reset_state` has discarded. Call it before the first step."""
         state = self._state
         current = state.rewind
-        if (kept := state.task.unchanged_operators()) is not None and state.head.offset:
-            rewind = Rewind(self._passed, self._now_ns, kept=kept if current is None else current.kept)
+        if (lost := state.task.lost_state()) is not None and state.head.offset:
+            rewind = Rewind(self._passed, self._now_ns, kept=lost.kept if current is None else current.kept)
             if current is not None or self._can_rebuild(rewind):
+                rewind.continued = self._continued([*lost.retimed, *(current.continued if current else ())])
                 state.clear("changed")
                 self._begin(rewind)
             else:
@@ -89,14 +90,20 @@ class Rewinder:
         elif current is not None and current.is_silent and not all(map(is_read_time, state.spec.live_inputs)):
             current.add_gap(current.began_ns)
 
+    def _continued(self, addresses: list[str]) -> dict[str, int]:
+        """Return the time after the last result of each of these outputs, unless the output is new."""
+        head = self._state.head
+        known = (address for address in addresses if address in head.numbers)
+        return {address: head.marks.newest.get(address, 0) + 1 for address in known}
+
     def _can_rebuild(self, rewind: Rewind, *, origins: bool = False) -> bool:
-        """Actors can have side effects and sources of their own, so only an operator may replay them.
+        """Return whether to replay. Only a user may have side effects repeated, with a seek.
 
         :param origins: whether the task has also lost the origins that it reports, which may be offline
         """
         state = self._state
         has_lost = bool(state.lookbacks(rewind)) or (origins and bool(state.spec.reported_outputs))
-        return has_lost and not state.task.has_actors
+        return has_lost and state.task.can_replay(rewind.kept)
 
     def _begin(self, rewind: Rewind) -> None:
         state = self._state
@@ -106,7 +113,7 @@ class Rewinder:
         if any(port.is_output for port in state.spec.remote_ports):
             # Their backpressure compares the numbers in the graph with those that were published.
             rewind.since_ns = None
-        if state.has_new_input:
+        if state.lacks_new_input(rewind):
             rewind.add_gap(rewind.began_ns)
         state.head.rewind = rewind
         self._restart(state.head.start or ReaderOffset().encode())
@@ -220,7 +227,7 @@ class Rewinder:
         """Catching up does not end it, because windows from before its time can still be open."""
         state = self._state
         since_ns = backfill.since_ns or 0
-        backfill.check_retention(self._inputs.reader.route_states)
+        backfill.check_retention(self._inputs.reader.route_states, state.is_replayed_input)
         has_caught_up = self._inputs.caught_up and self._context.log.reachable
         if has_caught_up and since_ns <= self._now_ns and state.has_results_since(since_ns):
             self._mark_partial(backfill, backfill.missing_until_ns)
@@ -235,7 +242,7 @@ class Rewinder:
         now = self._context.scope.loop.time()
         self._drained_at = self._drained_at or now
         read = self._inputs.offset()
-        unread_ns = 0 if rewind.is_reset else rewind.unread_until_ns(read, self._state.spec.inputs)
+        unread_ns = 0 if rewind.is_reset else rewind.unread_until_ns(read, self._state.replayed_inputs)
         if unread_ns > rewind.missing_until_ns:
             if not self._context.log.reachable:
                 self._drained_at = now
@@ -259,7 +266,11 @@ class Rewinder:
         marks = state.head.marks
         # Otherwise the replay has repeated all results, and older ones that follow are of a late origin.
         is_inexact = state.task.uses_clock or state.spec.live_inputs or rewind.missing_until_ns
-        recomputed = {address: min(ns, rewind.began_ns) for address, ns in marks.newest.items() if is_inexact}
+        recomputed = {
+            address: min(ns, rewind.began_ns)
+            for address, ns in marks.newest.items()
+            if is_inexact or address in rewind.continued
+        }
         state.head.marks = ResultMarks(marks.newest, recomputed, marks.partial if rewind.kept else {})
         self._mark_partial(rewind, rewind.missing_until_ns)
         state.task.restore_unchanged()
@@ -269,7 +280,7 @@ class Rewinder:
         self._restart(offset.encode())
 
     def _mark_partial(self, rewind: Rewind, until_ns: int) -> None:
-        if until_ns and (lookbacks := self._state.lookbacks(rewind)):
+        if until_ns and (lookbacks := self._state.lookbacks(rewind, max(0, rewind.began_ns - until_ns))):
             self._state.head.marks.add_gap(until_ns, lookbacks)
             _log.warning(
                 "%s could not rebuild all its state: results that depend on it are tainted STATE_PARTIAL",

@@ -5,20 +5,24 @@ Invariants:
 - Incompatible state is rejected, unless the user has passed `reset_state`.
 - An actor that had no state to lose may be replaced or removed.
 - The state of an operator that this version does not have is kept for a month, so a rollback loses nothing.
+- With `reset_state`, the windows of actors are also rebuilt as `actor_changes.py` defines.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Final, NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 from meshfold_core.errors import DecodeError, SchemaMismatch, WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.logs import get_logger
-from meshfold_core.operators.graph_state import named_operators
+from meshfold_core.model.route import Route
 from meshfold_core.operators.state_changes import Increment, StateChanges
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.consumers.pipelines.actor_changes import ActorChanges, ActorDefinition, actor_definitions
+from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.output_progress import ANNOUNCER
+from meshfold_mesh.consumers.pipelines.task import LostState
 from meshfold_native import wall_ns
 
 __all__ = ("SavedOperators",)
@@ -30,6 +34,11 @@ _OPERATOR: Final = "operator "
 _PROGRAM: Final = "program"
 _EMPTY: Final = "empty actors"
 _EMPTY_ACTORS: Final = Codec("pipeline.empty_actors", list[str])
+#: The definition of an actor is a part of its own, so that it stays with the state during a rebuild.
+_DEFINITION: Final = "definition "
+_ACTOR_DEFINITION: Final = Codec("pipeline.actor_definition", ActorDefinition)
+#: Replaces the state that a replay has built for an actor which had none.
+_NO_STATE: Final = b"none"
 
 
 class _Known(NamedTuple):
@@ -44,56 +53,77 @@ class _Known(NamedTuple):
 _OPERATORS: Final = Codec("pipeline.operators", dict[str, _Known])
 
 
+def _named(saved: Mapping[str, bytes], prefix: str) -> dict[str, bytes]:
+    return {part.removeprefix(prefix): data for part, data in saved.items() if part.startswith(prefix)}
+
+
 class SavedOperators:
     """Restores the operators that are installed in a graph.
 
+    :param initial: the initial events of the actors' inputs
     :param reset_state: whether an operator with incompatible state starts empty
     :raises WiringError, SchemaMismatch: if the state of an operator is incompatible
     """
 
-    def __init__(self, graph: Graph, saved: Mapping[str, bytes], *, reset_state: bool) -> None:
+    def __init__(
+        self,
+        graph: Graph,
+        saved: Mapping[str, bytes],
+        initial: Mapping[Route[Any], list[bytes]],
+        outputs: Sequence[Route[Any]],
+        *,
+        reset_state: bool,
+    ) -> None:
         self._graph = graph
+        self.dependencies = dependencies = Dependencies(graph)
         self._reset_state = reset_state
         self._changes = StateChanges(graph)
-        #: how many states were dropped because they did not fit
-        self.dropped = 0
-        #: the operators that have received their saved state
-        self.restored: list[str] = []
+        #: the operators whose state was dropped, or has to be built
+        self.dropped: set[str] = set()
         self._known = {
             name: _Known((info.inputs[0].route.address, info.sink.address if info.sink else ""))
-            for name, info in named_operators(graph).items()
+            for name, info in dependencies.operators.items()
             if info.inputs and info.label != ANNOUNCER
         }
         self._absent: dict[str, bytes] = {}
         self._empty = set(_EMPTY_ACTORS.decode(saved[_EMPTY])) if _EMPTY in saved else set[str]()
         earlier = _OPERATORS.decode(saved[_PROGRAM]) if _PROGRAM in saved else {}
         new = {known.ends: name for name, known in self._known.items() if name not in earlier}
-        for part, data in saved.items():
-            if part.startswith(_OPERATOR):
-                name = part.removeprefix(_OPERATOR)
-                if not self._restore(name, data) and name in earlier and name not in self._empty:
-                    self._retain(name, data, earlier[name], new)
+        before = {name: _ACTOR_DEFINITION.decode(data) for name, data in _named(saved, _DEFINITION).items()}
+        after = actor_definitions(dependencies, initial)
+        self._definitions = {_DEFINITION + name: _ACTOR_DEFINITION.encode(own) for name, own in after.items()}
+        changes = ActorChanges(dependencies, before if reset_state and _PROGRAM in saved else after, after)
+        for name in sorted(changes.windows):
+            self._drop_or_reject(name, "it is new, or its input has changed")
+        states = {name: data for name, data in _named(saved, _OPERATOR).items() if data != _NO_STATE}
+        for name, data in states.items():
+            if name in dependencies.operators:
+                self._restore(name, data)
+            elif reset_state and name in before and before[name].timing:
+                _log.info("%s no longer has the window %s", graph.name, name)
+            elif name in earlier and name not in self._empty:
+                self._retain(name, data, earlier[name], new)
         self._program = _OPERATORS.encode(self._known)
+        kept = [name for name in dependencies.operators if name in states or name in after]
+        kept = [name for name in kept if name not in self.dropped]
+        self.lost = LostState(kept, changes.retimed_outputs(self.dropped, outputs)) if self.dropped else None
+        self._unchanged = set(kept) - changes.feeding_only(self.dropped, outputs)
 
-    def _restore(self, name: str, data: bytes) -> bool:
-        """Return whether this version has the operator."""
+    def _restore(self, name: str, data: bytes) -> None:
         try:
-            is_installed = self._changes.restore(name, data)
+            if name not in self.dropped:
+                self._changes.restore(name, data)
         except (WiringError, SchemaMismatch, DecodeError) as error:
             if name not in self._empty:
                 self._drop_or_reject(name, error.what, error)
-            return True
-        if is_installed:
-            self.restored.append(name)
-        return is_installed
 
-    def is_unchanged(self, part: str) -> bool:
-        """Return whether a saved part is still valid: it is no operator's state that was discarded."""
-        return (
-            not part.startswith(_OPERATOR)
-            or part in self._absent
-            or part.removeprefix(_OPERATOR) in self.restored
-        )
+    def unchanged(self, parts: Mapping[str, bytes | Increment]) -> dict[str, bytes]:
+        """Return the parts of a whole state that a rebuild must leave as they are."""
+        rebuilt = self.dependencies.operators.keys() - self._unchanged
+        replaced = {prefix + name for name in rebuilt for prefix in (_OPERATOR, _DEFINITION)}
+        return {_OPERATOR + name: _NO_STATE for name in self._unchanged} | {
+            part: data for part, data in parts.items() if isinstance(data, bytes) and part not in replaced
+        }
 
     def _retain(self, name: str, data: bytes, known: _Known, new: Mapping[tuple[str, str], str]) -> None:
         now_ns = wall_ns(self._graph)
@@ -113,16 +143,13 @@ class SavedOperators:
         consumer = self._graph.name
         if self._reset_state:
             _log.warning("%s resets the state of %s: %s", consumer, name, why)
-            self.dropped += 1
+            self.dropped.add(name)
             return
-        is_actor = cause is not None and named_operators(self._graph)[name].label == "actor"
         what = f"{consumer} cannot continue: {why}"
         fix = (
             "roll back to the earlier version, or declare the pipeline with reset_state=True,"
             " so that this operator rebuilds its state from the retained events"
         )
-        if is_actor:
-            fix = "undo the change, or give the actor a new name, so that it starts empty"
         if isinstance(cause, SchemaMismatch):
             fix += "; or, if its aggregates and keys remain valid, accept the old schema with keep_state=True"
             raise SchemaMismatch(what, fix=fix, **cause.fields) from None
@@ -134,4 +161,4 @@ class SavedOperators:
         parts = {_OPERATOR + name: data for name, data in states.items()}
         if self._changes.empty_actors:
             parts[_EMPTY] = _EMPTY_ACTORS.encode(self._changes.empty_actors)
-        return {**self._absent, **parts, _PROGRAM: self._program}
+        return {**self._absent, **parts, **self._definitions, _PROGRAM: self._program}

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from meshfold_core.graph import Graph
 from meshfold_core.kernel.consumer_hooks import RemotePort
@@ -25,6 +25,7 @@ from meshfold_mesh.protocol.supersessions import Limitation
 
 __all__ = (
     "Clearing",
+    "LostState",
     "Task",
     "TaskContext",
     "TaskSpec",
@@ -35,6 +36,15 @@ COMMIT_S: Final = 0.02
 
 #: What a task discards for a rewind: the state of its changed operators, of all, or also its dead letters.
 Clearing = Literal["changed", "state", "all"]
+
+
+class LostState(NamedTuple):
+    """The effect of `reset_state` on the operators of a task."""
+
+    #: the operators that need no rebuild
+    kept: list[str]
+    #: the addresses of the outputs whose windows may close at other times than in the previous version
+    retimed: list[str]
 
 
 class Task(ABC):
@@ -48,7 +58,6 @@ class Task(ABC):
     calls_functions = True
     #: whether it has actors with queues. `start` and `stop` may then take long, and its clock flows
     has_workers = False
-    has_actors = False
     #: whether its results may depend on the clock, and not only on what is stored
     uses_clock = True
     #: whether it has windows or joins on event time
@@ -124,9 +133,13 @@ class Task(ABC):
         """Make the oldest windows final, because the state is too large. Return whether there were any."""
         return False
 
-    def unchanged_operators(self) -> list[str] | None:
-        """Return the operators whose state was restored, if `reset_state` has discarded that of others."""
+    def lost_state(self) -> LostState | None:
+        """Return what has to be rebuilt, if `reset_state` has discarded the state of an operator."""
         return None
+
+    def can_replay(self, kept: Collection[str]) -> bool:
+        """Return whether a replay rebuilds the state of all other operators, and has no side effects."""
+        return True
 
     def restore_unchanged(self) -> None:
         """Have the next checkpoint contain the state that `clear("changed")` has set aside."""

@@ -93,6 +93,11 @@ class TaskActors:
         return any(actor.has_worker for actor in self._actors.values())
 
     @property
+    def has_side_effects(self) -> bool:
+        """Whether an actor may do more than emit events."""
+        return not all(actor.is_native for actor in self._actors.values())
+
+    @property
     def has_sources(self) -> bool:
         """Whether a network may emit without inputs from outside."""
         return bool(self._actors)

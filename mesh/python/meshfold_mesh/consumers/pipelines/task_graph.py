@@ -28,7 +28,8 @@ from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
-from meshfold_mesh.consumers.pipelines.lookback import lookbacks
+from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
+from meshfold_mesh.consumers.pipelines.lookback import lookbacks, rebuilt_from
 from meshfold_mesh.consumers.pipelines.result_filter import ResultFilter
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
@@ -200,15 +201,15 @@ class TaskGraph:
         producer_id = self.producer_id = checkpoints.producer_id.with_incarnation(head.incarnation)
         #: The rewind that this run replays. `head.rewind` is that of the next run.
         self.rewind = rewind = head.rewind
-        self.has_new_input = bool(head.offset) and any(r.address not in head.inputs for r in spec.inputs)
+        self._new_inputs = {
+            route for route in spec.inputs if head.offset and route.address not in head.inputs
+        }
         self.commands = AppliedCommands.of(saved)
         skips_until_ns = None if head.offset else self._apply_since(clock.now()[0])
         #: The backfill of this run.
         self.backfill = head.backfill if rewind is None or rewind.is_reset else None
         replay = self.backfill or rewind
-        self._filter = None
-        if times := [own.since_ns for own in (self.backfill, rewind) if own and own.since_ns is not None]:
-            self._filter = ResultFilter(max(times), spec.outputs, head.incarnation, head.numbers)
+        self._filter = self._result_filter()
         graph = Graph(
             name=spec.name.consumer,
             clock=self._clock,
@@ -258,10 +259,23 @@ class TaskGraph:
             self._taps = self._attach_taps()
 
         self._lookbacks = {} if replay is None else self.lookbacks(replay)
+        #: The inputs whose missing events leave the state of this run's replay partial.
+        self.replayed_inputs = self._needed_inputs(rewind) if rewind and rewind.kept else spec.inputs
         if skips_until_ns and spec.is_stateful:
             skipped = rewind or Rewind(ReaderOffset(), 0)
             skipped.add_gap(skips_until_ns)
             head.marks.add_gap(skips_until_ns, self.lookbacks(skipped))
+
+    def _result_filter(self) -> ResultFilter | None:
+        times = [own.since_ns for own in (self.backfill, self.rewind) if own and own.since_ns is not None]
+        if not times:
+            return None
+        continued = self.rewind.continued if self.rewind is not None and self.backfill is None else {}
+        since_ns = {
+            route: min(max(times), continued.get(route.address, END_OF_TIME_NS))
+            for route in self.spec.outputs
+        }
+        return ResultFilter(since_ns, self.head.incarnation, self.head.numbers)
 
     def _apply_since(self, now_ns: int) -> int | None:
         """Start a new task at its event time, if any. Return that time if it skips the earlier events."""
@@ -276,17 +290,34 @@ class TaskGraph:
         """Return whether each output whose state this run rebuilds has reached an event time."""
         return all(self.head.marks.newest.get(address, -1) >= time_ns for address in self._lookbacks)
 
-    def lookbacks(self, rewind: Rewind) -> dict[str, int]:
+    def lookbacks(self, rewind: Rewind, retained_ns: int = 0) -> dict[str, int]:
         """Return the lookbacks of the outputs that depend on the state which a rewind rebuilds."""
         spec = self.spec
-        return lookbacks(self.graph, (*spec.inputs, *spec.live_inputs), spec.outputs, rewind.kept)
+        inputs = (*spec.inputs, *spec.live_inputs)
+        return lookbacks(Dependencies(self.graph), inputs, spec.outputs, rewind.kept, retained_ns)
+
+    def _inputs_of_rebuilt(self, rewind: Rewind) -> list[set[Route[Any]]]:
+        graph = Dependencies(self.graph)
+        return [rebuilt_from(graph, self.spec.inputs, name) for name in graph.operators.keys() - rewind.kept]
+
+    def _needed_inputs(self, rewind: Rewind) -> tuple[Route[Any], ...]:
+        return tuple(set[Route[Any]]().union(*self._inputs_of_rebuilt(rewind)))
+
+    def is_replayed_input(self, address: str) -> bool:
+        """Return whether a route is one of `replayed_inputs`, or matches one."""
+        found = self._inputs.get(address)
+        return found is None or self._inputs.given(found) in self.replayed_inputs
+
+    def lacks_new_input(self, rewind: Rewind) -> bool:
+        """Return whether a rewind rebuilds state from an old input and a new one, which it cannot replay."""
+        return any(len(own) > 1 and own & self._new_inputs for own in self._inputs_of_rebuilt(rewind))
 
     def start_offset(self) -> ReaderOffset:
         """Return the offset from which this run reads. A forward seek does not apply to a new input."""
         head = self.head
         earlier_inputs = head.inputs
         offset = head.offset_in(self.spec.inputs, 0 if self.spec.start is None else self.spec.start.since_ns)
-        if self.has_new_input and (resumed := offset if self.rewind is None else self.rewind.passed).since_ns:
+        if self._new_inputs and (resumed := offset if self.rewind is None else self.rewind.passed).since_ns:
             skipped = ReaderOffset(since_ns=resumed.since_ns)
             self.commands.skip_rules.append(SkipRule(skipped, END_OF_TIME_NS, inputs=earlier_inputs))
             resumed.since_ns = 0
@@ -437,7 +468,8 @@ class TaskGraph:
         self.counters["published"] += sum(output.count for output in outputs)
         marks = self.head.marks
         if self.rewind is not None:
-            marks = ResultMarks(recomputed={output.address: END_OF_TIME_NS for output in outputs})
+            repeated = () if self.rewind.is_silent else outputs
+            marks = ResultMarks(recomputed={output.address: END_OF_TIME_NS for output in repeated})
             marks.add_gap(self.rewind.missing_until_ns, self._lookbacks)
         elif self.backfill is not None:
             marks = msgspec.structs.replace(marks, partial=dict(marks.partial))

@@ -323,7 +323,7 @@ class TaskInputs(ABC):
 
     def is_replayed(self, rewind: Rewind) -> bool:
         """Return whether no stored event is left for a rewind."""
-        rewind.check_retention(self.reader.route_states)
+        self._check_retention(rewind)
         if any(self._graph.dead.redriven()):
             return False
         if self._is_at_new_event or self._batches or self.is_seeking:
@@ -332,8 +332,11 @@ class TaskInputs(ABC):
         # Entries can have the same time.
         end = max(rewind.passed.furthest, ((rewind.passed.since_ns or 0) - 1, 0))
         return self.caught_up or (
-            read.furthest >= end and not rewind.unread_until_ns(read, self._graph.spec.inputs)
+            read.furthest >= end and not rewind.unread_until_ns(read, self._graph.replayed_inputs)
         )
+
+    def _check_retention(self, replay: Rewind) -> None:
+        replay.check_retention(self.reader.route_states, self._graph.is_replayed_input)
 
     def _selected(self, batch: Batch, decoded: DecodedBatch) -> DecodedBatch:
         """Return a batch without the events that a rewind or a seek leaves out."""
@@ -343,11 +346,12 @@ class TaskInputs(ABC):
             return decoded
         events = [event for item in decoded.items for event in item.events]
         for replay in filter(None, (rewind, graph.backfill)):
-            replay.check_retention(self.reader.route_states)
+            self._check_retention(replay)
             lacks_keys = self.reader.unreadable > self._unreadable
-            replay.check_batch(
-                batch, events[0].time if events else 0, self.reader.offset, follows_gap=lacks_keys
-            )
+            if lacks_keys or graph.is_replayed_input(batch.route.address):
+                replay.check_batch(
+                    batch, events[0].time if events else 0, self.reader.offset, follows_gap=lacks_keys
+                )
         if rewind is None or rewind.is_reset:
             omitted, count = skipped_numbers(graph.commands.skip_rules, batch, events)
             graph.counters[SKIPPED_BY_TIME] += count
