@@ -12,6 +12,8 @@ from typing import Any, TypeVar
 from meshfold_actors.effects import Effects
 from meshfold_actors.names import unknown
 from meshfold_connectors.connector_classes import Kind
+from meshfold_connectors.gateway.assigned import AssignedGateway
+from meshfold_connectors.gateway.lifecycle import GatewayLifecycle
 from meshfold_connectors.gateway.plan import GatewayEnvironment
 from meshfold_connectors.gateway.runner import Gateway
 from meshfold_core.errors import WiringError
@@ -34,7 +36,9 @@ class GatewayApp:
     Pass it to `SimulatedMesh.start`. On a real node, call it like any other app, as `await app(node, stop)`.
     It then sets `stop` itself if a change of the file requires a new node.
 
-    :param file: the gateway file. The gateway reloads it when it changes
+    :param file: the gateway file, which is reloaded when it changes. With None, the node runs the file that
+        the rules assign to its role, as with `meshfold node run --app gateway`
+    :param variables: the values of the variables in `file`
     :param sources: connectors of your own to run instead, by their names in the file. Each is a function,
         such as a class, that returns a new `Source`
     :param sinks: the same for sinks
@@ -45,15 +49,16 @@ class GatewayApp:
 
     def __init__(
         self,
-        file: str | os.PathLike[str],
+        file: str | os.PathLike[str] | None = None,
         *,
+        variables: Mapping[str, object] | None = None,
         sources: Mapping[str, Callable[[], Source]] | None = None,
         sinks: Mapping[str, Callable[[], Sink]] | None = None,
         actors: Mapping[str, object] | None = None,
         allow: Effects | None = None,
     ) -> None:
         #: the gateway file
-        self.file = Path(file)
+        self.file = None if file is None else Path(file)
         self._own: dict[Kind, Mapping[str, Callable[[], object]]] = {
             "source": sources or {},
             "sink": sinks or {},
@@ -61,7 +66,11 @@ class GatewayApp:
         self._sources: dict[str, SimulatedSource] = {}
         self._sinks: dict[str, SimulatedSink] = {}
         self._environment = GatewayEnvironment(
-            allow or Effects(), actors or {}, enforces=allow is not None, replace_connector=self._replace
+            allow or Effects(),
+            actors or {},
+            enforces=allow is not None,
+            variables=variables or {},
+            replace_connector=self._replace,
         )
 
     def source(self, name: str) -> SimulatedSource:
@@ -91,13 +100,15 @@ class GatewayApp:
         """Run the gateway on a node until `stop` is set."""
         await self.load().run(node, stop)
 
-    def load(self) -> Gateway:
+    def load(self) -> GatewayLifecycle:
         """Load the file for one process. The simulation calls this at each start.
 
         :raises WiringError: if `sources` or `sinks` has a name that is not in the file
         """
+        if self.file is None:
+            return AssignedGateway(self._environment, Path.cwd())
         gateway = Gateway(self.file, self._environment)
-        if gateway.refusal is None:
+        if gateway.refusal is None and not gateway.needs_node:
             document = gateway.plan.document
             declared: dict[Kind, Mapping[str, object]] = {"source": document.sources, "sink": document.sinks}
             for kind, names in declared.items():

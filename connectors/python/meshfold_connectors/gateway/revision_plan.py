@@ -13,6 +13,7 @@ from meshfold_connectors.gateway.lifecycle import check_local_schemas, needs_new
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 from meshfold_connectors.gateway.referenced_files import Bundle
 from meshfold_connectors.gateway.saved_version import SavedVersion
+from meshfold_connectors.gateway.state_changes import rebuilt_actors
 from meshfold_core.errors import GrantDenied, MeshfoldError, StoreUnavailable, WiringError
 from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.gateways import REASON_CHARS_MAX, GatewayCheck, GatewayFiles
@@ -81,11 +82,14 @@ async def check_revision(
             return GatewayCheck(errors=_texts(plan.errors))
         check_name(before, plan)
         check_local_schemas(before, plan)
+        rebuilt = await asyncio.to_thread(rebuilt_actors, before, plan)
     except (MeshfoldError, OSError) as error:
         return GatewayCheck(errors=_texts([error]))
     revisions = node.admin.revisions
     errors: list[MeshfoldError] = []
     notes = ["restarts its node"] if needs_new_node(before, plan) else []
+    if rebuilt:
+        notes.append(f"rebuilds the state of {', '.join(rebuilt)} from the stored input")
     for route in plan.written.values():
         try:
             await revisions.dry_run(route)
