@@ -18,7 +18,13 @@ from typing import Final, NoReturn
 from meshfold_connectors.gateway.installation import Installation
 from meshfold_connectors.gateway.lifecycle import GatewayLifecycle, version_in
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
-from meshfold_connectors.gateway.revision_plan import check_name, check_revision, plan_of, referenced_by
+from meshfold_connectors.gateway.revision_plan import (
+    check_name,
+    check_revision,
+    plan_of,
+    referenced_by,
+    require_space,
+)
 from meshfold_connectors.gateway.saved_version import SavedVersion
 from meshfold_core.concurrency.tasks import Backoff, first_of, wait_for_event
 from meshfold_core.errors import GrantDenied, KeyMissing, MeshfoldError, QueueFull, StoreUnavailable
@@ -180,7 +186,7 @@ class AssignedGateway(GatewayLifecycle):
         revisions = node.admin.revisions
         while self._fallback is None and not stop.is_set():
             await self._accept(node.graph.problems)
-            revisions.show_running(self._running)
+            revisions.running = self._running
             self._report(node.name, node.graph.problems)
             if self._state() != self._reported:
                 revisions.changed.set()
@@ -225,6 +231,7 @@ class AssignedGateway(GatewayLifecycle):
         try:
             if revision is not (accepted := self._accepted):
                 node.admin.revisions.verify(revision.signed, accepted.signed if accepted else None)
+                await asyncio.to_thread(require_space, revision.signed.content, self._saved)
             plan = await self._plan_of(revision)
             check_name(before, plan)
             await self._switch(installation, plan)

@@ -20,7 +20,7 @@ from meshfold_mesh.protocol.gateways import REASON_CHARS_MAX, GatewayCheck, Gate
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.rules.gateways import variables_of
 
-__all__ = ("check_name", "check_revision", "plan_of", "referenced_by")
+__all__ = ("check_name", "check_revision", "plan_of", "referenced_by", "require_space")
 
 ERRORS_MAX: Final = 8
 
@@ -28,6 +28,22 @@ ERRORS_MAX: Final = 8
 def referenced_by(content: GatewayFiles) -> Mapping[Path, bytes]:
     """Return the files that came with the gateway file."""
     return {Path(path): text.encode() for path, text in content.files[1:]}
+
+
+def _stage(files: Mapping[Path, bytes], saved: SavedVersion) -> dict[Path, Path]:
+    try:
+        return saved.stage(files)
+    except OSError as error:
+        raise StoreUnavailable(f"its files cannot be written: {error}", path=str(error.filename)) from None
+
+
+def require_space(content: GatewayFiles, saved: SavedVersion) -> None:
+    """Write a trial copy, because a node that restarts for a revision cannot start with a full disk.
+
+    :raises StoreUnavailable: if it cannot be written
+    """
+    for copy in _stage({Path("trial"): repr(content).encode()}, saved).values():
+        copy.unlink(missing_ok=True)
 
 
 def plan_of(
@@ -40,10 +56,7 @@ def plan_of(
     :raises WiringError: in the same cases as `Plan`
     :raises StoreUnavailable: if those files cannot be written
     """
-    try:
-        copies = saved.stage(files) if (files := referenced_by(content)) else {}
-    except OSError as error:
-        raise StoreUnavailable(f"its files cannot be written: {error}", path=str(error.filename)) from None
+    copies = _stage(files, saved) if (files := referenced_by(content)) else {}
     name, text = content.files[0]
     own = dataclasses.replace(environment, variables=variables_of(content, environment.node))
     bundle = Bundle(folder, {str(path): copy for path, copy in copies.items()})

@@ -83,8 +83,13 @@ class Revisions:
         if signed.content.revision <= accepted.content.revision and signed.signed_ms <= accepted.signed_ms:
             raise FrameRejected("replay", f"it is older than revision {accepted.content.revision}")
 
-    def show_running(self, revision: int | None) -> None:
-        """Put the revision that runs into the reports of this node."""
+    @property
+    def running(self) -> int | None:
+        """The revision that runs, for the reports of this node."""
+        return self._reporter.revision
+
+    @running.setter
+    def running(self, revision: int | None) -> None:
         self._reporter.revision = revision
 
     @property

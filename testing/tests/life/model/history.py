@@ -308,6 +308,37 @@ class WindowCounts:
     late: int = 0
 
 
+class Formula(NamedTuple):
+    """What a valid revision of the sites' gateway file computes."""
+
+    factor: int
+    width_ns: int
+    has_max: bool
+
+
+@dataclass(frozen=True)
+class RolloutRow:
+    end_ns: int
+    count: int
+    sum: int
+    max: int | None
+    taints: tuple[str, ...]
+
+
+@dataclass
+class SiteLog:
+    """A gateway that gets its file from the rules."""
+
+    input_expires: bool
+    #: the time and the value of each
+    readings: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
+    rows: list[RolloutRow] = field(default_factory=list[RolloutRow])
+    #: the revisions that it has run, in order
+    revisions: list[int] = field(default_factory=list[int])
+    had_full_disk: bool = False
+    is_finished: bool = False
+
+
 @dataclass
 class History:
     #: the time up to which it was recorded
@@ -315,6 +346,9 @@ class History:
 
     # What the plant has promised.
     consumers: tuple[str, ...] = ()
+    #: the valid revisions of the rules with a gateway file, and the gateways that run them
+    formulas: dict[int, Formula] = field(default_factory=dict[int, Formula])
+    sites: dict[str, SiteLog] = field(default_factory=dict[str, SiteLog])
     has_setpoint: bool = False
     retention_s: float = math.inf
     retention_events: int | None = None

@@ -9,6 +9,7 @@ from testing.tests.life.model.isolation import check_isolation
 from testing.tests.life.model.permissions import check_permissions
 from testing.tests.life.model.recovery import check_recovery
 from testing.tests.life.model.results import check_results
+from testing.tests.life.model.rollout import check_rollout
 from testing.tests.life.model.status import check_status
 from testing.tests.life.model.throughput import check_throughput
 from testing.tests.life.model.violation import Violation
@@ -19,6 +20,7 @@ CHECKS = (
     check_throughput,
     check_results,
     check_windows,
+    check_rollout,
     check_permissions,
     check_status,
     check_recovery,

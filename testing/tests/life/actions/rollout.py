@@ -1,0 +1,174 @@
+"""An operator rolls out gateway files, valid and invalid, to sites that fail meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from random import Random
+from typing import Final, NoReturn
+
+from meshfold.actors import Effects
+from meshfold.connectors import Reading
+from meshfold.testing import GatewayApp, SimulatedSink, SimulatedSource
+from meshfold_core.concurrency.tasks import all_of, first_of
+from meshfold_core.errors import WiringError
+from testing.tests.life.model.history import Formula, RolloutRow, SiteLog
+from testing.tests.life.model.violation import CATCH_UP_S
+from testing.tests.life.plant import Plant
+
+SITES: Final = ("site-1", "site-2")
+REVISIONS: Final = 4
+SECOND_NS: Final = 10**9
+#: When every simulation begins.
+START_NS: Final = 1_893_456_000 * SECOND_NS
+#: Edits of a valid file, each of which a site rejects at another step.
+MISTAKES: Final = (
+    ('use = "window"', 'use = "windwo"'),
+    ("${factor}", "${fcator}"),
+    ("mqtt://{self}", "mqtt://elsewhere"),
+    ('count = "int"', 'count = "float", note = "str"'),
+    ("{self}/line/rows", "office/line/rows"),
+    ('name = "line"', 'name = "other"'),
+)
+
+
+def gateway_file(formula: Formula, actor: str, storage: str) -> str:
+    """:param storage: the options of the route with the readings"""
+    return f"""
+format = "meshfold-network/1"
+name = "line"
+connections = [
+  {{ source = "raw", sink = "scale.in" }},
+  {{ source = "scale.out", sink = "{actor}.in" }},
+  {{ source = "{actor}.out", sink = "rows" }},
+]
+routes.raw = {{ address = "{{self}}/line/raw", schema = "int"{storage} }}
+routes.rows.address = "{{self}}/line/rows"
+routes.rows.schema = {{ count = "int", sum = "float"{', max = "float?"' * formula.has_max} }}
+sources.plc = {{ use = "mqtt", into = "raw", config = {{ url = "mqtt://{{self}}", topics = ["plc"] }} }}
+sinks.erp = {{ use = "nats", of = "rows", config = {{ url = "nats://{{self}}", subject = "rows" }} }}
+actors.scale = {{ use = "compute", config.expression = "value * ${{factor}}" }}
+
+[actors.{actor}]
+use = "window"
+config.width = "{formula.width_ns // SECOND_NS}s"
+config.aggregate = {{ count = "count", sum = "sum"{', max = "max"' * formula.has_max} }}
+"""
+
+
+class _Site:
+    def __init__(self, plant: Plant, name: str, *, input_expires: bool) -> None:
+        self._mesh = plant.mesh
+        self.name = name
+        self.log = plant.history.sites[name] = SiteLog(input_expires)
+        self._plc, self._erp = SimulatedSource(), SimulatedSink()
+        self.app = GatewayApp(
+            sources={"plc": lambda: self._plc.connector(replays=True)},
+            sinks={"erp": self._erp.connector},
+            allow=Effects(connect=[f"{name}:*"]),
+        )
+
+    async def measure(self, dice: Random) -> NoReturn:
+        """Send a reading for each second, and observe the site."""
+        log = self.log
+        second = int(self._mesh.elapsed_s)
+        while True:
+            await asyncio.sleep(0.5)
+            while second < int(self._mesh.elapsed_s):
+                log.readings.append(reading := (START_NS + second * SECOND_NS, dice.randint(1, 999)))
+                self._plc.send(Reading(reading[1], key="load", time=reading[0]))
+                second += 1
+            if (revision := self._revision()) is not None and log.revisions[-1:] != [revision]:
+                log.revisions.append(revision)
+            for event in self._erp.events[len(log.rows) :]:
+                row = event.value
+                log.rows.append(
+                    RolloutRow(
+                        event.time + 1,
+                        row["count"],
+                        row["sum"],
+                        row.get("max"),
+                        tuple(map(str, event.taints)),
+                    )
+                )
+
+    def _revision(self) -> int | None:
+        try:
+            return (node := self._mesh.node(self.name)) and node.admin.revisions.running
+        except WiringError:
+            return None
+
+    async def fail(self, dice: Random) -> None:
+        """Begin a fault at about the time at which a revision arrives, and end it."""
+        mesh = self._mesh
+        await asyncio.sleep(dice.choice((0, dice.uniform(0, 1.5), dice.uniform(0, 4))))
+        faults = []
+        if dice.random() < 0.4:
+            faults.append(mesh.disconnect(self.name))
+        if dice.random() < 0.25:
+            self.log.had_full_disk = True
+            faults.append(mesh.fill_disk(self.name))
+        for _ in range(dice.choice((0, 0, 1, 2))):
+            mesh.kill(self.name)
+            await asyncio.sleep(dice.uniform(0, 2))
+            mesh.launch(self.name)
+            await asyncio.sleep(dice.uniform(0, 3))
+        await asyncio.sleep(dice.uniform(0, 10) * bool(faults))
+        for fault in faults:
+            fault.end()
+        if not mesh.is_running(self.name):
+            mesh.launch(self.name)
+
+
+async def _apply(plant: Plant, file: str, factor: int) -> int:
+    folder = plant.mesh.root_key.with_name("sites")
+    folder.mkdir(exist_ok=True)
+    roles = f'[roles.site]\ngateway = "gateway.toml"\n[variables."site-*"]\nfactor = {factor}'
+    (folder / "rules.toml").write_text(plant.rules(roles=roles, nodes='site = ["site-*"]'))
+    (folder / "gateway.toml").write_text(file)
+    result = await plant.mesh.command(f"apply {folder / 'rules.toml'} --wait 0 --json", check=False)
+    revision: int = json.loads(result.out)["revision"]
+    return revision
+
+
+async def _operate(plant: Plant, sites: list[_Site], storage: str, dice: Random) -> None:
+    widths_s = dice.choice(((6,), (6,), (6, 12)))
+
+    async def roll_out(*, is_valid: bool) -> None:
+        formula = Formula(dice.randint(1, 3), dice.choice(widths_s) * SECOND_NS, dice.random() < 0.5)
+        file = gateway_file(formula, dice.choice(("sums", "sums", "totals")), storage)
+        mistake = ("", "") if is_valid else dice.choice(MISTAKES)
+        revision = await _apply(plant, file.replace(*mistake), formula.factor)
+        plant.mesh.record(f"revision {revision}: {formula} {mistake}")
+        if is_valid:
+            plant.history.formulas[revision] = formula
+
+    async def wait_for_all() -> None:
+        newest = [max(plant.history.formulas)]
+        await plant.mesh.until(
+            lambda: all(site.log.revisions[-1:] == newest for site in sites), 2 * CATCH_UP_S
+        )
+
+    await roll_out(is_valid=True)
+    await wait_for_all()
+    for number in range(1, REVISIONS + 1):
+        await asyncio.sleep(dice.uniform(0, 8))
+        is_valid = number == REVISIONS or dice.random() < 0.6
+        await all_of([roll_out(is_valid=is_valid), *(site.fail(Random(dice.random())) for site in sites)])
+    await wait_for_all()
+    closed_ns = START_NS + int(plant.mesh.elapsed_s) * SECOND_NS
+    await plant.mesh.until(
+        lambda: all(site.log.rows and site.log.rows[-1].end_ns > closed_ns for site in sites), 2 * CATCH_UP_S
+    )
+
+
+async def revisions_are_rolled_out(plant: Plant, dice: Random) -> None:
+    storage = dice.choice(("", ", local = true", ", local = true", ', local = true, retention = "3s"'))
+    sites = [_Site(plant, name, input_expires="retention" in storage) for name in SITES]
+    plant.mesh.allow_failures("of the gateway file cannot run|No space left on device")
+    with plant.trouble("a rollout"):
+        await plant.mesh.start(*((site.name, site.app) for site in sites))
+        measuring = (site.measure(Random(dice.random())) for site in sites)
+        await first_of(_operate(plant, sites, storage, dice), *measuring)
+        for site in sites:
+            site.log.is_finished = True
