@@ -42,6 +42,7 @@ WORKLOADS: Final[dict[str, _Workload]] = {
     "readme": readme.measure,
     "idle": readme.measure_idle,
     "gateway-disk": gateways.measure_disk,
+    "gateway-traffic": gateways.measure_traffic,
     "modbus": gateways.measure_modbus,
     "mqtt": gateways.measure_mqtt,
     "calls": calls.measure,
@@ -67,7 +68,9 @@ WORKLOADS: Final[dict[str, _Workload]] = {
 def _medians(name: str, runs: int, *, quick: bool) -> list[Comparison]:
     results: list[list[Comparison]] = []
     # These count bytes for minutes, and vary little.
-    for run in range(1 if quick or name in ("idle", "gateway-disk", "slow-sensor", "history") else runs):
+    for run in range(
+        1 if quick or name in ("idle", "gateway-disk", "gateway-traffic", "slow-sensor", "history") else runs
+    ):
         sys.stderr.write(f"measuring {name}, run {run + 1}\n")
         results.append(WORKLOADS[name](quick=quick))
     return [

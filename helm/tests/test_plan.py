@@ -20,7 +20,16 @@ def test_no_voter_is_removed_before_every_pod_has_reported() -> None:
 
 
 ALIVE = RecordedMember(
-    "web-1", "1", [], alive=True, retired=False, dormant=False, voter=False, incarnation=None, not_after_ms=0
+    "web-1",
+    "1",
+    [],
+    alive=True,
+    retired=False,
+    dormant=False,
+    voter=False,
+    incarnation=None,
+    not_after_ms=0,
+    may_be_offline=False,
 )
 MEMBERS = [ALIVE, structs.replace(ALIVE, id="2", alive=False)]
 

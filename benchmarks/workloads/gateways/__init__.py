@@ -6,21 +6,25 @@ The gateway, the voter and the NATS server are measured. Telegraf neither encryp
 from __future__ import annotations
 
 import shutil
+import subprocess
 import sys
+import time
 from string import Template
 
 from benchmarks.workloads.bench import Bench, Comparison, Role, Usage
-from benchmarks.workloads.gateways.files import MESHFOLD, TAGS, TAGS_CSV, TELEGRAF
+from benchmarks.workloads.gateways.files import MESHFOLD, SITE_RULES, TAGS, TELEGRAF, tags_csv
 from benchmarks.workloads.gateways.plant import Plant
 
-__all__ = ("measure_disk", "measure_modbus", "measure_mqtt")
+__all__ = ("measure_disk", "measure_modbus", "measure_mqtt", "measure_traffic")
 
 _RUN = "-m meshfold network run gateway.toml --node gateway --allow-connect 127.0.0.1:* --allow-files history"
+_OURS = [sys.executable, *_RUN.split()]
+_THEIRS = ["telegraf", "--quiet", "--config=gateway.toml"]
 
 
 def _run(name: str, hertz: int, warm_s: int, seconds: int, *, is_ours: bool) -> Usage:
     protocol = "mqtt" if name == "mqtt" else "modbus"
-    has_database = name != "means"
+    has_database = not name.endswith("means")
     with Bench() as bench:
         plant = Role(Plant)
         bench.callback(plant.kill)
@@ -29,13 +33,10 @@ def _run(name: str, hertz: int, warm_s: int, seconds: int, *, is_ours: bool) -> 
             device=plant.call(f"start_{protocol}"), database=has_database and plant.call("start_database")
         )
         (bench.folder / "gateway.toml").write_text(text)
-        (bench.folder / "tags.csv").write_text(TAGS_CSV)
+        (bench.folder / "tags.csv").write_text(tags_csv(TAGS))
         if is_ours:
             bench.mesh()
-        bench.program(
-            "gateway",
-            [sys.executable, *_RUN.split()] if is_ours else ["telegraf", "--quiet", "--config=gateway.toml"],
-        )
+        bench.program("gateway", _OURS if is_ours else _THEIRS)
         plant.call(f"run_{protocol}", hertz, warm_s)
         with bench.measuring(f"{name}-{hertz}-{'meshfold' if is_ours else 'telegraf'}") as usage:
             plant.call(f"run_{protocol}", hertz, seconds)
@@ -69,6 +70,53 @@ def measure_mqtt(*, quick: bool) -> list[Comparison]:
 def measure_disk(*, quick: bool) -> list[Comparison]:
     """Run the gateway of the README with 1,000 tags, for the five minutes of one Parquet file."""
     warm_s, seconds = (1, 2) if quick else (60, 300)
-    usage = _run("means", TAGS, warm_s, seconds, is_ours=True)
-    daily_gb = usage.per_day(usage.written_bytes["gateway"]) / 1e9
-    return [Comparison("1,000 Modbus tags, means, Parquet: gateway's disk", "GB/day", daily_gb)]
+    rows: list[Comparison] = []
+    for name, case in (
+        ("means", "1,000 Modbus tags, means, Parquet: gateway's disk"),
+        ("local-means", "the same with local, compressed readings"),
+    ):
+        usage = _run(name, TAGS, warm_s, seconds, is_ours=True)
+        rows.append(Comparison(case, "GB/day", usage.per_day(usage.written_bytes["gateway"]) / 1e9))
+    return rows
+
+
+def _daily_mb(warm_s: int, seconds: int, *, is_ours: bool) -> float:
+    with Bench() as bench:
+        plant = Role(Plant)
+        bench.callback(plant.kill)
+        bench.callback(plant.call, "stop")
+        text = Template((MESHFOLD if is_ours else TELEGRAF)["site"]).substitute(
+            device=plant.call("start_modbus"), broker=is_ours or bench.plain_broker()
+        )
+        (bench.folder / "gateway.toml").write_text(text)
+        (bench.folder / "tags.csv").write_text(tags_csv(4))
+        if is_ours:
+            bench.mesh()
+            (bench.folder / "rules.toml").write_text(SITE_RULES)
+            _command(bench, "apply rules.toml")
+        bench.program("gateway", _OURS if is_ours else _THEIRS)
+        plant.call("run_modbus", 2, warm_s)
+        with bench.measuring(f"site-{'meshfold' if is_ours else 'telegraf'}") as usage:
+            time.sleep(seconds)
+        if is_ours and seconds >= 60:
+            _command(bench, "route export gateway/line-7/means means.jsonl")
+            assert len((bench.folder / "means.jsonl").read_text().splitlines()) >= 4 * (seconds // 60)
+    return usage.per_day(usage.client_bytes["gateway"]) / 1e6
+
+
+def _command(bench: Bench, line: str) -> None:
+    subprocess.check_output([sys.executable, "-m", "meshfold", *line.split()], cwd=bench.folder)
+
+
+def measure_traffic(*, quick: bool) -> list[Comparison]:
+    """Read four tags every two seconds, and send their means once a minute.
+
+    It counts the TCP payload in both directions, for the ten minutes after which a node renews its keys.
+    """
+    warm_s, seconds = (1, 1) if quick else (130, 600)
+    row = Comparison(
+        "4 tags, means, offline_max: gateway's traffic", "MB/day", _daily_mb(warm_s, seconds, is_ours=True)
+    )
+    if not shutil.which("telegraf"):
+        return [row]
+    return [row._replace(peer="Telegraf", theirs=_daily_mb(warm_s, seconds, is_ours=False))]

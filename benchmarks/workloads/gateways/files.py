@@ -1,15 +1,27 @@
-"""The configuration of each gateway, for Meshfold and for Telegraf. `$device` and `$database` are ports."""
+"""The configuration of each gateway, for Meshfold and for Telegraf. `$device` and `$database` are ports.
+
+`$broker` is a URL.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
-__all__ = ("MESHFOLD", "TAGS", "TAGS_CSV", "TELEGRAF")
+__all__ = ("MESHFOLD", "SITE_RULES", "TAGS", "TELEGRAF", "tags_csv")
 
 TAGS: Final = 1000
-TAGS_CSV: Final = "\n".join(
-    ["key,holding,type,order", *(f"press-{tag},{2 * tag},float32,ABCD" for tag in range(TAGS))]
-)
+SITE_RULES: Final = """
+roles.site = { publishes = ["{self}/>"], offline_max = "7d" }
+nodes.site = ["gateway"]
+"""
+
+
+def tags_csv(tags: int) -> str:
+    """Return the list of tags for a Modbus source."""
+    return "\n".join(
+        ["key,holding,type,order", *(f"press-{tag},{2 * tag},float32,ABCD" for tag in range(tags))]
+    )
+
 
 _HEADER = """
 format = "meshfold-network/1"
@@ -49,12 +61,20 @@ _MEANS = """
 connections = [{ source = "values", sink = "minute.in" }, { source = "minute.out", sink = "means" }]
 routes.means = { address = "gateway/line-7/means", schema = "float" }
 actors.minute = { use = "window", config = { width = "1m", aggregate = "mean" } }
+"""
+_PARQUET = """
 sinks.history = { use = "parquet", of = "means", config.folder = "history" }
+"""
+_LOCAL = """
+routes.values.local = true
+routes.values.compress = true
 """
 MESHFOLD: Final = {
     "modbus": _HEADER + _MODBUS + _POSTGRES,
     "mqtt": _HEADER + _MQTT + _POSTGRES,
-    "means": _HEADER + _MODBUS + _MEANS,
+    "means": _HEADER + _MODBUS + _MEANS + _PARQUET,
+    "local-means": _HEADER + _LOCAL + _MODBUS + _MEANS + _PARQUET,
+    "site": _HEADER + _LOCAL + _MODBUS.replace('"tags.csv"', '"tags.csv", every = "2s"') + _MEANS,
 }
 
 _TELEGRAF_OUTPUT = """
@@ -95,7 +115,22 @@ json_string_fields = ["machine", "state", "door_open"]
 json_time_key = "at"
 json_time_format = "unix_ms"
 """
+_TELEGRAF_MEANS = """
+[agent]
+interval = "2s"
+omit_hostname = true
+[[aggregators.basicstats]]
+period = "1m"
+drop_original = true
+stats = ["mean"]
+[[outputs.nats]]
+servers = ["$broker"]
+subject = "gateway.line-7.means"
+"""
 TELEGRAF: Final = {
+    "site": _TELEGRAF_MEANS
+    + _TELEGRAF_MODBUS
+    + "".join(_TELEGRAF_TAG.format(tag, 2 * tag) for tag in range(4)),
     "modbus": _TELEGRAF_OUTPUT
     + _TELEGRAF_MODBUS
     + "".join(_TELEGRAF_TAG.format(tag, 2 * tag) for tag in range(TAGS)),

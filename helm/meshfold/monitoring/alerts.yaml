@@ -4,7 +4,7 @@ groups:
   - name: meshfold
     rules:
       - alert: MeshfoldNoProgress
-        expr: meshfold_broker_connected == 0 or meshfold_progress_age_seconds > 10
+        expr: meshfold_broker_connected == 0 or meshfold_progress_age_seconds > meshfold_heartbeat_interval_seconds + 6
         for: 1m
         labels: {severity: critical}
         annotations:

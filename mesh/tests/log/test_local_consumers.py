@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, TypeVar
@@ -12,10 +12,10 @@ from typing import Any, TypeVar
 import pytest
 
 from mesh.tests.support.node_parts import parts_of
-from meshfold.core import Event, Route, route
+from mesh.tests.support.own_consumers import Rows, passed_and_missed
+from meshfold.core import Route, route
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
-from meshfold_core.ports.connectors import Setup
 from meshfold_mesh.consumers.handlers.handler_runner import HandlerRunner
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log import LogReader, ProducerId, ReaderOffset, Sections
@@ -32,11 +32,6 @@ ORDERS = route("office/line/orders", int, retention="1d")
 
 def handle(node: Node, values: list[Any], of: Route[Any] = READINGS, name: str = "sum") -> Any:
     return node.on(of, name=name)(lambda value: values.append(value))
-
-
-def passed_and_missed(node: Node) -> list[tuple[int | None, int]]:
-    tasks = [runner.progress(runner.offset()) for runner in parts_of(node).consumer_runtime.runners()]
-    return [(progress.inputs[0].events, progress.missed) for progress in tasks]
 
 
 async def inside(node: Node, work: Coroutine[Any, Any, T]) -> T:
@@ -64,24 +59,6 @@ async def read(node: Node, log_reader: LogReader, seconds: float = 3) -> list[Ba
 
     await inside(node, collect())
     return batches
-
-
-class Rows:
-    """A sink that stores the offset with its rows."""
-
-    def __init__(self) -> None:
-        self.values: list[int] = []
-        self.offset = b""
-
-    async def open(self, setup: Setup) -> bytes:
-        return self.offset
-
-    async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
-        self.values += (event.value for event in events)
-        self.offset = offset
-
-    async def close(self) -> None:
-        pass
 
 
 async def test_a_handler_and_a_sink_get_each_event_once_across_offline_restarts_and_kills(

@@ -107,7 +107,7 @@ def test_a_query_of_what_does_not_exist_is_found() -> None:
 #: (alert, series, a value for each minute).
 FIRES = [
     ("NoProgress", "meshfold_broker_connected", "1x15 0x9"),
-    ("NoProgress", "meshfold_progress_age_seconds", "1x15 60+60x9"),
+    ("NoProgress", "meshfold_progress_age_seconds", "59x15 120+60x9"),
     ("NoLeader", 'meshfold_consensus_is_leader{group="control"}', "1x15 0x9"),
     # The only voter dies.
     ("NoLeader", 'meshfold_consensus_is_leader{group="control"}', "1x15 stale"),
@@ -151,7 +151,10 @@ def test_an_alert_fires_in_prometheus(tmp_path: Path, alert: str, series: str, v
     firing = f'count(ALERTS{{alertname="Meshfold{alert}",alertstate="firing"}})'
     case = {
         "interval": "1m",
-        "input_series": [{"series": series, "values": values}],
+        "input_series": [
+            {"series": series, "values": values},
+            {"series": "meshfold_heartbeat_interval_seconds", "values": "60x25"},
+        ],
         "promql_expr_test": [
             {"expr": firing, "eval_time": "2m", "exp_samples": []},
             {"expr": firing, "eval_time": "20m", "exp_samples": [{"labels": "{}", "value": 1}]},

@@ -579,7 +579,7 @@ class SimulatedMesh:
         return result
 
     async def status(self) -> Status:
-        """Return the result of `meshfold status`: its `problems`, its `warnings` and the `silent` nodes.
+        """Return the result of `meshfold status`: `problems`, `warnings`, and `silent` and `offline` nodes.
 
         :raises CommandFailed: if the command reaches no node
         """

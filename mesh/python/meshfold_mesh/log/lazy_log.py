@@ -10,6 +10,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.model.event import Event
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.live.factory import BridgeFactory
+from meshfold_mesh.log.local_client import LocalClient
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.policy_sync import PolicySync
@@ -18,12 +19,23 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.lineage import DURABLE_LOCATE, LocatedRoute, LocateRoute
 from meshfold_mesh.protocol.live import ChunkPart, ChunkQuery
+from meshfold_mesh.protocol.local_routes import (
+    LOCAL_BATCHES,
+    LOCAL_LOCATE,
+    LOCAL_SUMMARIES,
+    LocalBatches,
+    LocalRange,
+    LocalRoute,
+    LocalSummaries,
+)
 from meshfold_mesh.protocol.route_rows import OutboxRow
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.rpc.voter_client import VoterClient
+from meshfold_security import Identity
 
 if TYPE_CHECKING:
+    from meshfold_mesh.log.history.local_queries import LocalQueries
     from meshfold_mesh.log.routes import DurableRoutes
     from meshfold_mesh.log.writing.attribution import RouteAttribution
     from meshfold_mesh.log.writing.outgoing import DurablePublisher
@@ -64,6 +76,10 @@ class LazyLog:
         self._scope = scope
         self._routes: DurableRoutes | None = None
         self._creating = threading.Lock()
+        self.local = LocalClient(me, requester, responder)
+        responder.serve(LOCAL_LOCATE, self._on_local_locate)
+        responder.serve(LOCAL_SUMMARIES, self._on_local_summaries)
+        responder.serve(LOCAL_BATCHES, self._on_local_batches)
 
     @property
     def routes(self) -> DurableRoutes:
@@ -107,7 +123,22 @@ class LazyLog:
             live=self._live,
             log=log,
             payloads=payloads,
+            local=self.local,
         )
+
+    def _local_queries(self) -> LocalQueries:
+        from meshfold_mesh.log.history.local_queries import LocalQueries
+
+        return LocalQueries(self._me, self._trust.book, self.routes.log, self.routes.earlier)
+
+    async def _on_local_locate(self, sender: Identity, query: LocateRoute) -> LocalRoute:
+        return LocalRoute() if self._routes is None else await self._local_queries().locate(sender, query.tag)
+
+    async def _on_local_summaries(self, sender: Identity, query: LocalRange) -> LocalSummaries:
+        return await self._local_queries().summaries(sender, query)
+
+    async def _on_local_batches(self, sender: Identity, query: LocalRange) -> LocalBatches:
+        return await self._local_queries().batches(sender, query)
 
     def resume(self) -> None:
         """Send what the outboxes of the last run still have.

@@ -26,6 +26,7 @@ from meshfold_mesh.live.factory import BridgeFactory
 from meshfold_mesh.log.disk.committer import Committer
 from meshfold_mesh.log.disk.local_store import LocalStore
 from meshfold_mesh.log.durable_log import DurableLog
+from meshfold_mesh.log.local_client import LocalClient
 from meshfold_mesh.log.options import ReadOptions, ShareOptions
 from meshfold_mesh.log.payloads import StoredPayloads
 from meshfold_mesh.log.subscriptions.graph_reader import GraphReader, ReplayReader, StreamReader
@@ -77,6 +78,7 @@ class DurableRoutes:
         live: BridgeFactory,
         log: DurableLog,
         payloads: StoredPayloads,
+        local: LocalClient,
     ) -> None:
         self._me = me
         self._trust = trust
@@ -86,6 +88,7 @@ class DurableRoutes:
         self._live = live
         self.log = log
         self.payloads = payloads
+        self._local = local
         store = LocalStore(me.store.restart_state.database_path, lambda: log.uses_shreddable_route)
         self.committer = Committer(scope, store)
         self._indexer = Indexer(log, scope)
@@ -270,10 +273,11 @@ class DurableRoutes:
         from meshfold_mesh.log.history.local_scanner import LocalScanner
         from meshfold_mesh.log.history.scanner import Scanner
 
-        self.log.require_local(route)
-        return (LocalScanner if route.local else Scanner)(
-            self.log, self._diagnostics.refusals, route, timeout_s
-        )
+        if not route.local:
+            return Scanner(self.log, self._diagnostics.refusals, route, timeout_s)
+        if self._me.is_ours(self._local.holder(route.addr.tag)):
+            self.log.require_local(route)
+        return LocalScanner(self.log, self._diagnostics.refusals, route, timeout_s, self._local)
 
     async def value_scanner(self, route: Route[Any], timeout_s: float) -> Scanner:
         """Return a scanner that finds values, including those that this node has just published.

@@ -76,7 +76,7 @@ class WaitingOrigins:
             waiting.setdefault(None if graph is self._me.graph else graph.name, []).append(graph)
         if not waiting:
             return []
-        offline = await self._offline()
+        offline = await self.offline()
         named = await all_of(self.of(own, offline) for own in waiting.values())
         return [
             waiting_problem(self._me.name, consumer, origins)
@@ -84,7 +84,8 @@ class WaitingOrigins:
             if origins
         ]
 
-    async def _offline(self) -> set[str]:
+    async def offline(self) -> set[str]:
+        """Return the nodes that are offline within their `offline_max`; none if no voter responds."""
         with contextlib.suppress(MeshfoldError, TimeoutError):
             async with asyncio.timeout(LOOKUP_S):
                 return set((await self._discovery.everyone()).offline)

@@ -39,7 +39,8 @@ NESTING_MAX: Final = 64
 
 #: Why the store does not provide an event of a durable route: it has expired, the requester may not read the
 #: route, it predates that permission or its key was shredded, or it is not uploaded yet, lost or compacted.
-Missing = Literal["expired", "denied", "no_key", "not_stored"]
+#: An event of a `local` route is stored only on the node that the cause names.
+Missing = Literal["expired", "denied", "no_key", "not_stored", "local"]
 
 
 class Cause(Record, frozen=True, kw_only=True, omit_defaults=True):
@@ -71,7 +72,8 @@ class Cause(Record, frozen=True, kw_only=True, omit_defaults=True):
     value: str | None = None
     #: whether the event was read from the store
     stored: bool = False
-    #: why an event of a durable route is not known: `expired`, `denied`, `no_key` or `not_stored`
+    #: why an event of a durable route is not known: `expired`, `denied`, `no_key` or `not_stored`; or
+    #: `local` if it is stored only on `node`
     missing: Missing | None = None
     #: False for the start of the chain, which is listed if the events in between are not known
     direct: bool = True
@@ -88,7 +90,7 @@ class LineageQuery(Record, frozen=True):
 
 
 class LocateRoute(Record, frozen=True):
-    """The query `durable_locate`: find the durable route whose tag is in an event id."""
+    """The queries `durable_locate` and `local_locate`: find the route whose tag is in an event id."""
 
     tag: Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 

@@ -61,6 +61,8 @@ class RecordedMember(Record, frozen=True):
     incarnation: str | None
     #: when its identity expires
     not_after_ms: int
+    #: whether it is not alive, and the `offline_max` of its roles has not passed
+    may_be_offline: bool
 
 
 class RecordedMembers(Record, frozen=True):

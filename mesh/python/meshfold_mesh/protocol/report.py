@@ -78,6 +78,8 @@ class MemberRow(Record, frozen=True):
     name: Name
     alive: bool
     age_s: Measure
+    #: whether it is not alive, and the `offline_max` of its roles has not passed
+    may_be_offline: bool = False
 
 
 class TaskRow(Record, frozen=True):

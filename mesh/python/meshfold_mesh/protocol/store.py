@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Awaitable, Callable
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, cast
 
 import msgspec
 
-from meshfold_core.model.route import Route
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.model.address import Address
+from meshfold_core.model.route import Route, Secrecy
+from meshfold_core.schema import Schema
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
@@ -314,6 +317,15 @@ class RouteState(Record, frozen=True):
             if self.delivery == "latest"
             else route.with_options(retention="forever")
         )
+
+    def route_at(self, address: Address) -> Route[Any]:
+        """Return the route with its most recent schema, for a reader."""
+        try:
+            schema = Schema.from_descriptor(self.schema)
+        except MeshfoldError:
+            # A package for the schema is not installed. The metadata can still be read.
+            schema = Schema.bytes()
+        return self.declare(Route(address, schema, cast("Secrecy", self.secrecy)))
 
     def is_newer_than(self, version: int) -> bool:
         """Return whether the most recently declared schema has a higher version."""

@@ -18,6 +18,7 @@ from meshfold_core.concurrency.tasks import all_of, wait_for_event
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.logs import get_logger
 from meshfold_mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
+from meshfold_mesh.member.reporting_rate import LOW_RATE_QUERY_S
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import NOTHING, Empty
@@ -68,6 +69,8 @@ class ClockCheck:
         self._suspected = asyncio.Event()
         #: suspects whose clocks do differ from ours, by tag
         self._differing: dict[bytes, _Differing] = {}
+        #: the last offsets of nodes with the low reporting rate, by tag, with the monotonic time in ms
+        self._recent: dict[bytes, tuple[int, int]] = {}
         responder.serve(CLOCK, self.answer)
 
     @property
@@ -133,7 +136,10 @@ class ClockCheck:
         others = self._others or [*suspects.values(), *members][: MEMBERS_MAX + len(suspects)]
         asked = {other.tag: other for other in (*others, *suspects.values())}
         base_ms = self._base_ms()
-        answers = await all_of(self._offset(other) for other in asked.values())
+        oldest_ms = self._clock.mono_ms() - 1000 * LOW_RATE_QUERY_S
+        is_steady = not suspects and not self._warned and abs(base_ms - self._compared_ms) < WARN_MS
+        self._recent = {tag: own for tag, own in self._recent.items() if is_steady and own[1] > oldest_ms}
+        answers = await all_of(self._recent_offset(other) for other in asked.values())
         offsets = {tag: offset for tag, offset in zip(asked, answers, strict=True) if offset is not None}
         self._compared_ms = base_ms
         self.offsets = {other.name: offsets[other.tag] for other in others if other.tag in offsets}
@@ -144,6 +150,16 @@ class ClockCheck:
         }
         for tag in sorted(suspects.keys() - self._differing.keys()):
             self._suspects.pop(tag, None)
+
+    async def _recent_offset(self, other: Identity) -> int | None:
+        """A node with the low reporting rate is not queried each time, as long as the clocks agree."""
+        if other.tag in self._recent:
+            return self._recent[other.tag][0]
+        offset_ms = await self._offset(other)
+        last = self._directory.last(other.tag)
+        if self._votes and last and last.low_rate and offset_ms is not None and abs(offset_ms) < WARN_MS:
+            self._recent[other.tag] = offset_ms, self._clock.mono_ms()
+        return offset_ms
 
     async def _offset(self, other: Identity) -> int | None:
         begun_ms = self._clock.now_ms()

@@ -19,6 +19,7 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh.protocol.call import ResponseT
 from meshfold_mesh.protocol.event_search import FoundEvent, FoundEvents
 from meshfold_mesh.protocol.lineage import Cause, check_depth
+from meshfold_mesh.protocol.local_routes import LocalRoute
 from meshfold_mesh.protocol.node_queries import AuditTail, LatestEvent
 from meshfold_mesh.protocol.paging import ROUTES_MAX
 from meshfold_mesh.protocol.report import Report
@@ -70,10 +71,13 @@ class _Checks:
             case FoundEvents():
                 return structs.replace(answer, events=list(filter(self._may_show, answer.events)))
             case Cause():
-                # Ports and local routes need no grant. `attribute` marks their events as reported.
+                # Ports and private routes need no grant. `attribute` marks their events as reported.
                 check_depth(answer, sender.name)
             case LatestEvent():
                 self._require_grant(answer.event.route if answer.event is not None else None)
+            case LocalRoute():
+                if answer.address and not self._has(answer.address, _OWNING):
+                    return LocalRoute()
             case _:
                 pass
         return answer

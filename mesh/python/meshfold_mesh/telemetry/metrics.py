@@ -166,6 +166,11 @@ def _node_metrics(reports: list[Report]) -> Iterator[Metric]:
         lambda node: node.echo_age_s,
         "Seconds since one of the node's own heartbeats came back through the broker.",
     )
+    yield each.gauge(
+        "meshfold_heartbeat_interval_seconds",
+        lambda node: node.heartbeat_s,
+        "The longest time between two heartbeats of the node, at its current reporting rate.",
+    )
     yield each.counter(
         "meshfold_observer_failures",
         lambda node: node.failures,
@@ -499,4 +504,5 @@ def _backup_age_s(report: Report) -> float | None:
 
 def _member_states(report: Report) -> dict[str, int]:
     alive = sum(member.alive for member in report.members)
-    return {"alive": alive, "silent": len(report.members) - alive}
+    offline = sum(member.may_be_offline for member in report.members)
+    return {"alive": alive, "silent": len(report.members) - alive - offline, "offline": offline}

@@ -118,7 +118,7 @@ class VoterServices:
             control=control,
         )
         self._grants = grants
-        MemberHandlers(me, trust, leader, control, grants.revoking)
+        MemberHandlers(me, trust, leader, control, self.expected, grants.revoking)
         ReplicaHandlers(me, trust, connection.subjects, leader, control, grants)
         self._rule_grants = RuleGrants(me.clock, trust.directory, control, grants)
         RuleHandlers(me.clock, trust.book, leader, control, grants, self._rule_grants)

@@ -50,6 +50,7 @@ def ls(call: Invocation) -> None:
         return [
             f"{row.name:<16} {row.id}  {_state(row):<8}{' voter' if row.voter else ''}"
             f" identity until {time.strftime('%Y-%m-%d', time.gmtime(row.not_after_ms / 1000))}"
+            + ("  (within offline_max)" if row.may_be_offline and _state(row) == "offline" else "")
             for row in response.nodes
         ]
 

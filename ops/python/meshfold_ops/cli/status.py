@@ -51,6 +51,8 @@ class Status(Record, frozen=True, kw_only=True):
     warnings: list[str]
     findings: list[Problem]
     silent: tuple[str, ...]
+    #: the nodes that are offline within the `offline_max` of their roles
+    offline: tuple[str, ...] = ()
 
 
 @on_mesh
@@ -58,7 +60,8 @@ def status(call: Invocation) -> None:
     """Show the nodes, leaders and open problems of the mesh.
 
     Exits with 1 if there is a problem, a node does not respond, or the voters have no leader. Warnings are
-    printed too, but do not affect the exit code.
+    printed too, but do not affect the exit code. Neither does a node that is offline within the
+    `offline_max` of its role.
 
     Example: meshfold status
     """
@@ -100,6 +103,7 @@ async def status_of(node: Node) -> Status:
         warnings=lines_of(problems, "warning"),
         findings=problems,
         silent=responses.silent,
+        offline=responses.offline,
     )
 
 
@@ -135,6 +139,7 @@ def _lines(state: Status) -> list[str]:
             + (f"  {node.app or 'app'} {node.app_version}" if node.app_version else "")
             for node in state.nodes
         ),
+        *([f"offline, as their roles allow: {', '.join(state.offline)}"] if state.offline else []),
         *(_group(group, answering) for group in state.groups),
         *problem_lines(state.problems, state.warnings),
         *no_response_lines(state.silent),

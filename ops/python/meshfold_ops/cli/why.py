@@ -30,6 +30,7 @@ _MISSING: Final[dict[Missing, str]] = {
     "expired": "it has expired",
     "denied": "reading its route is not granted",
     "no_key": "it is from before your permission (see `reads_since`), or its key was shredded",
+    "local": "its route is stored only on {node}; run `meshfold why` on that machine",
     "not_stored": "it is not in the store; it may not be uploaded yet, or was replaced or lost",
 }
 
@@ -67,7 +68,8 @@ def why(
 ) -> None:
     """Show the events that caused an event, across all nodes.
 
-    Events of durable routes are read from the store, so their producers may be offline.
+    Events of durable routes are read from the store, so their producers may be offline. Those of a local
+    route can be read only on the machine of its node.
 
     Exits with 1 if the event is unknown or a node does not respond.
 
@@ -178,7 +180,7 @@ def _next_page(tree: Cause, offset: int) -> list[str]:
 
 def _why_unknown(tree: Cause) -> str:
     if tree.missing is not None:
-        return _MISSING[tree.missing]
+        return _MISSING[tree.missing].format(node=tree.node)
     if tree.silent:
         return "no response"
     if tree.truncated:

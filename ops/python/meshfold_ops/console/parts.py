@@ -45,6 +45,8 @@ class MeshPart(Record, frozen=True, kw_only=True):
     problems: list[str]
     warnings: list[str]
     troubled: list[str]
+    #: the nodes that are offline within the `offline_max` of their roles; they are not in `nodes`
+    offline: list[str]
 
 
 class StatusPart(Record, frozen=True, kw_only=True):

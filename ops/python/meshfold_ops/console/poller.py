@@ -91,6 +91,9 @@ class MeshPoller:
         self._jobs: dict[Part, asyncio.Task[None]] = {}
         self._errors: dict[Part, str] = {}
         self._silent: list[str] = []
+        self._offline: Sequence[str] = ()
+        #: the queries whose errors only show that a node is offline, as its role allows
+        self._tolerated: set[Part] = set()
         self._of_leader: list[Problem] = []
         self._stepped = self._listed = self._compared = self._monitored = float("-inf")
         self._stored_due = float("-inf")
@@ -158,6 +161,9 @@ class MeshPoller:
         except MeshfoldError as error:
             if key[0] != "watched":  # this query may never be repeated, so its error would never clear
                 self._errors[key] = str(error)
+                self._tolerated.discard(key)
+                if key[1] in self._members and self._members[key[1]].is_offline_after(error):
+                    self._tolerated.add(key)
             self.parts.pop("/".join(key), None)
         changed = key[0] == "status" and (first or key[1] in self._node.diagnostics.inspector.voters)
         if key[0] == "members" or changed or before != self._errors.get(key):
@@ -185,6 +191,7 @@ class MeshPoller:
         if peers.complete:
             self._keep_members(peers.by_name)
             self._silent = peers.silent
+            self._offline = peers.offline
         else:
             self._members = self._members | peers.by_name
         self._query_new_members()
@@ -284,14 +291,17 @@ class MeshPoller:
         if any(key in self._schedule.asked and key not in self._errors for key in unheard):
             return  # do not report a voter whose first query is still pending
         errors = {name: "its heartbeats have stopped" for name in self._silent if name not in self._members}
-        errors |= {name: error for (_, name), error in self._errors.items()}
+        self._tolerated &= self._errors.keys()
+        errors |= {key[1]: error for key, error in self._errors.items() if key not in self._tolerated}
+        offline = {*self._offline, *(name for _, name in self._tolerated)} - errors.keys()
         silent = tuple(f"{name or 'the voters'}: {error}" for name, error in errors.items())
         problems = problems_of(self._node, Responses(reports, silent), self._of_leader)
         self.parts["mesh"] = MeshPart(
             name=self._node.admin.context.mesh,
             user=self._node.name,
             administers=inspector.administers,
-            nodes=sorted({*self._members, *self._silent}),
+            nodes=sorted({*self._members, *self._silent} - offline),
+            offline=sorted(offline),
             silent=sorted({*self._silent, *errors} - {""}),
             voters=voters,
             groups=groups_of(reports, voters),

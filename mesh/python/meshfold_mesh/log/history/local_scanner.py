@@ -5,28 +5,26 @@ The rows of all outboxes of the route are numbered as one stream, so that the qu
 
 from __future__ import annotations
 
-import asyncio
 import zlib
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable
 from typing import Any, Final
 
 from msgspec import structs
 
-from meshfold_core.errors import FrameRejected, KeyMissing
-from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
-from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.disk.local_rows import LocalRows, is_report
-from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.history.index import Block, RouteIndex, ScanPlan
 from meshfold_mesh.log.history.scanner import Scanner
+from meshfold_mesh.log.local_client import LocalClient
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.log.reading.deduplicator import Deduplicator
-from meshfold_mesh.log.writing.local_index import READ_BYTES, local_summaries
-from meshfold_mesh.protocol.store import RouteLayout, StreamOffset
+from meshfold_mesh.log.summary import SUMMARY
+from meshfold_mesh.member.refusals import Refusals
+from meshfold_mesh.protocol.local_routes import LOCAL_BATCHES, LOCAL_SUMMARIES, LocalOutbox, LocalRange
+from meshfold_mesh.protocol.store import RouteLayout, RouteState, StreamOffset
+from meshfold_security import Header, Opened
 
 __all__ = ("LocalScanner",)
 
@@ -35,17 +33,25 @@ ROWS_MAX: Final = 2**48
 
 
 class _LocalRouteIndex(RouteIndex):
-    def __init__(self, log: DurableLog, route: Route[Any], outboxes: Sequence[LocalRows]) -> None:
+    def __init__(
+        self,
+        log: DurableLog,
+        client: LocalClient,
+        route: Route[Any],
+        state: RouteState,
+        outboxes: list[LocalOutbox],
+    ) -> None:
         #: by the number before their first row
-        self.outboxes = {place * ROWS_MAX: rows for place, rows in enumerate(outboxes)}
-        self._writer = log.opener.tag
-        extents = [(self._writer, base + 1, base + rows.written) for base, rows in self.outboxes.items()]
+        self.outboxes = {place * ROWS_MAX: outbox for place, outbox in enumerate(outboxes)}
+        self._client = client
+        self._writer = client.holder(route.addr.tag).tag
+        extents = [(self._writer, base + 1, base + outbox.written) for base, outbox in self.outboxes.items()]
         newest = extents[-1][2]
         state = structs.replace(
-            log.outboxes.state(route),
-            expired_seq=outboxes[0].evicted[0],
+            state,
+            expired_seq=outboxes[0].evicted,
             newest=StreamOffset(newest),
-            generation=str(zlib.crc32(" ".join(rows.name for rows in outboxes).encode())),
+            generation=str(zlib.crc32(" ".join(outbox.name for outbox in outboxes).encode())),
             layout=RouteLayout("", newest, [extent for extent in extents if extent[1] <= extent[2]]),
         )
         super().__init__(log, route, {route.address: state})
@@ -54,52 +60,65 @@ class _LocalRouteIndex(RouteIndex):
         if self._is_loaded:
             return
         self._is_loaded = True
-        for base, rows in self.outboxes.items():
-            for summary in await local_summaries(rows):
-                if rows.evicted[0] < summary.first_seq:
+        for base, outbox in self.outboxes.items():
+            after = outbox.evicted
+            has_more = True
+            while has_more:
+                query = LocalRange(outbox.name, after, outbox.written, with_keys=self._client.is_in_process)
+                page = await self._client.ask(self.route.addr.tag, LOCAL_SUMMARIES, query)
+                on_progress()
+                has_more = page.has_more
+                for summary in map(SUMMARY.decode, page.summaries):
+                    after = summary.last_seq
                     summary.first_seq += base
                     summary.last_seq += base
                     stored_ns = ((summary.max_hlc >> 16) + 1) * 10**6
                     self.blocks.append(Block(self.route, self._writer, summary, summary.last_seq, stored_ns))
 
     async def load_keys(self, blocks: object, on_progress: Callable[[], object]) -> None:
-        """The summaries include their keys."""
+        """The summaries include their keys, if those are worth loading."""
 
 
 class LocalScanner(Scanner):
-    """Needs neither the broker nor a voter. Its methods raise the errors of `LocalStore`."""
+    """In the running node, it needs neither the broker nor a voter.
+
+    Its methods raise the errors of `LocalClient.ask`.
+    """
+
+    def __init__(
+        self, log: DurableLog, refusals: Refusals, route: Route[Any], timeout_s: float, client: LocalClient
+    ) -> None:
+        super().__init__(log, refusals, route, timeout_s)
+        self._client = client
 
     async def index(self, device: str | None = None) -> RouteIndex | None:
         """See `Scanner.index`."""
-        await poll_until(lambda: not self.log.outboxes.is_loading)
-        outboxes = sorted(self.log.outboxes.local(self.route.addr), key=lambda rows: rows.name)
-        return _LocalRouteIndex(self.log, self.route, outboxes) if outboxes else None
+        located = await self._client.locate(self.route.addr.tag)
+        if located.state is None or not located.outboxes:
+            return None
+        return _LocalRouteIndex(self.log, self._client, self.route, located.state, located.outboxes)
 
     async def _read(self, index: RouteIndex, plan: ScanPlan, offset: ReaderOffset) -> AsyncGenerator[Batch]:
         assert isinstance(index, _LocalRouteIndex)
+        tag = self.route.addr.tag
         deduplicator = Deduplicator(offset, self.refusals.reject, lasting=False)
         for first, last in plan.ranges:
-            for base, rows in index.outboxes.items():
+            for base, outbox in index.outboxes.items():
                 after = max(0, first - base - 1)
-                end = min(last - base, rows.written)
-                while after < end and (read := await rows.store.rows(rows.name, after, READ_BYTES)):
-                    after = read[-1].number
+                end = min(last - base, outbox.written)
+                while after < end:
+                    page = await self._client.ask(tag, LOCAL_BATCHES, LocalRange(outbox.name, after, end))
+                    after = page.last
                     self.on_progress()
-                    for row in (row for row in read if row.number <= end and not is_report(row)):
-                        if (batch := self._open(rows, row, base, deduplicator)) is not None:
+                    for _ in range(page.damaged):
+                        # The sequence numbers of the producer then show a gap.
+                        self.refusals.reject("batch", self.route.text)
+                    for row in page.batches:
+                        entry = StreamMessage(base + row.number, row.at_ms * 10**6, "", b"", {}, 0)
+                        opened = Opened(
+                            Header.parse(row.header), self._client.holder(tag), row.meta, row.payload
+                        )
+                        batch = deduplicator.add(entry, self.route, opened, row.description)
+                        deduplicator.finish(entry)
+                        if batch is not None:
                             yield batch
-                    await asyncio.sleep(0)
-
-    def _open(self, rows: LocalRows, row: Row, base: int, deduplicator: Deduplicator) -> Batch | None:
-        try:
-            opened = self.log.opener.open_row(self.route, row, Action.OWN, rows.keys)
-        except (FrameRejected, KeyMissing):
-            # The sequence numbers of the producer then show a gap.
-            self.refusals.reject("batch", self.route.text)
-            return None
-        if opened is None:
-            return None
-        entry = StreamMessage(base + row.number, row.at_ms * 10**6, "", b"", {}, 0)
-        batch = deduplicator.add(entry, self.route, opened, rows.description(opened.header.schema_id))
-        deduplicator.finish(entry)
-        return batch

@@ -62,6 +62,11 @@ class _SavedRoute(msgspec.Struct):
     def name(self) -> str:
         return self.output or self.address
 
+    def route(self) -> Route[Any]:
+        schema = Schema.from_description(self.description)
+        route = Route(Address.parse(self.address), schema, self.secrecy, self.shreddable)
+        return route.with_options(retention="forever", local=True) if self.local else route
+
 
 _ROUTE: Final = Codec("outbox.route", _SavedRoute)
 
@@ -82,6 +87,8 @@ class OutboxRecovery:
         self._shared: dict[str, _SavedRoute] = {}
         self._kept: dict[str, Scope] = {}
         self._unconfirmed: set[str] = set()
+        #: the local routes by tag, as they were last declared
+        self._local: dict[bytes, _SavedRoute] = {}
         #: held while the mark is written, which several routes may want at once
         self._marking = asyncio.Lock()
 
@@ -92,6 +99,10 @@ class OutboxRecovery:
             "earlier outboxes", self._load, problem="the outboxes of earlier runs cannot be loaded yet"
         )
 
+    def local_route(self, tag: bytes) -> Route[Any] | None:
+        """Return the local route with a tag, if this node has ever written it."""
+        return self._local[tag].route() if tag in self._local else None
+
     async def _load(self) -> None:
         store = self._committer.store
         outboxes = self._log.outboxes
@@ -100,6 +111,9 @@ class OutboxRecovery:
             rows = outboxes.get(store, saved_route.name, Address.parse(saved_route.address))
             await load_rows(rows, saved_route.retention)
             outboxes.offer(rows)
+        for saved_route in reversed(routes):
+            if saved_route.local:
+                self._local.setdefault(Address.parse(saved_route.address).tag, saved_route)
         for saved_route in routes:
             if saved_route.name not in self._shared and saved_route.name not in self._kept:
                 self._start_maintaining(saved_route, 0.0)
@@ -192,10 +206,6 @@ class OutboxRecovery:
         return False
 
     def _writer(self, scope: Scope, saved_route: _SavedRoute) -> RouteWriter:
-        schema = Schema.from_description(saved_route.description)
-        route = Route(Address.parse(saved_route.address), schema, saved_route.secrecy, saved_route.shreddable)
-        if saved_route.local:
-            route = route.with_options(retention="forever", local=True)
         options = ShareOptions(saved_route.delivery, saved_route.retention, saved_route.outbox_bytes, None)
         return RouteWriter(
             me=self._me,
@@ -203,7 +213,7 @@ class OutboxRecovery:
             log=self._log,
             committer=self._committer,
             indexer=self._indexer,
-            route=route,
+            route=saved_route.route(),
             options=options,
             key=saved_route.name,
         )
@@ -227,6 +237,8 @@ class OutboxRecovery:
             route.local,
         )
         self._shared[saved_route.name] = saved_route
+        if route.local:
+            self._local[route.addr.tag] = saved_route
         if (scope := self._kept.pop(saved_route.name, None)) is not None:
             await scope.close()
         if options.token is None:

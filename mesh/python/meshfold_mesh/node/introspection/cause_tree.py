@@ -77,7 +77,7 @@ class CauseTree:
         self, pending: _Pending, stored: StoredCause | None, depth: int, queries: Counter[bytes]
     ) -> StoredCause:
         """Return the stored event, or else what the running nodes know about it."""
-        if stored is not None and (stored.cause.known or stored.cause.missing == "denied"):
+        if stored is not None and (stored.cause.known or stored.cause.missing in ("denied", "local")):
             return stored
         if isinstance(pending, str):
             tag = parse_event_id(pending)[2]

@@ -35,6 +35,7 @@ from meshfold_mesh.presence.discovery import Discovery
 from meshfold_mesh.protocol.call import Call, RequestT, Responses, ResponseT
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING, FlowAudit, audit_of
 from meshfold_mesh.protocol.lineage import DEPTH_MAX, WHY, Cause, LineageQuery
+from meshfold_mesh.protocol.local_routes import LocalRoute
 from meshfold_mesh.protocol.node_queries import LATEST, LatestQuery
 from meshfold_mesh.protocol.paging import ListingDeadline
 from meshfold_mesh.protocol.problem import Problem
@@ -67,7 +68,7 @@ class Peer:
         self.name = identity.name
         self._is_intermittent = is_intermittent
         self._requester = requester
-        self._identity = identity
+        self.identity = identity
 
     def is_offline_after(self, error: MeshfoldError) -> bool:
         """Return whether an error only shows that it is offline, as its `offline_max` allows."""
@@ -77,7 +78,7 @@ class Peer:
         self, call: Call[RequestT, ResponseT], request: RequestT, timeout_s: float | None = None
     ) -> ResponseT:
         """Send a request and return the response. It raises the errors of `NodeAdmin.query`."""
-        return await self._requester.ask(self._identity, call, request, timeout_s)
+        return await self._requester.ask(self.identity, call, request, timeout_s)
 
     async def report(self, asked: ReportQuery, rows: RowsQuery, timeout_s: float | None = None) -> Report:
         """Return the member's report with all pages of the requested rows. It raises the errors of `rows`."""
@@ -300,6 +301,16 @@ class Inspector:
 
         scanner = await self._store.routes.value_scanner(route, timeout_s)
         return await HistoryReader(scanner, selection, Cursor()).run(take) or []
+
+    async def own_local_route(self, address: Address) -> LocalRoute:
+        """See `LocalClient.locate`."""
+        return await self._store.local.locate(address.tag)
+
+    async def local_routes(self, address: Address) -> Responses[LocalRoute]:
+        """Query all `peers` with `LocalClient.locate_at`."""
+        return await (await self.peers()).each(
+            lambda peer: self._store.local.locate_at(peer.identity, address.tag)
+        )
 
     async def why(self, event: str, offset: int = 0) -> Cause:
         """See `NodeDiagnostics.why`."""

@@ -138,7 +138,8 @@ class LineageResolver:
                 everyone = await self._discovery.everyone()
                 for leaf, _ in waiting:
                     if leaf.node in (*everyone.silent, *everyone.offline) and not leaf.silent:
-                        grafts[id(leaf)] = structs.replace(leaf, silent=[f"{leaf.node}: it fell silent"])
+                        reason = "it is offline" if leaf.node in everyone.offline else "it fell silent"
+                        grafts[id(leaf)] = structs.replace(leaf, silent=[f"{leaf.node}: {reason}"])
                 links = [
                     member
                     for member in everyone.living

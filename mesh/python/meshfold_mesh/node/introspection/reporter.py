@@ -154,6 +154,7 @@ class Reporter:
         sums = await self._sums_for(viewer, authorizer)
         voter = await self._voter_report(sender, authorizer, asked)
         waiting = await self._consumer_runtime.waiting.problems(self._consumer_runtime.graphs())
+        members = await self._member_rows() if asked.members else []
         sees_grants = is_unfiltered or administers(self._trust.book, sender)
         files = list(own_files(me.context))
         echo_age_s = self._receiver.echo_age_s()
@@ -205,7 +206,7 @@ class Reporter:
             declares=self._consumer_runtime.declared(),
             campaigns=self._consumer_runtime.electorate.campaigns(),
             leads=self._consumer_runtime.electorate.leads(),
-            members=list(self._members()) if asked.members else [],
+            members=members,
             voter=voter,
             links=self._links(viewer),
         )
@@ -291,6 +292,16 @@ class Reporter:
         return MeshMonitor(
             self._me, self._trust, self._scope, self._requester, partial(self.report, self._me.identity)
         )
+
+    async def _member_rows(self) -> list[MemberRow]:
+        rows = list(self._members())
+        if all(row.alive for row in rows):
+            return rows
+        if (services := self._voter.services) is not None:
+            offline = {member.name for member in services.contacts.offline()}
+        else:
+            offline = await self._consumer_runtime.waiting.offline()
+        return [structs.replace(row, may_be_offline=not row.alive and row.name in offline) for row in rows]
 
     def _members(self) -> Iterator[MemberRow]:
         trust = self._trust

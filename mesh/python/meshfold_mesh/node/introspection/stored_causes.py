@@ -6,20 +6,19 @@ import asyncio
 import contextlib
 from collections import defaultdict
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec import structs
 
 from meshfold_core.errors import GrantDenied, MeshfoldError, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.ids import parse_event_id
-from meshfold_core.model.route import Route, Secrecy
-from meshfold_core.schema import Schema
+from meshfold_core.model.route import Route
 from meshfold_mesh.log.lazy_log import LazyLog
 from meshfold_mesh.node.introspection.value_preview import preview_event, preview_json
 from meshfold_mesh.presence.discovery import Discovery
 from meshfold_mesh.protocol.lineage import Cause, LocatedRoute, unknown_event
-from meshfold_mesh.protocol.store import RouteState
+from meshfold_mesh.protocol.local_routes import LocalRoute
 
 if TYPE_CHECKING:
     from meshfold_mesh.log.history.lookup import StoredEvent
@@ -49,6 +48,11 @@ class StoredCauses:
     def __init__(self, store: LazyLog, discovery: Discovery) -> None:
         self._store = store
         self._discovery = discovery
+        #: the local routes of this node by tag, and whether its process has failed to respond
+        self._own: dict[bytes, LocalRoute] = {}
+        self._is_own_silent = False
+        #: by producer and tag: the node and the name of a local route of another node
+        self._remote: dict[tuple[bytes, bytes], tuple[str, str] | None] = {}
         self._routes: dict[bytes, LocatedRoute] = {}
         #: node and task, by producer and writer
         self._names: dict[tuple[bytes, bytes], tuple[str, str | None]] = {}
@@ -63,15 +67,69 @@ class StoredCauses:
                 by_route[parse_event_id(event_id)[2]].append(event_id)
         results: dict[str, StoredCause] = {}
         for tag, of_route in by_route.items():
+            # A route may have been local at one time, and stored at the broker at another.
+            own = await self._find_own(tag, of_route)
+            rest = [event_id for event_id in of_route if not (event_id in own and own[event_id].cause.known)]
+            stored = await self._find_at_broker(tag, rest) if rest else {}
+            results |= stored | own | {event_id: one for event_id, one in stored.items() if one.cause.known}
+            for event_id in (event_id for event_id in rest if event_id not in own and not self._failure):
+                if event_id not in stored or stored[event_id].cause.missing in ("not_stored", "expired"):
+                    results |= await self._find_remote(event_id)
+            if not own:
+                # The producer may have turned out to be on this machine.
+                results |= await self._find_own(tag, [one for one in rest if _is_local(results.get(one))])
+        return results
+
+    async def _find_own(self, tag: bytes, ids: list[str]) -> dict[str, StoredCause]:
+        try:
+            if tag not in self._own and not self._is_own_silent:
+                self._own[tag] = await self._store.local.locate(tag)
+        except MeshfoldError:
+            # Its events are then reported as those of any node that does not respond.
+            self._is_own_silent = True
+        if (own := self._own.get(tag)) is None or own.state is None or not ids:
+            return {}
+        try:
+            return await self._read(
+                own.state.route_at(Address.parse(own.address)).with_options(local=True), ids
+            )
+        except (MeshfoldError, TimeoutError) as error:
+            return _unknown(ids, silent=[f"{self._store.local.holder(tag).name}: {error}"])
+
+    async def _find_remote(self, event_id: str) -> dict[str, StoredCause]:
+        producer, _, tag, _ = parse_event_id(event_id)
+        if (producer, tag) not in self._remote:
+            self._remote[producer, tag] = None
+            with contextlib.suppress(MeshfoldError, TimeoutError):
+                async with asyncio.timeout(VOTER_S):
+                    self._remote[producer, tag] = await self._locate_remote(producer, tag)
+        if (place := self._remote[producer, tag]) is None:
+            return {}
+        return _unknown([event_id], node=place[0], route=place[1], missing="local")
+
+    async def _locate_remote(self, producer: bytes, tag: bytes) -> tuple[str, str] | None:
+        own = self._store.local.holder(tag).tag
+        if producer == own:
+            return None
+        node = await self._discovery.find(id=producer.hex())
+        if node is None and (task := await self._discovery.find_task(producer)).node:
+            node = await self._discovery.find(id=task.node_id)
+        if node is None or node.tag == own:
+            return None
+        located = await self._store.local.locate_at(node, tag)
+        if located.state is not None:
+            self._own[tag] = located
+        return (node.name, Address.parse(located.address).short) if located.address else None
+
+    async def _find_at_broker(self, tag: bytes, ids: list[str]) -> dict[str, StoredCause]:
+        if not self._failure:
             try:
-                results |= {} if self._failure else await self._find_in_route(tag, of_route)
+                return await self._find_in_route(tag, ids)
             except GrantDenied:
-                results |= _unknown(of_route, missing="denied")
+                return _unknown(ids, missing="denied")
             except (MeshfoldError, TimeoutError) as error:
                 self._failure = f"the store: {str(error) or 'no voter responds'}"
-            if self._failure:
-                results |= _unknown(of_route, silent=[self._failure])
-        return results
+        return _unknown(ids, silent=[self._failure])
 
     async def _find_in_route(self, tag: bytes, ids: list[str]) -> dict[str, StoredCause]:
         if tag not in self._routes:
@@ -80,7 +138,7 @@ class StoredCauses:
         located = self._routes[tag]
         if located.state is None:
             return _unknown(ids, missing="denied") if located.is_denied else {}
-        return await self._read(_route_of(located.address, located.state), ids)
+        return await self._read(located.state.route_at(Address.parse(located.address)), ids)
 
     async def _read(self, route: Route[Any], ids: list[str]) -> dict[str, StoredCause]:
         from meshfold_mesh.log.history.lookup import EventLookup
@@ -109,21 +167,19 @@ class StoredCauses:
         if route.addr.site is not None:
             return producer.hex(), None
         task = None
-        if producer != writer:
-            with contextlib.suppress(MeshfoldError):
-                task = (await self._discovery.find_task(producer)).task or None
+        if producer != writer and not self._failure:
+            with contextlib.suppress(MeshfoldError, TimeoutError):
+                async with asyncio.timeout(VOTER_S):
+                    task = (await self._discovery.find_task(producer)).task or None
+        if route.local:
+            return self._store.local.holder(route.addr.tag).name, task
         # After a takeover, the node that runs a task is not the one that has signed its earlier outputs.
         identity = await self._store.routes.log.proofs.identity(route.addr, writer)
         return writer.hex() if identity is None else identity.name, task
 
 
-def _route_of(address: str, state: RouteState) -> Route[Any]:
-    try:
-        schema = Schema.from_descriptor(state.schema)
-    except MeshfoldError:
-        # A package for the schema is not installed. The metadata can still be read.
-        schema = Schema.bytes()
-    return state.declare(Route(Address.parse(address), schema, cast("Secrecy", state.secrecy)))
+def _is_local(result: StoredCause | None) -> bool:
+    return result is not None and result.cause.missing == "local"
 
 
 def _unknown(ids: list[str], **fields: Any) -> dict[str, StoredCause]:

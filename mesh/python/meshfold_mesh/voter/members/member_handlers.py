@@ -29,6 +29,7 @@ from meshfold_mesh.protocol.members import (
 from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.members.expected_members import ExpectedMembers
 from meshfold_mesh.voter.members.invite_log import InviteLog
 from meshfold_security import Grant, Identity
 
@@ -42,8 +43,15 @@ class MemberHandlers:
     """
 
     def __init__(
-        self, me: ThisNode, trust: MeshTrust, handlers: Handlers, control: Control, revoking: asyncio.Lock
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        handlers: Handlers,
+        control: Control,
+        expected: ExpectedMembers,
+        revoking: asyncio.Lock,
     ) -> None:
+        self._expected = expected
         self._revoking = revoking
         self._me = me
         self._trust = trust
@@ -154,14 +162,17 @@ class MemberHandlers:
         trust = self._trust
         own = self._me.is_ours(identity)
         incarnation = self._me.graph.incarnation if own else trust.directory.incarnation(identity.tag)
+        is_alive = own or trust.directory.alive(identity.tag)
         return RecordedMember(
             name=identity.name,
             id=identity.tag.hex(),
             roles=list(identity.roles),
-            alive=own or trust.directory.alive(identity.tag),
+            alive=is_alive,
             retired=self._control.members.is_retired(identity.node_pub),
             dormant=self._control.dormancy.is_dormant(identity),
             voter=identity.tag in trust.voters_by_tag,
             incarnation=incarnation.hex() if incarnation is not None else None,
             not_after_ms=identity.not_after_ms,
+            may_be_offline=not is_alive
+            and self._control.dormancy.may_be_offline(identity, self._expected.listened_s),
         )

@@ -1,0 +1,112 @@
+"""Queries about the local routes of a node. Only commands on its machine request their events."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+from meshfold_mesh.protocol.call import Call, Count, Record
+from meshfold_mesh.protocol.field_types import Name
+from meshfold_mesh.protocol.lineage import LocateRoute
+from meshfold_mesh.protocol.store import RouteState
+
+__all__ = (
+    "LOCAL_BATCHES",
+    "LOCAL_LOCATE",
+    "LOCAL_SUMMARIES",
+    "PAGE_BYTES",
+    "LocalBatch",
+    "LocalBatches",
+    "LocalOutbox",
+    "LocalRange",
+    "LocalRoute",
+    "LocalSummaries",
+)
+
+#: A response ends with the batch or summary that reaches this size.
+PAGE_BYTES: Final = 128 * 1024
+
+
+class LocalOutbox(Record, frozen=True):
+    """An outbox of a local route, with the numbers of its last evicted row and its last row."""
+
+    name: str
+    evicted: Count
+    written: Count
+
+
+class LocalRoute(Record, frozen=True):
+    """A local route. It has no address if there is none, or the sender may not read its metadata."""
+
+    address: Name = ""
+    #: only for a sender that may read its events
+    state: RouteState | None = None
+    outboxes: list[LocalOutbox] = []
+
+
+class LocalRange(Record, frozen=True):
+    """The rows of an outbox after one number, and up to another."""
+
+    outbox: Annotated[str, msgspec.Meta(max_length=4096)]
+    after: Count
+    last: Count
+    #: whether summaries list their keys
+    with_keys: bool = False
+
+
+class LocalBatch(Record, frozen=True, array_like=True):
+    """The decrypted batch of a row."""
+
+    number: Count
+    at_ms: Count
+    header: bytes
+    meta: bytes
+    payload: bytes | None
+    description: bytes
+
+
+class LocalBatches(Record, frozen=True):
+    """The first batches of a range."""
+
+    batches: list[LocalBatch]
+    #: the last row that was read, and how many rows could not be decrypted
+    last: Count
+    damaged: Count = 0
+
+
+class LocalSummaries(Record, frozen=True):
+    """The first encoded summaries of a range."""
+
+    summaries: list[bytes]
+    has_more: bool = False
+
+
+LOCAL_LOCATE: Final = Call(
+    "local_locate",
+    LocateRoute,
+    LocalRoute,
+    answered_by="node",
+    timeout_s=3.0,
+    repeatable=True,
+    changes_mesh=False,
+    about_routes=True,
+)
+LOCAL_BATCHES: Final = Call(
+    "local_batches",
+    LocalRange,
+    LocalBatches,
+    answered_by="node",
+    timeout_s=15.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+LOCAL_SUMMARIES: Final = Call(
+    "local_summaries",
+    LocalRange,
+    LocalSummaries,
+    answered_by="node",
+    timeout_s=15.0,
+    repeatable=True,
+    changes_mesh=False,
+)
