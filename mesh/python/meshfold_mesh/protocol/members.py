@@ -62,6 +62,8 @@ class RecordedMember(Record, frozen=True):
     incarnation: str | None
     #: when its identity expires
     not_after_ms: int
+    #: whether it is not alive, and the `offline_max` of its roles has not passed
+    may_be_offline: bool
     #: how far the gateway file of the current rules has got at this member
     gateway: RolloutState = "unassigned"
     #: the revision of the rules whose gateway file it runs, as it last reported

@@ -120,7 +120,7 @@ class VoterServices:
         )
         self._grants = grants
         self.rollout = Rollout(me, trust, requester, responder, leader, control)
-        MemberHandlers(me, trust, leader, control, grants.revoking, self.rollout)
+        MemberHandlers(me, trust, leader, control, self.expected, self.rollout, grants.revoking)
         ReplicaHandlers(me, trust, connection.subjects, leader, control, grants)
         self._rule_grants = RuleGrants(me.clock, trust.directory, control, grants)
         RuleHandlers(me.clock, trust.book, leader, control, grants, self._rule_grants)

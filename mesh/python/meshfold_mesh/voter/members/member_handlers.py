@@ -29,6 +29,7 @@ from meshfold_mesh.protocol.members import (
 from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.members.expected_members import ExpectedMembers
 from meshfold_mesh.voter.members.invite_log import InviteLog
 from meshfold_mesh.voter.members.rollout import Rollout
 from meshfold_security import Grant, Identity
@@ -48,10 +49,12 @@ class MemberHandlers:
         trust: MeshTrust,
         handlers: Handlers,
         control: Control,
-        revoking: asyncio.Lock,
+        expected: ExpectedMembers,
         rollout: Rollout,
+        revoking: asyncio.Lock,
     ) -> None:
         self._rollout = rollout
+        self._expected = expected
         self._revoking = revoking
         self._me = me
         self._trust = trust
@@ -165,11 +168,12 @@ class MemberHandlers:
         own = self._me.is_ours(identity)
         incarnation = self._me.graph.incarnation if own else trust.directory.incarnation(identity.tag)
         gateway, revision, rejected = self._rollout.state_of(identity)
+        is_alive = own or trust.directory.alive(identity.tag)
         return RecordedMember(
             name=identity.name,
             id=identity.tag.hex(),
             roles=list(identity.roles),
-            alive=own or trust.directory.alive(identity.tag),
+            alive=is_alive,
             retired=self._control.members.is_retired(identity.node_pub),
             dormant=self._control.dormancy.is_dormant(identity),
             voter=identity.tag in trust.voters_by_tag,
@@ -178,4 +182,6 @@ class MemberHandlers:
             gateway=gateway,
             revision=revision,
             rejected=rejected,
+            may_be_offline=not is_alive
+            and self._control.dormancy.may_be_offline(identity, self._expected.listened_s),
         )
