@@ -337,7 +337,7 @@ async def test_a_join_of_routes_of_another_node_continues_after_a_restart(bench:
     assert list(Memory.lists["first"].values()) == [{"left": 1.5, "right": 1}, {"left": 1.5, "right": 2}]
     # The saved version of another file is not started in its place.
     other = file.with_name("other.toml")
-    other.write_text(file.read_text().replace('"1h"', '"2h"'))
-    with pytest.raises(WiringError, match="line/both"):
+    other.write_text(file.read_text().replace('"1h"', '"soon"'))
+    with pytest.raises(WiringError, match="soon"):
         async with running(bench, other):
             pass

@@ -216,7 +216,8 @@ async def test_each_parameter_of_each_template_is_applied_with_the_state_kept_or
         first = gateway.plan
         write(file, edits, list(rebuilt))
         await until_it_runs(gateway, nodes, file)
-        assert rebuilt_actors(first, gateway.plan) == sorted(rebuilt)
+        # A merge has a state only while events wait in it.
+        assert rebuilt_actors(first, gateway.plan) == sorted(name for name in rebuilt if "merge" not in name)
         (runner,) = nodes[-1]._running().consumer_runtime.consumers.runners()
         await until(lambda: runner.counters.get("states_dropped"))
 

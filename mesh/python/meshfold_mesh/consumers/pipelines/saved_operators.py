@@ -104,10 +104,14 @@ class SavedOperators:
             elif name in earlier and name not in self._empty:
                 self._retain(name, data, earlier[name], new)
         self._program = _OPERATORS.encode(self._known)
-        kept = [name for name in dependencies.operators if name in states or name in after]
-        kept = [name for name in kept if name not in self.dropped]
-        self.lost = LostState(kept, changes.retimed_outputs(self.dropped, outputs)) if self.dropped else None
-        self._unchanged = set(kept) - changes.feeding_only(self.dropped, outputs)
+        rebuilt = self.dropped.intersection(dependencies.operators)
+        kept = [
+            name
+            for name in dependencies.operators
+            if name not in rebuilt and (name in states or name in after)
+        ]
+        self.lost = LostState(kept, changes.retimed_outputs(rebuilt, outputs)) if self.dropped else None
+        self._unchanged = set(kept) - changes.feeding_only(rebuilt, outputs)
 
     def _restore(self, name: str, data: bytes) -> None:
         try:
