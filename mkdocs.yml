@@ -80,6 +80,7 @@ nav:
       - Set up:
           - operate/joining.md
           - operate/rules.md
+          - operate/rollouts.md
           - operate/voters.md
           - operate/store.md
           - operate/three-hosts.md

@@ -120,6 +120,7 @@ async def test_one_file_reaches_every_site_and_rolls_back(mesh: SimulatedMesh, f
         assert [await fleet.scaled(name) for name in ("site-1", "site-2")] == [3.0, 3.0]
         status = await mesh.status()
         assert not (status.problems or status.warnings or status.silent)
+        assert status.offline_revisions == {"site-2": 1}
     await mesh.advance("40s")
     assert await fleet.scaled("site-2") == 4.0
 

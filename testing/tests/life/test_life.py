@@ -48,6 +48,11 @@ def test_the_plant_keeps_its_promises(seed: int) -> None:
     check(Life(seed))
 
 
+@pytest.mark.slow
+def test_revisions_reach_sites_that_fail() -> None:
+    check(Life(4, actions=("revisions_are_rolled_out",)))
+
+
 @pytest.mark.soak("three years for each seed; CI runs shorter lives")
 @pytest.mark.timeout(2400)
 @pytest.mark.parametrize("seed", range(1, 21))

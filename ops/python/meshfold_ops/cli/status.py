@@ -9,9 +9,12 @@ import textwrap
 from typing import TYPE_CHECKING
 
 import typer
+from msgspec import field
 
-from meshfold_mesh.protocol.call import Record
+from meshfold_core.errors import MeshfoldError
+from meshfold_mesh.protocol.call import NOTHING, Record
 from meshfold_mesh.protocol.leaders import GroupState, control_of, groups_of
+from meshfold_mesh.protocol.members import MEMBER_LIST
 from meshfold_mesh.protocol.problem import Problem, lines_of
 from meshfold_mesh.route_lookup.responses import require_response
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
@@ -55,6 +58,8 @@ class Status(Record, frozen=True, kw_only=True):
     silent: tuple[str, ...]
     #: the nodes that are offline within the `offline_max` of their roles
     offline: tuple[str, ...] = ()
+    #: the revision that each of them has last reported
+    offline_revisions: dict[str, int] = field(default_factory=dict[str, int])
 
 
 @on_mesh
@@ -107,7 +112,18 @@ async def status_of(node: Node) -> Status:
         findings=problems,
         silent=responses.silent,
         offline=responses.offline,
+        offline_revisions=await _revisions_of(node, responses.offline),
     )
+
+
+async def _revisions_of(node: Node, names: tuple[str, ...]) -> dict[str, int]:
+    try:
+        members = (await node.admin.query(MEMBER_LIST, NOTHING)).nodes if names else []
+    except MeshfoldError:
+        # The other lines report why the voters do not respond.
+        return {}
+    wanted = (own for own in members if own.name in names and not own.retired)
+    return {own.name: own.revision for own in wanted if own.revision is not None}
 
 
 def screen_of(state: Status, width: int, height: int) -> list[str]:
@@ -133,6 +149,10 @@ def _lines(state: Status) -> list[str]:
     mixed = len({node.version for node in state.nodes}) > 1
     width = max([12, *(len(node.name) for node in state.nodes)])
     answering = {node.name for node in state.nodes}
+    revisions = state.offline_revisions
+    offline = [
+        f"{name} (revision {revisions[name]})" if name in revisions else name for name in state.offline
+    ]
     return [
         f"mesh {state.mesh}",
         *(
@@ -143,7 +163,7 @@ def _lines(state: Status) -> list[str]:
             + ("" if node.revision is None else f"  revision {node.revision}")
             for node in state.nodes
         ),
-        *([f"offline, as their roles allow: {', '.join(state.offline)}"] if state.offline else []),
+        *([f"offline, as their roles allow: {', '.join(offline)}"] if offline else []),
         *(_group(group, answering) for group in state.groups),
         *problem_lines(state.problems, state.warnings),
         *no_response_lines(state.silent),

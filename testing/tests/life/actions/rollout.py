@@ -9,6 +9,7 @@ from typing import Final, NoReturn
 
 from meshfold.actors import Effects
 from meshfold.connectors import Reading
+from meshfold.core import Taint
 from meshfold.testing import GatewayApp, SimulatedSink, SimulatedSource
 from meshfold_core.concurrency.tasks import all_of, first_of
 from meshfold_core.errors import WiringError
@@ -81,6 +82,7 @@ class _Site:
             if (revision := self._revision()) is not None and log.revisions[-1:] != [revision]:
                 log.revisions.append(revision)
             for event in self._erp.events[len(log.rows) :]:
+                # After a restart, a sink is told that a row may be a redelivery. The row itself is untainted.
                 row = event.value
                 log.rows.append(
                     RolloutRow(
@@ -88,7 +90,7 @@ class _Site:
                         row["count"],
                         row["sum"],
                         row.get("max"),
-                        tuple(map(str, event.taints)),
+                        tuple(map(str, set(event.taints) - {Taint.DELIVERY_DUPLICATED})),
                     )
                 )
 

@@ -1,4 +1,4 @@
-"""The model: judges a `History` by seven properties. It imports nothing of Meshfold, and knows no action."""
+"""The model: judges a `History` by eight properties. It imports nothing of Meshfold, and knows no action."""
 
 from __future__ import annotations
 

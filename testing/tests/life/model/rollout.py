@@ -1,4 +1,4 @@
-"""Revisions of a gateway file: each row is right for one of them, and a site never goes back."""
+"""Property 8: each row is right for one revision of a gateway file, and a site never goes back."""
 
 from __future__ import annotations
 

@@ -39,6 +39,9 @@ BACKLOG_S: Final = 1.0
 #: with voters, and without.
 STUCK_S: Final = 5.0
 STUCK_ALONE_S: Final = 0.05
+#: After a start or an outage, a bypass is checked again this many seconds later. The node may have sent
+#: events twice by then, which would count as lag until the next check.
+RESENT_S: Final = 5.0
 
 
 def _age(stream_offset: StreamOffset) -> tuple[int, int]:
@@ -97,6 +100,8 @@ class MergedBatches:
         self._passed: FollowResponse | None = None
         #: whether the broker may have events that the outboxes lack
         self._must_catch_up = False
+        #: whether the next response of the voters is that of a routine check
+        self._is_checking = False
         broker.entries.has_own_entries = self._begin_check
 
     @property
@@ -128,6 +133,9 @@ class MergedBatches:
             return
         if following is not self._passed and self._own.is_done and not self._broker.has_new_consumer():
             self._passed = following
+            if not self._is_checking:
+                self._checked_at = self._now() - self._check_s() + RESENT_S
+            self._is_checking = False
             self._must_catch_up = not self._broker.missing.pass_own(following.routes)
             newest = max((state.newest for state in following.routes.values()), key=_age, default=None)
             offset = self._broker.deduplicator.offset
@@ -138,6 +146,7 @@ class MergedBatches:
             entries.renew(must_end=True)
         elif is_due or self._writers_version != self._outboxes.writers_version:
             self._checked_at = self._now()
+            self._is_checking = is_due
             entries.renew(must_end=self._writers_version != self._outboxes.writers_version)
 
     @property
