@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+from dataclasses import dataclass
 from random import Random
 from typing import Final, NoReturn
 
+import meshfold as mf
 from meshfold.actors import Effects
 from meshfold.connectors import Reading
-from meshfold.core import Taint
 from meshfold.testing import GatewayApp, SimulatedSink, SimulatedSource
 from meshfold_core.concurrency.tasks import all_of, first_of
 from meshfold_core.errors import WiringError
@@ -57,6 +58,13 @@ config.aggregate = {{ count = "count", sum = "sum"{', max = "max"' * formula.has
 """
 
 
+@dataclass
+class _Row:
+    count: int
+    sum: float
+    max: float | None = None
+
+
 class _Site:
     def __init__(self, plant: Plant, name: str, *, input_expires: bool) -> None:
         self._mesh = plant.mesh
@@ -81,18 +89,22 @@ class _Site:
                 second += 1
             if (revision := self._revision()) is not None and log.revisions[-1:] != [revision]:
                 log.revisions.append(revision)
-            for event in self._erp.events[len(log.rows) :]:
-                # After a restart, a sink is told that a row may be a redelivery. The row itself is untainted.
-                row = event.value
-                log.rows.append(
-                    RolloutRow(
-                        event.time + 1,
-                        row["count"],
-                        row["sum"],
-                        row.get("max"),
-                        tuple(map(str, set(event.taints) - {Taint.DELIVERY_DUPLICATED})),
-                    )
-                )
+
+    def has_row_after(self, time_ns: int) -> bool:
+        return any(event.time >= time_ns for event in self._erp.events[-1:])
+
+    async def record_rows(self) -> None:
+        """Record what the sink has got. The sink of a later revision may not have had the field `max`."""
+        written = list(self._erp.events)
+        node = await self._mesh.until(lambda: self._mesh.node(self.name))
+        rows = await node.history(mf.route(f"{self.name}/line/rows", _Row, retention="7d"))
+        stored = {event.id: event for event in rows}
+        for event in written:
+            row = stored[event.id]
+            taints = tuple(map(str, row.taints))
+            count, total = event.value["count"], event.value["sum"]
+            self.log.rows.append(RolloutRow(event.time + 1, count, total, row.value.max, taints))
+        self.log.is_finished = True
 
     def _revision(self) -> int | None:
         try:
@@ -159,9 +171,7 @@ async def _operate(plant: Plant, sites: list[_Site], storage: str, dice: Random)
         await all_of([roll_out(is_valid=is_valid), *(site.fail(Random(dice.random())) for site in sites)])
     await wait_for_all()
     closed_ns = START_NS + int(plant.mesh.elapsed_s) * SECOND_NS
-    await plant.mesh.until(
-        lambda: all(site.log.rows and site.log.rows[-1].end_ns > closed_ns for site in sites), 2 * CATCH_UP_S
-    )
+    await plant.mesh.until(lambda: all(site.has_row_after(closed_ns) for site in sites), 2 * CATCH_UP_S)
 
 
 async def revisions_are_rolled_out(plant: Plant, dice: Random) -> None:
@@ -173,4 +183,4 @@ async def revisions_are_rolled_out(plant: Plant, dice: Random) -> None:
         measuring = (site.measure(Random(dice.random())) for site in sites)
         await first_of(_operate(plant, sites, storage, dice), *measuring)
         for site in sites:
-            site.log.is_finished = True
+            await site.record_rows()
