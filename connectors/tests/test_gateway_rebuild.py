@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from meshfold.actors import Effects, actor
+from meshfold.actors import Actor, Effects, In, Out, Tick, actor
 from meshfold.connectors import Reading, Readings, Setup
 from meshfold.core import Event, Taint
 from meshfold.mesh import Node
@@ -46,6 +46,17 @@ def with_actor(text: str, source: str, entry: str, schema: str) -> str:
     routes.extras = {{ address = "gateway/line/extras", schema = "{schema}" }}
     sinks.extras = {{ use = "table", of = "extras" }}
     """
+
+
+class Broken(Actor):
+    in_ = In(float)
+    out = Out(float)
+
+    def start(self, tick: Tick[None]) -> None:
+        raise ConnectionError("no device")
+
+    def run(self, tick: Tick[None]) -> None:
+        tick.done()
 
 
 class Line:
@@ -96,7 +107,9 @@ class Line:
             return in_
 
         async def run(node: Node, stop: asyncio.Event) -> None:
-            self.gateway = Gateway(self.file, plan.GatewayEnvironment(Effects(), {"notify": notify}))
+            self.gateway = Gateway(
+                self.file, plan.GatewayEnvironment(Effects(), {"notify": notify, "Broken": Broken})
+            )
             await self.gateway.run(node, stop)
 
         self.file.write_text(text)
@@ -269,3 +282,32 @@ async def test_a_row_is_tainted_only_if_its_own_input_has_expired(line: Line, is
     await line.change(expiring(GAINED))
     assert await line.rows(19) == [row(0), PARTIAL if is_needed else row(10, max=19)]
     assert not any(event.taints for event in line.results("extras"))
+
+
+@pytest.mark.slow
+async def test_a_version_that_cannot_start_leaves_the_state_as_it_was(line: Line) -> None:
+    line.mesh.allow_failures("is not applied|cannot start")
+    await line.start(FILE.replace('line/raw",', 'line/raw", retention = "5s",'))
+    await line.read_until(14)
+    await line.mesh.advance(40)
+    text = line.file.read_text().replace("1.0", "2.0")
+    line.file.write_text(with_actor(text, "raw", '{ use = "Broken" }', "float"))
+    await line.mesh.until(lambda: line.gateway is not None and line.gateway.refusal is not None)
+    assert await line.rows(19) == [row(0), row(10)]
+
+
+@pytest.mark.slow
+async def test_a_window_that_returns_with_its_input_is_complete(line: Line) -> None:
+    other = """routes.other = { address = "gateway/line/other", schema = "float" }
+    sources.other = { use = "meter", into = "other", behind_max = false }
+    """
+    count = '{ use = "window", config = { width = "10s", aggregate = "count" } }'
+    both = with_actor(FILE + other, "other", count, "int")
+    await line.start(both)
+    await line.read_until(12)
+    await line.restart(FILE + other)
+    await line.read_until(15)
+    await line.restart(both.replace("1.0", "2.0"))
+    assert await line.rows(19) == [row(0), row(10, scale=2)]
+    await line.mesh.until(lambda: len(line.results("extras")) >= 2)
+    assert [(event.value, event.taints) for event in line.results("extras")] == [(10, [])] * 2

@@ -12,6 +12,7 @@ from meshfold_actors.ports import schema_of
 from meshfold_core.errors import WiringError
 from meshfold_core.model.route import Route, route
 from meshfold_core.schema import Schema
+from meshfold_mesh.connectors.followed_schema import SchemalessRoute
 from meshfold_mesh.connectors.side_routes import Quality, RefusedRecord
 
 __all__ = ("RouteEntry",)
@@ -30,12 +31,13 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     Without `latest`, `retention` is seven days by default.
 
     :param schema: the name of a type, a table with the type of each field, or a list with the type of its
-        items. With `?` after its type or its name, a field may be null or missing
+        items. With `?` after its type or its name, a field may be null or missing. Without it,
+        only a sink can read the route, and takes the schema from its declaration
     :param nullable: whether the whole value may be null, as for a Kafka tombstone
     """
 
     address: str
-    schema: str | dict[str, Any] | list[Any]
+    schema: str | dict[str, Any] | list[Any] | None = None
     nullable: bool = False
     unit: str | None = None
     version: int = 1
@@ -49,7 +51,7 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
 
     def route(self) -> Route[Any]:
         """Raises `WiringError` or `SchemaMismatch` if it is not valid."""
-        return route(
+        declared = route(
             self.address,
             self._schema(),
             retention="7d" if self.retention is None and not self.latest else self.retention,
@@ -60,8 +62,13 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
             compress=self.compress,
             local=self.local,
         )
+        return SchemalessRoute.of(declared) if self.schema is None else declared
 
     def _schema(self) -> Schema[Any]:
+        if self.schema is None:
+            if self.nullable or self.local or self.unit is not None or self.version != 1:
+                raise WiringError("`nullable`, `unit`, `version` and `local` need a `schema`", item="schema")
+            return Schema.bytes()
         if self.unit is not None:
             if self.schema != "float" or self.nullable:
                 raise WiringError("only a float that is not nullable has a unit", item="unit")

@@ -16,6 +16,7 @@ from meshfold_connectors.gateway.plan import Plan, PlannedConnector
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import Backoff, all_of
 from meshfold_core.errors import MeshfoldError, TransportTimeout
+from meshfold_mesh.connectors.followed_schema import SchemalessRoute
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.node import Node
@@ -154,7 +155,9 @@ class Installation:
 
 async def _serve(node: Node, plan: Plan, on_started: Callable[[], None]) -> None:
     assert plan.api is not None
-    async with plan.api.serving(node, plan.routes.values()):
+    # The API looks up the declarations of the others.
+    declared = [route for route in plan.routes.values() if not isinstance(route, SchemalessRoute)]
+    async with plan.api.serving(node, declared):
         on_started()
         await asyncio.Event().wait()
 

@@ -36,6 +36,7 @@ from meshfold_core.model.position import consumer_start
 from meshfold_core.model.route import Route, path_parts, require_same_schema
 from meshfold_core.writes.binding import WriteBinding
 from meshfold_mesh.base.fleet_results import require_choice_of_results
+from meshfold_mesh.connectors.followed_schema import SchemalessRoute
 from meshfold_mesh.connectors.options import SinkOptions, SourceOptions, election_of
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 from meshfold_mesh.member.consumer_names import default_name
@@ -176,9 +177,19 @@ class Plan:
             raise WiringError(
                 "the name of a route must not contain '.' or be the name of an exposed port", item=name
             )
+        if isinstance(route, SchemalessRoute):
+            self._require_only_sinks(name)
         if any(known.address == route.address for known in self.routes.values()):
             raise WiringError(f"{route.text} is declared twice", item=name)
         self.routes[name] = route
+
+    def _require_only_sinks(self, name: str) -> None:
+        document = self.document
+        used = {end for link in document.network.connections for end in (link.source, link.sink)}
+        if name in used or name in (source.into for source in document.sources.values()):
+            raise WiringError(
+                "the route has no `schema`, so only sinks can use it", fix="add its schema", item=name
+            )
 
     def _route(self, name: str) -> Route[Any]:
         if name not in self.routes:

@@ -69,6 +69,8 @@ class Changes:
     #: the paths of fields with defaults
     added: list[str] = field(default_factory=list[str])
     removed: list[str] = field(default_factory=list[str])
+    #: the paths of new fields without defaults. `breaking` lists them, too
+    required: list[str] = field(default_factory=list[str])
 
     @property
     def obstacles(self) -> list[str]:
@@ -84,6 +86,7 @@ class Changes:
             (self.breaking, part.breaking),
             (self.added, part.added),
             (self.removed, part.removed),
+            (self.required, part.required),
         ):
             ours += [_inside(name, phrase) for phrase in theirs[: max(0, LISTED_MAX - len(ours))]]
 
@@ -91,6 +94,7 @@ class Changes:
         """Record a field that the writer does not have."""
         if required:
             self.breaking.append(f"{name} is new and has no default")
+            self.required.append(name)
         else:
             self.added.append(name)
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from meshfold_core.errors import DecodeError, MeshfoldError, SchemaMismatch
-from meshfold_core.schema.changes import StepBudget, compare
+from meshfold_core.schema.changes import Changes, StepBudget, compare
 from meshfold_core.schema.codec import Codec, identity_of, one_line
 
 __all__ = (
@@ -32,6 +32,10 @@ _UINT_BYTES_MAX: Final = 10
 
 #: Converts the bytes of one value. Raises DecodeError if that is not possible.
 Convert = Callable[[bytes], bytes]
+
+
+#: The names of JSON types in a gateway file.
+_TYPE_WORDS: Final = {"number": "float", "integer": "int", "boolean": "bool", "string": "str"}
 
 
 class Version(Protocol):
@@ -181,6 +185,24 @@ def keeps_state_of(to: Version, written: dict[str, Any]) -> bool:
     return next((way.keeps_state for way in ways), False)
 
 
+def _compatible_change(new: dict[str, Any], changes: Changes) -> str:
+    """Return what would make a schema compatible."""
+    if changes.renamed or new["kind"] != "json":
+        return "undo the change"
+    if not changes.breaking:
+        return f"keep {one_line(changes.removed[0])} as an optional field"
+    if len(changes.required) < len(changes.breaking):
+        return "undo the change"
+    fields = new["shape"].get("properties", {})
+    lines = (
+        f'{path} = "{word}?"'
+        if (word := _TYPE_WORDS.get(str(fields.get(path, {}).get("type"))))
+        else f'"{path.rpartition(".")[2]}?" as its name'
+        for path in changes.required
+    )
+    return f"give each new field a default (in a gateway file, write {one_line(', '.join(lines))})"
+
+
 def check_successor(
     route: str, new: dict[str, Any], earlier: Iterable[dict[str, Any]], budget: StepBudget | None = None
 ) -> None:
@@ -196,14 +218,14 @@ def check_successor(
     if identity_of(new) in known:
         return
     for old in known.values():
-        if old["version"] == new["version"] and (obstacles := compare(new, old, budget).obstacles):
+        if old["version"] == new["version"] and (changes := compare(new, old, budget)).obstacles:
             version = max(descriptor["version"] for descriptor in known.values()) + 1
             raise SchemaMismatch(
                 f"{route} was shared with a schema that {one_line(new['name'])} v{new['version']} is not"
                 " compatible with:"
-                f" {one_line('; '.join(obstacles))}",
-                fix=f"undo the change, or declare the schema with version={version} and let its readers"
-                " accept the old one",
+                f" {one_line('; '.join(changes.obstacles))}",
+                fix=f"{_compatible_change(new, changes)}, or declare the schema with version={version} and"
+                " let its readers accept the old one",
                 reason="compat",
                 route=route,
                 expected=one_line(old["name"]),

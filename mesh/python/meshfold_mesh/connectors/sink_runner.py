@@ -14,6 +14,7 @@ Invariants:
 - A sink that takes provisional results gets none that may be older than what it has already written.
 - A sink that can delete applies a rewind upstream at the start of a run. It deletes the superseded results
   before it records that, and reads none of them afterwards.
+- A sink without a schema of its own starts a new run before it decodes a batch that needs another schema.
 - Each `open` of the sink is followed by exactly one `close`. No message contains the sink's secrets.
 """
 
@@ -25,7 +26,8 @@ import dataclasses
 import errno
 import hashlib
 from collections import Counter
-from collections.abc import Awaitable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Sequence
+from functools import partial
 from typing import Any, Final, Literal, NoReturn, TypeVar
 
 import msgspec
@@ -39,6 +41,8 @@ from meshfold_core.model.registry import Taint
 from meshfold_core.model.results import ResultKey, result_key
 from meshfold_core.ports.connectors import DeletesEvents, Setup, Sink
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.connectors.followed_schema import FollowedSchema, SchemalessRoute, reads_all_of
 from meshfold_mesh.connectors.options import SinkOptions
 from meshfold_mesh.connectors.runner import BACKOFF, CLOSE_S, OPEN_S, client_name, is_cancelled
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
@@ -47,6 +51,7 @@ from meshfold_mesh.consumers.handlers.handler_inputs import ReadBatch, StoredTic
 from meshfold_mesh.consumers.handlers.handler_runner import HandlerDefinition, HandlerRunner, Ticket
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.handler_calls import HandlerCalls
 from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.log import ReaderOffset
@@ -101,6 +106,17 @@ class SinkDefinition(HandlerDefinition):
             "standby" if options.consumer.failover else "connecting"
         )
         self.worked_ms: int | None = None
+        is_schemaless = isinstance(options.route, SchemalessRoute)
+        self.schema = FollowedSchema(options.consumer.name, options.route) if is_schemaless else None
+
+    @contextlib.asynccontextmanager
+    async def open(self, context: RunContext, checkpoints: Checkpoints) -> AsyncGenerator[HandlerRunner]:
+        """See `TaskDefinition.open`."""
+        if self.schema is not None:
+            self.route = await self.schema.find(context)
+            self.inputs = (self.route,)
+        async with super().open(context, checkpoints) as runner:
+            yield runner
 
     def _create_runner(
         self, context: RunContext, scope: Scope, checkpoints: Checkpoints, *, has_survived: bool
@@ -266,6 +282,21 @@ class SinkRunner(HandlerRunner):
         #: the `KnownSupersessions.version` that it has applied
         self._version = 0
         super().__init__(context, scope, task, checkpoints, has_survived=True)
+        if task.schema is not None:
+            self._inputs.before_decoding = partial(self._follow_schema, context, task.schema)
+
+    async def _follow_schema(self, context: RunContext, followed: FollowedSchema, batch: Batch) -> None:
+        """End the run if a batch needs another schema. The next run reads all open events again."""
+        if not await followed.follow(context, batch):
+            return
+        calls = self._calls
+        if not reads_all_of((await followed.find(context)).schema, self._task.route.schema):
+            self._release_held()
+            await poll_until(lambda: not (calls.waiting or calls.is_calling))
+        await self._stop_calls()
+        self._state.head.exact = not (self._inputs.redelivers or calls.is_calling or calls.is_retrying)
+        await self._state.commit()
+        await self._continue_from_peer()
 
     def _create_calls(self, context: RunContext, spec: HandlerSpec) -> HandlerCalls[Ticket]:
         calls = super()._create_calls(context, dataclasses.replace(spec, function=self._write))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.errors import DecodeError, MeshfoldError, SchemaMismatch
@@ -98,6 +98,8 @@ class HandlerInputs:
             state.dead, {route: self.accounts}, counts_shared=self._counts_shared, dropped=dropped
         ).start()
         self.log_reader: LogReader | None = None
+        #: Awaited for each batch, when its events are already open.
+        self.before_decoding: Callable[[Batch], Awaitable[None]] | None = None
         start = state.head.offset_in(route, state.offset.offset)
         state.head.address = route.address
         self.move_to(start, exact=state.head.exact)
@@ -192,6 +194,8 @@ class HandlerInputs:
     async def _open(self, batch: Batch, stream_offset: StreamOffset) -> ReadBatch | None:
         opened = OpenBatch(batch, stream_offset, range(batch.first_seq + batch.seen, batch.last_seq + 1))
         self.progress.add(opened)
+        if self.before_decoding is not None:
+            await self.before_decoding(batch)
         self._count_gaps(batch)
         try:
             events, invalid = await self._decode(opened)
