@@ -168,7 +168,7 @@ async def test_one_site_cannot_add_any_field_but_most_sites_can(
 async def test_the_sink_of_one_route_follows_each_version(
     simulated_mesh: SimulatedMesh, tmp_path: Path, table: Table
 ) -> None:
-    values = [{"kelvin": 300.0}, {"celsius": 27.0}, {"state": "warm"}]
+    values: list[dict[str, Any]] = [{"kelvin": 300.0}, {"celsius": 27.0}, {"state": "warm"}]
     for version, value in enumerate(values, 1):
         schema = {name: type(field).__name__ for name, field in value.items()}
         await publish(simulated_mesh, "site-1", schema, value, version)

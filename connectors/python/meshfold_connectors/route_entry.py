@@ -62,7 +62,7 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
             compress=self.compress,
             local=self.local,
         )
-        return SchemalessRoute.of(declared) if self.schema is None else declared
+        return SchemalessRoute.like(declared) if self.schema is None else declared
 
     def _schema(self) -> Schema[Any]:
         if self.schema is None:

@@ -34,13 +34,14 @@ LOOKUP_S: Final = 2.0
 SCHEMAS_MAX: Final = 256
 #: A field with such a name would take the column of the event's own attribute.
 _ATTRIBUTES: Final = frozenset(["device", "id", "key", "provisional", "time"])
+_UNUSABLE: Final[tuple[type[BaseException], ...]] = (SchemaMismatch, *CODEC_ERRORS)
 
 
 class SchemalessRoute(Route[Any]):
     """The input of a sink that takes its schema from the declaration. Its own `schema` has no meaning."""
 
     @classmethod
-    def of(cls, route: Route[Any]) -> SchemalessRoute:
+    def like(cls, route: Route[Any]) -> SchemalessRoute:
         """Return one with the address and the options of a route."""
         return cls(route.addr, route.schema, route.secrecy, route.shreddable, route._declared)  # pyright: ignore[reportPrivateUsage]
 
@@ -164,7 +165,7 @@ class FollowedSchema:
                     descriptor.get("shape", {}), written.descriptor().get("shape", {})
                 )
                 schema = _schema_of(descriptor | {"shape": shape})
-            except (SchemaMismatch, *CODEC_ERRORS):
+            except _UNUSABLE:
                 return False
         added += len(names)
         if added > ADDED_FIELDS_MAX or not all(map(_is_plain, names)) or not reads_all_of(schema, written):
