@@ -3,15 +3,7 @@
 from __future__ import annotations
 
 from meshfold_connectors.gateway.plan import Plan
-from meshfold_core.errors import WiringError
-from meshfold_core.graph import Graph
-from meshfold_core.kernel.consumer_hooks import ConsumerHooks
-from meshfold_core.kernel.kernel import set_hooks
-from meshfold_core.model.clocks import ManualClock
-from meshfold_core.model.failure_policy import Retry
-from meshfold_core.operators.operator import Background
-from meshfold_mesh.consumers.pipelines.actor_changes import ActorChanges, ActorDefinition, actor_definitions
-from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
+from meshfold_mesh.connectors.rebuild_prediction import predict_rebuild
 
 __all__ = ("rebuilt_actors",)
 
@@ -21,30 +13,4 @@ def rebuilt_actors(before: Plan, after: Plan) -> list[str]:
 
     Both plans must be free of errors. No actor starts, and no saved state is read.
     """
-    if not before.has_consumer:
-        return []
-    with Graph(clock=ManualClock()) as old_graph, Graph(clock=ManualClock()) as new_graph:
-        old, old_definitions = _install(before, old_graph)
-        new, new_definitions = _install(after, new_graph)
-        unfit = {
-            name for name in old.actors.keys() & new.actors if not _fits(old.actors[name], new.actors[name])
-        }
-        rebuilt = unfit | ActorChanges(new, old_definitions, new_definitions).windows
-        return sorted(new.actors[name].name for name in rebuilt)
-
-
-def _install(plan: Plan, graph: Graph) -> tuple[Dependencies, dict[str, ActorDefinition]]:
-    # In the graph of a consumer, the actors are installed but do not start.
-    set_hooks(graph, hooks := ConsumerHooks(Retry(0)))
-    plan.install(graph)
-    dependencies = Dependencies(graph)
-    return dependencies, actor_definitions(dependencies, hooks.initial)
-
-
-def _fits(old: Background, new: Background) -> bool:
-    shape = old.state_shape(is_final=True)
-    try:
-        new.check_state(new.name, shape)
-    except WiringError:
-        return shape.is_empty
-    return True
+    return predict_rebuild(before.install, after.install) if before.has_consumer else []
