@@ -74,6 +74,7 @@ def measure_disk(*, quick: bool) -> list[Comparison]:
     for name, case in (
         ("means", "1,000 Modbus tags, means, Parquet: gateway's disk"),
         ("local-means", "the same with local, compressed readings"),
+        ("compressed-means", "the same with compressed means, too"),
     ):
         usage = _run(name, TAGS, warm_s, seconds, is_ours=True)
         rows.append(Comparison(case, "GB/day", usage.per_day(usage.written_bytes["gateway"]) / 1e9))

@@ -87,7 +87,7 @@ async def test_evicted_events_come_from_the_broker_and_then_it_resumes(line: Lin
     mesh = line.mesh
     edge = await mesh.start(("edge", line.app))
     await line.copies_of(edge, 1)
-    edge = await mesh.restart("edge", lambda node, stop: stop.wait())
+    edge = await mesh.restart("edge", lambda node, stop: asyncio.sleep(0))
     await line.copies_of(edge, 2, 3)
     await mesh.advance(10)
     routes = parts_of(edge).store.routes
