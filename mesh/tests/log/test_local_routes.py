@@ -162,6 +162,24 @@ async def test_history_selects_by_key_and_time_in_indexed_blocks(mesh: Simulated
     assert len(everything) == 6001 and not everything.gaps
 
 
+async def test_the_commands_show_its_node_and_the_lag_of_a_consumer(mesh: SimulatedMesh) -> None:
+    async def app(node: Node, stop: asyncio.Event) -> None:
+        @node.on(RAW, name="stuck")
+        async def stuck(number: int) -> None:
+            if number == 2:
+                await stop.wait()
+
+        await totals()(node, stop)
+
+    edge = await mesh.start(("edge", app))
+    for number in range(7):
+        await edge.publish(RAW, number, until="local")
+    await mesh.advance(3)
+    tasks = (await mesh.command("consumer ls --json")).json["consumers"]
+    assert {task["name"]: task["lag"] for task in tasks} == {"stuck": 5, "totals": 0}
+    assert "edge (not shared)" in (await mesh.command("route ls")).out
+
+
 async def test_what_needs_the_broker_or_another_node_is_rejected(mesh: SimulatedMesh) -> None:
     edge, office = await mesh.start("edge", "office")
     with pytest.raises(WiringError, match="never reach the level `broker`"):

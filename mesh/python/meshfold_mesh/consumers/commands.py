@@ -15,6 +15,7 @@ from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.applied_supersessions import AppliedSupersessions
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS, SkipRule
 from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.log.disk.local_rows import outbox_name
 from meshfold_mesh.protocol.consumers import ChangedDeadLetters, CommandResult, ConsumerCommand, InputCount
 
 __all__ = ("AppliedCommands", "input_counts", "moved", "skipped_events")
@@ -91,17 +92,24 @@ _APPLIED: Final = Codec("consumer.applied_commands", AppliedCommands)
 
 
 def input_counts(offset: ReaderOffset, routes: Sequence[Route[Any]]) -> list[InputCount]:
-    """Return how many events of each route an offset has passed."""
-    counts = ((route.address, None if route.local else offset.finished(route)) for route in routes)
+    """Return how many events of each route an offset has passed.
+
+    The voters have no count of a local route to compare with, so that has only the time of the offset.
+    """
     at = offset.stream_offset.seq, max(offset.stream_offset.time_ns, offset.since_ns or 0)
-    return [
-        InputCount(address, partition=offset.partitions.get(address))
-        if passed is None
-        else InputCount(
-            address, passed.generation, passed.events, *at, partition=offset.partitions.get(address)
-        )
-        for address, passed in counts
-    ]
+    counts: list[InputCount] = []
+    for route in routes:
+        partition = offset.partitions.get(route.address)
+        if route.local:
+            times_ms = (ms for name, (_, ms) in offset.rows.items() if name.startswith(outbox_name(route)))
+            counts.append(InputCount(route.address, time_ns=max(times_ms, default=0) * 10**6))
+        elif (passed := offset.finished(route)) is None:
+            counts.append(InputCount(route.address, partition=partition))
+        else:
+            counts.append(
+                InputCount(route.address, passed.generation, passed.events, *at, partition=partition)
+            )
+    return counts
 
 
 def moved(offset: ReaderOffset, command: ConsumerCommand) -> ReaderOffset | None:

@@ -159,7 +159,7 @@ class TaskProgress(Record, frozen=True):
 
     #: the events that it has read or missed, including those of other partitions unless the broker filters
     inputs: _Inputs
-    #: how many of those are not finished, such as the jobs in a queue
+    #: how many of those are not finished, such as the jobs in a queue; and the backlog of local routes
     queued: Count = 0
     missed: Count = 0
     #: the number of events in dead letters

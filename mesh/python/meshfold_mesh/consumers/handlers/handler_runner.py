@@ -164,6 +164,7 @@ class HandlerRunner(TaskRunner):
         self.definition = definition  # pyright: ignore[reportIncompatibleVariableOverride]
         self.checkpoints = checkpoints
         self._supersessions = context.log.supersessions
+        self._outboxes = context.log.outboxes
         self._outputs = HandlerOutputs(context.durable.attributions)
         self._state: HandlerState = HandlerState(
             context,
@@ -559,6 +560,7 @@ class HandlerRunner(TaskRunner):
         """See `TaskRunner.progress`."""
         return TaskProgress(
             input_counts(offset, self.definition.inputs),
+            queued=self._outboxes.backlog(offset, self.definition.inputs),
             missed=self.totals.missed(offset.missed, self._state.counters["recovered"]),
             dead=self.dead_events(),
             caught_up=self._inputs.caught_up and self._inputs.progress.is_idle,

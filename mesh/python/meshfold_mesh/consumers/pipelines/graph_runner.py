@@ -269,7 +269,7 @@ class GraphRunner(TaskRunner):
         rewind = head.rewind
         return TaskProgress(
             input_counts(offset, self.definition.inputs),
-            queued=self.task.backlog(),
+            queued=self.task.backlog() + self._context.log.outboxes.backlog(offset, self.definition.inputs),
             missed=self.totals.missed(
                 (offset if rewind is None or rewind.is_reset else rewind.passed).missed,
                 self.state.counters["recovered"],

@@ -20,6 +20,7 @@ from meshfold_mesh.log.disk.local_store import LocalStore, OutboxTotals
 from meshfold_mesh.log.disk.resealer import ROW_EPOCHS, is_plain
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.entry import is_progress
+from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import Retention, RouteState
@@ -105,7 +106,8 @@ class LocalRows:
         self.written = 0
         self.sent = 0
         self.confirmed = 0
-        #: the events of all rows that were evicted
+        #: the events of its rows, once a writer has opened it, and those of all rows that were evicted
+        self.events = 0
         self.evicted_events = 0
         #: how long the broker keeps the route; None is indefinitely
         self.age_s: float | None = None
@@ -311,6 +313,15 @@ class LocalOutboxes:
             expired_events=sum(rows.evicted_events for rows in outboxes),
             generation=LOCAL_GENERATION,
         )
+
+    def backlog(self, offset: ReaderOffset, routes: Sequence[Route[Any]]) -> int:
+        """Return the events after an offset, including expired ones, of the local ones among some routes."""
+        backlog = 0
+        for route in (route for route in routes if route.local):
+            total = sum(rows.evicted_events + rows.events for rows in self.local(route.addr))
+            passed = offset.finished(route)
+            backlog += max(0, total - (0 if passed is None else passed.events))
+        return backlog
 
     def expired_ns(self, routes: Sequence[Route[Any]]) -> int:
         """Return when the newest row was written that the local ones among some routes have lost, or 0."""

@@ -101,7 +101,7 @@ class Outbox:
         self.receipts: deque[BrokerReceipt] = deque()
         #: the generation of the stream that has the confirmed rows
         self.declared: DeclareResponse | None = None
-        self.events = self.size_bytes = 0
+        self.size_bytes = 0
         self._recent: deque[Row] = deque()
         self._recent_bytes = 0
         #: the timestamp of the last events, of whichever run
@@ -135,7 +135,7 @@ class Outbox:
         self.declared = progress.declared
         self.confirmed = progress.confirmed
         self.receipts = deque(progress.receipts)
-        last, self.events, self.size_bytes, _ = await self.rows.store.totals(self.rows.name)
+        last, self.rows.events, self.size_bytes, _ = await self.rows.store.totals(self.rows.name)
         newest = await self.rows.store.rows(self.rows.name, last - 1, 1)
         # A row has only the milliseconds of its timestamp.
         self.stamp = max([progress.stamp, *((row.at_ms << 16) + 0xFFFF for row in newest)])
@@ -229,7 +229,7 @@ class Outbox:
         row = Row(self.rows.name, self.last, at_ms, events, pack(frames))
         if not is_report(row):
             self.last_batch = self.last
-        self.events += events
+        self.rows.events += events
         self.size_bytes += len(row.frames)
         self.rows.add(row, self._route)
         self._recent.append(row)
@@ -311,7 +311,9 @@ class Outbox:
         """
         size_bytes = min(retention.size_bytes, self.limit_bytes * 3 // 4)
         excess = OutboxTotals(
-            self.confirmed, self.events - (retention.events or self.events), self.size_bytes - size_bytes
+            self.confirmed,
+            self.rows.events - (retention.events or self.rows.events),
+            self.size_bytes - size_bytes,
         )
         before_ms = 0 if retention.age_s is None else now_ms - int(retention.age_s * 1000)
         bytes_min = min(max(EVICTED_BYTES_MIN, self.size_bytes // 16), EVICTED_BYTES_MAX) if may_wait else 0
@@ -324,7 +326,7 @@ class Outbox:
         )
 
     def _evicted(self, gone: OutboxTotals) -> None:
-        self.events -= gone.events
+        self.rows.events -= gone.events
         self.size_bytes = max(0, self.size_bytes - gone.size_bytes)
         self.rows.record_evicted(gone)
         if gone.last and not self.size_bytes:

@@ -244,6 +244,8 @@ class _Tables:
         return self._recorder.recent_traces()
 
     def _direction(self, route: Route[Any]) -> Literal["local", "share", "read"]:
+        if route.local:
+            return "local"
         if route.address in self._bridges.outgoing:
             return "share"
         if route.text in self._task_directions:
