@@ -222,7 +222,7 @@ async def test_equal_nodes_are_found_by_their_routes_and_silent_ones_by_their_na
     script = """async (nodes) => {
       const { fleetsOfNodes, fleetsOfSites } = await import("./fleets.js");
       const full = ([name, route]) => ({ name, shares: route ? [{ route }] : [],
-        readings: [], leads: [], listed: route !== null });
+        readings: [], leads: [], roles: [], listed: route !== null });
       const sizes = (fleets) => [...new Set(fleets.values())]
         .map((fleet) => [fleet.title, fleet.members.length]);
       return [...sizes(fleetsOfNodes(nodes.map(full))),

@@ -35,6 +35,7 @@ WAIT_MS = 90_000
 #: Seconds in which the chart fills.
 CHART_S = 12.0
 VANS = 200
+SITES = 30
 #: Seconds in which the measurements of a new view become fresh.
 SETTLE_S = 2.0
 
@@ -57,16 +58,20 @@ async def visit(page: Page, url: str) -> None:
     await page.locator("main:has(h1):not(:has([aria-busy]))").wait_for(timeout=WAIT_MS)
 
 
-async def polled_fleet(vans: int, *, silent: int) -> bytes:
-    """Return what `sample_fleet.py` prints. A simulation needs a process of its own."""
-    program = ROOT / "tools/sample_fleet.py"
+async def simulated(program: str, *numbers: int) -> bytes:
+    """Return what a module of `tools` prints. A simulation needs a process of its own."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, program, str(vans), str(silent), stdout=asyncio.subprocess.PIPE
+        sys.executable, "-m", f"tools.{program}", *map(str, numbers), cwd=ROOT, stdout=asyncio.subprocess.PIPE
     )
-    line, _ = await process.communicate()
+    lines, _ = await process.communicate()
     if process.returncode:
-        raise RuntimeError("the simulation of the fleet has failed")
-    return line
+        raise RuntimeError(f"the simulation {program} has failed")
+    return lines
+
+
+async def polled_fleet(vans: int, *, silent: int) -> bytes:
+    """Return what `sample_fleet.py` prints."""
+    return await simulated("sample_fleet", vans, silent)
 
 
 async def show_fleet(page: Page, url: str, fleet: bytes) -> None:
@@ -76,9 +81,22 @@ async def show_fleet(page: Page, url: str, fleet: bytes) -> None:
     await visit(page, url)
 
 
+async def take_sites(page: Page, base: str, images: Path, lines: bytes) -> None:
+    """Write the pictures of what `sample_sites.py` has printed."""
+    mesh, gateway = lines.splitlines(keepends=True)
+    await page.route("**/api/feeds/graph?*", lambda request: request.fulfill(body=gateway))
+    await show_fleet(page, f"{base}#/map", mesh)
+    await page.locator(".fleet summary").click()
+    await page.locator(".tile").first.wait_for()
+    await page.screenshot(path=images / "console-roles.png", full_page=True)
+    await visit(page, f"{base}#/networks/site-1")
+    await page.screenshot(path=images / "console-gateway.png", full_page=True)
+
+
 async def take(images: Path, state: Path) -> None:
     """Write a picture of each view."""
     fleet = await polled_fleet(VANS, silent=3)
+    sites = await simulated("sample_sites", SITES)
     async with chromium() as browser, running_plant(state) as plant:
         page = await browser.new_page(viewport={"width": 1280, "height": 600}, device_scale_factor=1.5)
         page.on("console", lambda message: report(message.text))
@@ -101,6 +119,7 @@ async def take(images: Path, state: Path) -> None:
             await page.screenshot(path=images / "console-problems.png", full_page=True)
         await show_fleet(page, f"{base}#/map", fleet)
         await page.screenshot(path=images / "console-fleet.png", full_page=True)
+        await take_sites(page, base, images, sites)
         await page.close()
 
 

@@ -201,3 +201,16 @@ def test_the_libraries_of_the_page_are_unchanged() -> None:
     table = (STATIC / "vendor/README.md").read_text()
     digests = [hashlib.sha256(path.read_bytes()).hexdigest() for path in STATIC.glob("vendor/*.js")]
     assert digests and all(digest in table for digest in digests)
+
+
+async def test_the_output_of_a_pipeline_has_no_credit_and_no_error(mesh: LocalMesh) -> None:
+    doubled = route("hub", "line", "doubled", schema=Schema.int(), retention="7d")
+    async with mesh.node("hub") as hub, console(mesh, "operator") as (client, _, _):
+        await (
+            hub.pipe(counts.with_options(retention="7d"))
+            .map(lambda count: 2 * count)
+            .into(doubled)
+            .ready(WAIT_S)
+        )
+        async with feed(client, "credit", f"hub {doubled.text}") as credit:
+            assert (await credit(bool)).get("rows") == []

@@ -14,7 +14,7 @@ from meshfold_actors.names import unknown
 from meshfold_connectors.connector_classes import Kind
 from meshfold_connectors.gateway.assigned import AssignedGateway
 from meshfold_connectors.gateway.lifecycle import GatewayLifecycle
-from meshfold_connectors.gateway.plan import GatewayEnvironment
+from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 from meshfold_connectors.gateway.runner import Gateway
 from meshfold_core.errors import WiringError
 from meshfold_core.ports.connectors import Sink, Source
@@ -103,18 +103,22 @@ class GatewayApp:
     def load(self) -> GatewayLifecycle:
         """Load the file for one process. The simulation calls this at each start.
 
-        :raises WiringError: if `sources` or `sinks` has a name that is not in the file
+        Its `run` raises `WiringError` if `sources` or `sinks` has a name that is not in `file`.
         """
         if self.file is None:
             return AssignedGateway(self._environment, Path.cwd())
         gateway = Gateway(self.file, self._environment)
-        if gateway.refusal is None and not gateway.needs_node:
-            document = gateway.plan.document
-            declared: dict[Kind, Mapping[str, object]] = {"source": document.sources, "sink": document.sinks}
+
+        def check_names(plan: Plan) -> None:
+            # A later version may remove a connector.
+            gateway.on_start = lambda plan: None
+            declared: dict[Kind, Mapping[str, object]] = {"source": plan.document.sources, "sink": plan.document.sinks}
             for kind, names in declared.items():
                 for name in self._own[kind]:
                     if name not in names:
                         raise unknown(kind, name, names)
+
+        gateway.on_start = check_names
         return gateway
 
     def with_file(self, file: Path) -> GatewayApp:

@@ -15,6 +15,7 @@ from collections.abc import Callable
 
 from meshfold_connectors.gateway.input_check import check_inputs
 from meshfold_connectors.gateway.installation import Installation
+from meshfold_connectors.gateway.outline import outline_of
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 from meshfold_connectors.gateway.saved_version import SavedVersion, Version
 from meshfold_core.concurrency.tasks import first_of
@@ -79,6 +80,7 @@ class GatewayLifecycle(ABC):
         :raises MeshfoldError: if neither its file nor a previously accepted version can start
         """
         await self._prepare(node)
+        node.admin.show_gateway(lambda: outline_of(self.plan))
         installation = Installation(node)
         try:
             has_started = await self._start(installation)

@@ -17,6 +17,7 @@ from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.node.revisions import Revisions
 from meshfold_mesh.node.session import Session
 from meshfold_mesh.protocol.call import NOTHING, Call, RequestT, Responses, ResponseT
+from meshfold_mesh.protocol.gateway_outline import GatewayOutline
 from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.protocol.store import DURABLE_STORE, StoreSummary
 from meshfold_mesh.protocol.subjects import GROUP
@@ -161,6 +162,10 @@ class NodeAdmin:
     def now_ms(self) -> int:
         """Return the current time of this node, in milliseconds since the Unix epoch."""
         return self._session.me.clock.now_ms()
+
+    def show_gateway(self, outline: Callable[[], GatewayOutline]) -> None:
+        """Answer `gateway_outline` from now on. The function is called in the node's event loop."""
+        self._session.queries.gateway = outline
 
     def record_unsigned_pack(self, pack: str) -> None:
         """Record in the audit log that this node uses an unsigned pack. This method is thread-safe."""

@@ -440,7 +440,7 @@ class Session:
         lineage = LineageResolver(
             me, trust.directory, self.requester, self.presence.discovery, self.consumer_runtime, trust.book
         )
-        NodeQueries(me, trust, diagnostics, responder, self.consumer_runtime, lineage)
+        self.queries = NodeQueries(me, trust, diagnostics, responder, self.consumer_runtime, lineage)
         self.inspector = Inspector(
             me=me,
             trust=trust,

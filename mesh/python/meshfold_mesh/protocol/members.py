@@ -70,6 +70,8 @@ class RecordedMember(Record, frozen=True):
     revision: int | None = None
     #: why it rejects the current revision. Only administrators get it
     rejected: str = ""
+    #: the roles that the rules give it now. Only the list of members has them, and only for administrators
+    assigned_roles: list[str] = []
 
 
 class RecordedMembers(Record, frozen=True):

@@ -19,6 +19,9 @@ __all__ = (
     "EXPLAIN",
     "GRAPH",
     "LATEST",
+    "PREVIEWS",
+    "PREVIEW_KEYS_MAX",
+    "PREVIEW_ROUTES_MAX",
     "REFUSALS",
     "WAITS_FOR_MAX",
     "AuditQuery",
@@ -31,13 +34,20 @@ __all__ = (
     "LatestEvent",
     "LatestQuery",
     "OffsetQuery",
+    "Preview",
+    "PreviewQuery",
+    "Previews",
     "QueriedEvent",
     "ReadOffset",
     "RecentDenials",
     "RecentExceptions",
+    "RoutePreview",
 )
 
 EXCEPTION_ROWS_MAX: Final = 32
+#: The most routes in one `PreviewQuery`, and the most keys in its response.
+PREVIEW_ROUTES_MAX: Final = 64
+PREVIEW_KEYS_MAX: Final = 256
 
 
 class GraphQueryRequest(Record, frozen=True, omit_defaults=True):
@@ -96,6 +106,35 @@ class LatestEvent(Record, frozen=True):
     """The latest event of a route; None if none is retained, or it is older than the sender's grant."""
 
     event: QueriedEvent | None
+
+
+class PreviewQuery(Record, frozen=True):
+    """Requests the latest values that a node has in memory for some routes, in a shortened form."""
+
+    routes: Annotated[list[Name], msgspec.Meta(min_length=1, max_length=PREVIEW_ROUTES_MAX)]
+    #: the most keys for each route
+    keys: Annotated[int, msgspec.Meta(ge=1, le=PREVIEW_KEYS_MAX)]
+
+
+class Preview(Record, frozen=True):
+    """The latest value of a key. With a device, the key is `DEVICE/KEY`."""
+
+    key: Name | None
+    value: Name
+    time: Int64
+
+
+class RoutePreview(Record, frozen=True):
+    """The values of the first keys of a route in alphabetical order, and the number of all its keys."""
+
+    values: Annotated[list[Preview], msgspec.Meta(max_length=PREVIEW_KEYS_MAX)]
+    keys: Int64
+
+
+class Previews(Record, frozen=True):
+    """The routes of a `PreviewQuery` on which the sender has PAYLOAD_OPEN."""
+
+    routes: dict[Name, RoutePreview]
 
 
 class ExplainQuery(Record, frozen=True):
@@ -220,6 +259,17 @@ LATEST: Final = Call(
     repeatable=True,
     changes_mesh=False,
     about_routes=True,
+)
+PREVIEWS: Final = Call(
+    "previews",
+    PreviewQuery,
+    Previews,
+    answered_by="node",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+    about_routes=True,
+    work=1000,
 )
 #: A node responds based on the grants that it knows. A voter knows all grants.
 EXPLAIN: Final = Call(

@@ -46,6 +46,8 @@ class RouteRow(Record, frozen=True, kw_only=True):
     #: whether the node sends it to live readers
     live: bool
     published: Int64
+    #: whether it is declared with `local=True`, so that its events never leave the node
+    stays_on_node: bool = False
 
 
 class FlowRow(Record, frozen=True, kw_only=True, omit_defaults=True):

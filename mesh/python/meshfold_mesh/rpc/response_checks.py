@@ -20,7 +20,7 @@ from meshfold_mesh.protocol.call import ResponseT
 from meshfold_mesh.protocol.event_search import FoundEvent, FoundEvents
 from meshfold_mesh.protocol.lineage import Cause, check_depth
 from meshfold_mesh.protocol.local_routes import LocalRoute
-from meshfold_mesh.protocol.node_queries import AuditTail, LatestEvent
+from meshfold_mesh.protocol.node_queries import AuditTail, LatestEvent, Previews
 from meshfold_mesh.protocol.paging import ROUTES_MAX
 from meshfold_mesh.protocol.report import Report
 from meshfold_mesh.protocol.route_rows import RouteRow, Rows
@@ -78,6 +78,10 @@ class _Checks:
             case LocalRoute():
                 if answer.address and not self._has(answer.address, _OWNING):
                     return LocalRoute()
+            case Previews():
+                return Previews(
+                    {route: row for route, row in answer.routes.items() if self._has(route, _ANY)}
+                )
             case _:
                 pass
         return answer

@@ -13,6 +13,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from meshfold_core.errors import WiringError
 from meshfold_core.query.rows import QueryResponse
 from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.call import NOTHING, Record
@@ -22,17 +23,16 @@ from meshfold_mesh.protocol.lineage import Cause
 from meshfold_mesh.protocol.link_report import LinkReport
 from meshfold_mesh.protocol.links import LINK_SHOW, SiteQuery
 from meshfold_mesh.protocol.node_queries import GRAPH, REFUSALS, GraphQueryRequest, RecentDenials
-from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.protocol.traces import TraceQuery
 from meshfold_ops.console.dead_letters import dead_letter_feed, dead_letters_feed, redrive
 from meshfold_ops.console.exceptions_feed import exceptions_feed
 from meshfold_ops.console.history_feed import history_feed
+from meshfold_ops.console.network_feed import local_values, network_feed
 from meshfold_ops.console.poller import MeshPoller
 from meshfold_ops.console.route_feed import RouteFeed
 from meshfold_ops.console.rules_feed import rules_feed
-from meshfold_ops.console.schedule import STEP_S, interval_after, next_step
+from meshfold_ops.console.schedule import interval_after, next_step
 from meshfold_ops.lookup.grants import revoke_grant
-from meshfold_ops.lookup.graph_rows import wiring_rows
 from meshfold_ops.lookup.links import list_links
 from meshfold_ops.lookup.traces import MeshTrace, find_spans
 
@@ -76,7 +76,8 @@ def feeds_of(node: Node, poller: MeshPoller) -> dict[str, Feed]:
         "why": partial(_why, node),
         "grants": lambda _: _every(3.0, lambda: node.admin.query(GRANT_LIST, NOTHING)),
         "denials": lambda _: _every(5.0, partial(_denials, node)),
-        "graph": lambda name: _every(STEP_S, partial(_graph, node, name)),
+        "graph": partial(network_feed, node),
+        "local": lambda subject: _every(1.0, partial(local_values, node, subject)),
     }
 
 
@@ -106,9 +107,12 @@ async def _watch(poller: MeshPoller, subjects: str) -> AsyncGenerator[Document]:
 
 async def _credit(node: Node, subject: str) -> QueryResponse:
     owner, _, route = subject.partition(" ")
-    return await node.admin.query(
-        GRAPH, GraphQueryRequest("credit_stats", {"route": route}, ROWS_MAX), node=owner
-    )
+    request = GraphQueryRequest("credit_stats", {"route": route}, ROWS_MAX)
+    try:
+        return await node.admin.query(GRAPH, request, node=owner)
+    except WiringError:
+        # A consumer publishes the route from its own graph, and so waits for no reader.
+        return QueryResponse([])
 
 
 async def _link(node: Node, subject: str) -> LinkReport:
@@ -126,13 +130,6 @@ async def _why(node: Node, subject: str) -> AsyncGenerator[Document]:
     tree = await node.diagnostics.why(event, offset=int(offset[:18]) if offset.isdecimal() else 0)
     yield _Why(tree)
     yield _WhyWithTrace(tree, await find_spans(node, TraceQuery(event=event)))
-
-
-async def _graph(node: Node, name: str) -> QueryResponse:
-    report = await node.admin.query(REPORT, ReportQuery(elections=False), node=name)
-    return QueryResponse(
-        await wiring_rows(lambda request: node.admin.query(GRAPH, request, node=name), report)
-    )
 
 
 #: The actions that a page can trigger. The node that performs one checks the user's permission.

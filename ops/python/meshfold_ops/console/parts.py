@@ -11,6 +11,7 @@ from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.flow_totals import FlowTotals, OutboxBacklog, ReaderTotals
 from meshfold_mesh.protocol.leaders import GroupState
 from meshfold_mesh.protocol.link_report import LinkSummary
+from meshfold_mesh.protocol.members import RecordedMember
 from meshfold_mesh.protocol.report import ConnectorRow, DiskSpace, TaskRow
 from meshfold_mesh.protocol.route_rows import RouteRow
 
@@ -18,6 +19,7 @@ __all__ = (
     "CatalogPart",
     "FlowPart",
     "LinksPart",
+    "MembersPart",
     "MeshPart",
     "PolledPart",
     "SitePart",
@@ -47,6 +49,12 @@ class MeshPart(Record, frozen=True, kw_only=True):
     troubled: list[str]
     #: the nodes that are offline within the `offline_max` of their roles; they are not in `nodes`
     offline: list[str]
+
+
+class MembersPart(Record, frozen=True):
+    """What the voters know of each member, even while it is offline."""
+
+    members: dict[str, RecordedMember]
 
 
 class StatusPart(Record, frozen=True, kw_only=True):
@@ -81,7 +89,7 @@ class FlowPart(Record, frozen=True):
 
 
 class CatalogPart(Record, frozen=True):
-    """The routes that a node shares, and their schemas by id."""
+    """The routes that a node shares or stores locally, and their schemas by id."""
 
     routes: list[RouteRow]
     schemas: dict[str, dict[str, Any]]
@@ -112,7 +120,9 @@ class LinksPart(Record, frozen=True):
     at: float
 
 
-PolledPart: TypeAlias = MeshPart | StatusPart | TotalsPart | FlowPart | CatalogPart | StoredPart | LinksPart
+PolledPart: TypeAlias = (
+    MeshPart | MembersPart | StatusPart | TotalsPart | FlowPart | CatalogPart | StoredPart | LinksPart
+)
 
 
 def site_of(link: LinkSummary, before: SitePart | None, now: float) -> SitePart:

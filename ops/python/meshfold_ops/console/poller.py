@@ -22,18 +22,21 @@ from meshfold_core.model.address import Address
 from meshfold_mesh.base.clock_offset import ahead_ms
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.introspection.inspector import Peer
-from meshfold_mesh.protocol.call import Responses
+from meshfold_mesh.protocol.call import NOTHING, Responses
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING, backlogs_of, readings_of
 from meshfold_mesh.protocol.leaders import groups_of
 from meshfold_mesh.protocol.links import LINK_SHOW, SiteQuery
+from meshfold_mesh.protocol.members import MEMBER_LIST
 from meshfold_mesh.protocol.problem import Problem, ProblemKind, lines_of
 from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
 from meshfold_mesh.protocol.route_rows import ONLY_MAX, RowsQuery
+from meshfold_mesh.route_lookup.declarations import ask_voters
 from meshfold_mesh.route_lookup.routes import stored_routes
 from meshfold_ops.console.parts import (
     CatalogPart,
     FlowPart,
     LinksPart,
+    MembersPart,
     MeshPart,
     PolledPart,
     StatusPart,
@@ -52,6 +55,8 @@ VOTERS_S: Final = 2.0
 CLOCKS_S: Final = 30.0
 #: Seconds between queries for the durable routes.
 STORED_S: Final = 10.0
+#: Seconds between queries for the roles and revisions of the members.
+MEMBERS_S: Final = 3.0
 #: After this many seconds without a step, the cached responses are too old to show.
 PAUSE_S: Final = 10.0
 #: Seconds until a watch expires. Pages renew their watches periodically.
@@ -66,7 +71,7 @@ DETAILED_SITES_MAX = 4
 
 
 class MeshPoller:
-    """Keeps `parts` up to date: `mesh`, `stored`, and one `KIND/NODE` entry per response.
+    """Keeps `parts` up to date: `mesh`, `members`, `stored`, and one `KIND/NODE` entry per response.
 
     A part is replaced and never mutated, so feeds can detect changes by identity.
     """
@@ -96,7 +101,7 @@ class MeshPoller:
         self._tolerated: set[Part] = set()
         self._of_leader: list[Problem] = []
         self._stepped = self._listed = self._compared = self._monitored = float("-inf")
-        self._stored_due = float("-inf")
+        self._stored_due = self._recorded_due = float("-inf")
 
     def step(self) -> None:
         """Send the queries that are due. More than one call in `STEP_S` has no effect."""
@@ -107,7 +112,7 @@ class MeshPoller:
             self._keep_members({})
             self.parts.clear()
             self._of_leader = []
-            self._stored_due = now
+            self._stored_due = self._recorded_due = now
         self._stepped = now
         if now - self._listed >= VOTERS_S:
             self._listed = now
@@ -120,6 +125,8 @@ class MeshPoller:
             self._start(("problems", ""), self._ask_leader)
         if now >= self._stored_due:
             self._start(("stored", ""), self._list_stored)
+        if now >= self._recorded_due:
+            self._start(("recorded", ""), self._list_recorded)
         self._shown = {subject: at for subject, at in self._shown.items() if now - at < WATCH_S}
         self._query_new_members()
         for part in self._schedule.due(now, dict(self._watched()), self._jobs):
@@ -186,6 +193,16 @@ class MeshPoller:
             if part != self.parts.get("stored"):
                 self.parts["stored"] = part
 
+    async def _list_recorded(self) -> None:
+        self._recorded_due = time.monotonic() + MEMBERS_S
+        # The page already reports it elsewhere if the voters do not respond.
+        with contextlib.suppress(MeshfoldError):
+            listed = (await ask_voters(self._node, MEMBER_LIST, NOTHING)).nodes
+            self._recorded_due += interval_after(len(listed))
+            part = MembersPart({member.name: member for member in listed if not member.retired})
+            if part != self.parts.get("members"):
+                self.parts["members"] = part
+
     async def _list_members(self) -> None:
         peers = await self._node.diagnostics.inspector.peers(follow=True)
         if peers.complete:
@@ -246,7 +263,8 @@ class MeshPoller:
 
     async def _catalog(self, member: Peer, at: float) -> CatalogPart:
         rows = await member.rows(RowsQuery(("routes",)))
-        return CatalogPart([row for row in rows.routes if row.direction == "share"], rows.schemas, at)
+        owned = [row for row in rows.routes if row.direction == "share" or row.stays_on_node]
+        return CatalogPart(owned, rows.schemas, at)
 
     async def _flow(self, member: Peer, at: float) -> FlowPart:
         part = await _flow_of(member, None, at)

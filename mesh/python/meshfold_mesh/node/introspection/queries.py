@@ -7,6 +7,8 @@ contains only what the sender's grants allow it to see.
 from __future__ import annotations
 
 import asyncio
+import heapq
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -17,7 +19,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event, queried_event
 from meshfold_core.model.ids import parse_event_id
-from meshfold_core.model.keys import is_selected
+from meshfold_core.model.keys import FullKey, is_selected, key_path
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_mesh.member.authorization import administers, missing_grant, require_admin
@@ -26,8 +28,10 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.introspection.grant_filter import GrantFilter
 from meshfold_mesh.node.introspection.lineage_resolver import LineageResolver
+from meshfold_mesh.node.introspection.value_preview import preview_event
 from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
 from meshfold_mesh.protocol.call import Empty
+from meshfold_mesh.protocol.gateway_outline import GATEWAY_OUTLINE, GatewayOutline, RunningGateway
 from meshfold_mesh.protocol.lineage import WHY, Cause, LineageQuery, filter_causes
 from meshfold_mesh.protocol.node_queries import (
     AUDIT,
@@ -36,6 +40,8 @@ from meshfold_mesh.protocol.node_queries import (
     EXCEPTIONS,
     EXPLAIN,
     LATEST,
+    PREVIEW_KEYS_MAX,
+    PREVIEWS,
     REFUSALS,
     AuditQuery,
     AuditTail,
@@ -45,10 +51,14 @@ from meshfold_mesh.protocol.node_queries import (
     LatestEvent,
     LatestQuery,
     OffsetQuery,
+    Preview,
+    PreviewQuery,
+    Previews,
     QueriedEvent,
     ReadOffset,
     RecentDenials,
     RecentExceptions,
+    RoutePreview,
 )
 from meshfold_mesh.protocol.traces import (
     NEW_SPANS,
@@ -69,6 +79,8 @@ __all__ = ("NodeQueries",)
 
 #: Maximum number of spans in one response.
 NEW_SPANS_MAX = 512
+#: A preview has this much of a key.
+KEY_CHARS_MAX = 200
 
 
 class NodeQueries:
@@ -88,7 +100,11 @@ class NodeQueries:
         self._diagnostics = diagnostics
         self._consumer_runtime = consumer_runtime
         self._lineage = lineage
+        #: returns the outline of the gateway file, if the node runs one
+        self.gateway: Callable[[], GatewayOutline] | None = None
+        responder.serve(GATEWAY_OUTLINE, self._gateway_outline)
         responder.serve(LATEST, self._latest)
+        responder.serve(PREVIEWS, self._previews)
         responder.serve(WHY, self._why)
         responder.serve(TRACE, self._trace)
         responder.serve(NEW_SPANS, self._new_spans)
@@ -133,6 +149,47 @@ class NodeQueries:
             )
         events = (event for event in latest if event is not None)
         return max(events, key=lambda event: event.ingest_time, default=None)
+
+    async def _previews(self, sender: Identity, asked: PreviewQuery) -> Previews:
+        authorizer = self._authorizer_of_member(sender)
+        keys_max = min(asked.keys, PREVIEW_KEYS_MAX // len(asked.routes))
+        routes: dict[str, RoutePreview] = {}
+        for text in dict.fromkeys(asked.routes):
+            address = Address.parse(text)
+            if not authorizer.sees(Action.PAYLOAD_OPEN, address):
+                continue
+            events = self._latest_by_key(address)
+            first = heapq.nsmallest(keys_max, events, key=lambda event: key_path(event) or "")
+            routes[text] = RoutePreview(
+                [_preview(event) for event in first if authorizer.opens(event)], len(events)
+            )
+            await asyncio.sleep(0)
+        return Previews(routes)
+
+    def _latest_by_key(self, address: Address) -> list[Event[Any]]:
+        """Return the newest event of each key in any graph. A handler or a sink keeps only its last event."""
+        events = [
+            event
+            for graph in self._consumer_runtime.graphs()
+            if (route := graph.flow.route(address.tag))
+            for event in graph.latest_by_key(route).values()
+        ]
+        events += (
+            event
+            for runner in self._consumer_runtime.runners()
+            if (event := runner.latest()) is not None and runner.definition.inputs[0].addr == address
+        )
+        events.sort(key=lambda event: event.time)
+        newest: dict[FullKey, Event[Any]] = {event.full_key: event for event in events}
+        return list(newest.values())
+
+    async def _gateway_outline(self, sender: Identity, asked: Empty) -> RunningGateway:
+        authorizer = self._authorizer_of_member(sender)
+        if self.gateway is None:
+            return RunningGateway(None)
+        outline = self.gateway()
+        visible = {name for name, text in outline.routes.items() if authorizer.may_read(text)}
+        return RunningGateway(outline.limited_to(visible) if visible else None)
 
     async def _why(self, sender: Identity, asked: LineageQuery) -> Cause:
         authorizer = self._authorizer_of_member(sender)
@@ -237,3 +294,8 @@ def _select(graph: Graph, route: Route[Any], asked: LatestQuery) -> Event[Any] |
         return graph.latest(route)
     newest_first = reversed(graph.latest_by_key(route).values())
     return next((event for event in newest_first if is_selected(event, asked.device, asked.key)), None)
+
+
+def _preview(event: Event[Any]) -> Preview:
+    key = key_path(event)
+    return Preview(key and key[:KEY_CHARS_MAX], preview_event(event), event.time)

@@ -274,6 +274,7 @@ class _Tables:
             direction=self._direction(route),
             live=self._bridges.shared(route.address) is not None,
             published=sum(flow.published(own) for flow, own in known if own is not None),
+            stays_on_node=route.local,
         )
         return [row]
 

@@ -69,9 +69,16 @@ class MemberHandlers:
         if not self._trust.book.grants_of(sender.tag):
             require_action(self._trust.book, sender, Action.META_READ, "list members")
         rows = [self._row(member) for member in await self._control.members.all()]
-        if not administers(self._trust.book, sender):
+        if administers(self._trust.book, sender):
+            rows = [structs.replace(row, assigned_roles=self._roles_of(row.name)) for row in rows]
+        else:
             rows = [structs.replace(row, rejected="") for row in rows]
         return RecordedMembers(sorted(rows, key=lambda row: (row.name, row.id)))
+
+    def _roles_of(self, name: str) -> list[str]:
+        return sorted(
+            role.name for role in self._control.rules.current.roles_at(name, self._me.clock.now_ms())
+        )
 
     async def approve(self, sender: Identity, request: MemberSelector) -> RecordedMember:
         """Handle `member_approve`: let a dormant member come back.

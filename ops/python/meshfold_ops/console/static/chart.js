@@ -12,17 +12,17 @@ const label = new Intl.NumberFormat("en", { maximumSignificantDigits: 12 });
 function ticks(low, high) {
   const rough = (Math.max(high - low, Math.abs(high) * 1e-6) || 1) / 4;
   const power = 10 ** Math.floor(Math.log10(rough));
-  const step = low === high ? Math.abs(high) || 1 : power * [1, 2, 5, 10].find((factor) => factor * power >= rough);
+  const step = low === high ? 10 ** Math.floor(Math.log10(Math.abs(high) || 1)) : power * [1, 2, 5, 10].find((factor) => factor * power >= rough);
   const [first, last] = [Math.floor(low / step), Math.floor(high / step) + 1];
   return Array.from({ length: last - first + 1 }, (_, place) => (last - place) * step);
 }
 
 /** Each point is [time in ms, key, numbers by field, event id]. A click opens the causes of the nearest one. */
-function Chart({ points, field }) {
+function Chart({ points, field, isFleet }) {
   const having = points.filter((point) => Object.hasOwn(point[2], field));
   const apart = Map.groupBy(having, (point) => point[1] ?? field);
-  // Keys such as the numbers of orders hardly come twice, so that their lines would be dots.
-  const byKey = apart.size > SERIES_MAX && having.length < 2 * apart.size ? new Map([["all keys", having]]) : apart;
+  // Keys such as the numbers of orders hardly come twice, so that their lines would be dots. Those of a fleet return.
+  const byKey = !isFleet && apart.size > SERIES_MAX && having.length < 2 * apart.size ? new Map([["all keys", having]]) : apart;
   const keys = [...byKey.keys()].sort(byName).slice(0, SERIES_MAX);
   const shown = keys.flatMap((key) => byKey.get(key));
   const [times, values] = [shown.map(([time]) => time), shown.map((point) => Number(point[2][field]))];
@@ -53,7 +53,7 @@ function Chart({ points, field }) {
 }
 
 /** The chart of one field, which the user chooses. Nothing if the values have no numbers. */
-export function ChartCard({ title, points, children }) {
+export function ChartCard({ title, points, isFleet, children }) {
   const [chosen, choose] = useState();
   const fields = [...new Set(points.slice(-FIELD_POINTS).flatMap((point) => Object.keys(point[2])))];
   if (!fields.length) return null;
@@ -64,6 +64,6 @@ export function ChartCard({ title, points, children }) {
     </select>`;
   return html`
     <${Card} title=${field === "value" ? title : `${title} of ${field}`} aside=${fields.length > 1 && choice}>
-      <${Chart} points=${points} field=${field} />${children}
+      <${Chart} points=${points} field=${field} isFleet=${isFleet} />${children}
     <//>`;
 }

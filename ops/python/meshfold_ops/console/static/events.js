@@ -36,7 +36,7 @@ export function RouteHead({ name, route, current }) {
   const owners = route.owners.length > 3 ? plural(route.owners.length, "node") : route.owners.join(", ");
   const links = [["Live", href("route", name)], ["History", href("history", name)]];
   return html`
-    <${Head} title=${name} about=${html`${route.stored && badge("stored", "good")}${secrecy(route.secrecy)} ${owners && `Shared by ${owners}`}`}>
+    <${Head} title=${name} about=${html`${route.stored && badge("stored", "good")}${route.local && badge("local", "good")}${secrecy(route.secrecy)} ${owners && `${route.local ? "Stored only on" : "Shared by"} ${owners}`}`}>
       ${route.stored && html`<${Tabs} label="Pages of this route" links=${links} current=${current} />`}
     <//>`;
 }

@@ -1,4 +1,4 @@
-// Finds the nodes and the sites that are equal, so that the map can draw them as one box.
+// Finds the nodes of one role, and other nodes and sites that are equal, so that the map can draw them as one box.
 
 /** Fewer stay apart. */
 const FLEET_MIN = 4;
@@ -29,17 +29,20 @@ const fleetsIn = (items, kindOf) => [...Map.groupBy(items, kindOf).values()].fil
 const byMember = (fleets) => new Map(fleets.flatMap((fleet) => fleet.members.map(({ name }) => [name, fleet])));
 
 /**
- * The fleet of each node that has one, by name. Nodes are equal if they have the same routes. Voters, leaders and ends of links stay apart.
+ * The fleet of each node that has one, by name. Voters, leaders and ends of links stay apart.
+ * Nodes are equal if they have the same roles. Those without a known role are equal if they have the same routes.
  * A node whose routes are not known, as when it is silent, belongs where its name fits.
  */
 export function fleetsOfNodes(nodes) {
   const plain = nodes.filter((node) => !node.voter && !node.links && !node.leads.length);
-  const { known = [], unknown = [] } = Object.groupBy(plain, (node) => (routesOf(node) ? "known" : "unknown"));
+  const { assigned = [], known = [], unknown = [] } = Object.groupBy(plain, (node) => (node.roles.length ? "assigned" : routesOf(node) ? "known" : "unknown"));
+  const rolesOf = (node) => node.roles.join(", ");
+  const ofRoles = fleetsIn(assigned, rolesOf).map((fleet) => ({ ...fleet, title: rolesOf(fleet.members[0]) }));
   const fleets = fleetsIn(known, routesOf).sort((a, b) => b.prefix.length - a.prefix.length || b.members.length - a.members.length);
   const fits = (node) => ({ prefix, members }) => stemOf(node.name) === stemOf(members[0].name) || (!node.listed && prefix && node.name.startsWith(prefix));
   const rest = [];
   for (const node of unknown) (fleets.find(fits(node))?.members ?? rest).push(node);
-  return byMember([...fleets, ...fleetsIn(rest, (node) => stemOf(node.name))]);
+  return byMember([...ofRoles, ...fleets, ...fleetsIn(rest, (node) => stemOf(node.name))]);
 }
 
 /** The same for sites. They are equal if their names differ only in numbers. */

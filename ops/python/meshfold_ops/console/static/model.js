@@ -58,7 +58,34 @@ export function freshest(mesh, route) {
   return { ...route, readings: route.readings.map(newer) };
 }
 
-/** The links that end in a node. Only rows are checked against its grants, so totals without them do not count. */
+export const hasPlaceholders = (route) => route.includes("{");
+
+/** Whether a route with placeholders matches another route. */
+export function matches(pattern, route) {
+  const [wanted, parts] = [pattern.split("/"), route.split("/")];
+  return !hasPlaceholders(route) && wanted.length === parts.length && wanted.every((part, place) => hasPlaceholders(part) || part === parts[place]);
+}
+
+/** The routes that a route with placeholders reads. */
+const matchesOf = (pattern, routes) => routes.filter((route) => !route.local && matches(pattern, route.name));
+
+/**
+ * The links of the routes with placeholders whose readers do not count for each producer, as those of the store do not.
+ * They start at the owners of the matching routes. While none is online, the owner of a stored route is the node that it is named after.
+ */
+export function fleetLinksOf(mesh, routes) {
+  const names = new Set(mesh.nodes.map((node) => node.name));
+  return routes.filter((route) => route.matches).flatMap((route) => freshest(mesh, route).readings.filter((reading) => !reading.producers.length).flatMap((reading) => {
+    const owned = route.matches.flatMap(({ name, owners }) => (owners.length ? owners : [name.split("/")[0]]).map((from) => ({ from, name, runs: owners.length > 0 })));
+    const running = owned.filter(({ runs }) => runs).length || owned.length;
+    const share = ({ runs }) => (runs || running === owned.length ? 1 / running : 0);
+    return owned.filter(({ from }) => names.has(from) && from !== reading.reader).map((match) => ({
+      ...reading, from: match.from, to: reading.reader, rate: reading.rate * share(match), pending: reading.pending * share(match), routes: new Set([match.name]), loses: reading.lost > 0,
+    }));
+  }));
+}
+
+/** The other links that end in a node. Only rows are checked against its grants, so totals without them do not count. */
 export const linksOf = ({ name, sources, losing, totals }) => Object.entries(totals?.producers ?? {})
   .filter(([from]) => sources.has(from) && from !== name)
   .map(([from, traffic]) => ({ from, to: name, rate: traffic.rate_hz, ...waitingOf(traffic), routes: sources.get(from), loses: losing.some(({ route }) => sources.get(from).has(route)) }))
@@ -66,10 +93,16 @@ export const linksOf = ({ name, sources, losing, totals }) => Object.entries(tot
 
 export function meshOf(parts) {
   const { mesh } = parts;
-  const nodes = mesh.nodes.toSorted(byName).map((name) => {
+  const nodes = [...mesh.nodes, ...(mesh.offline ?? [])].sort(byName).map((name) => {
     const flow = parts[`flow/${name}`] ?? NOTHING;
+    const member = parts.members?.members[name];
     return {
       name,
+      roles: member?.assigned_roles ?? [],
+      revision: member?.revision ?? null,
+      rollout: member?.gateway ?? "unassigned",
+      rejected: member?.rejected ?? "",
+      offline: mesh.offline?.includes(name) ?? false,
       status: parts[`status/${name}`],
       totals: flow.routes.length ? parts[`totals/${name}`] : undefined,
       outboxes: flow.outboxes ?? [],
@@ -91,16 +124,28 @@ export function meshOf(parts) {
 /** All routes, sorted by name. */
 export const useRoutes = (mesh) => useMemo(() => routesOf(mesh), [mesh.stored, ...mesh.nodes.flatMap((node) => [node.shares, node.readings])]);
 
+/** A route with placeholders has its `matches`, and each of them has that route among its `fleets`. */
 function routesOf(mesh) {
   const routes = new Map();
-  const at = (name) => entry(routes, name, () => ({ name, owners: [], readings: [] }));
+  const at = (name) => entry(routes, name, () => ({ name, owners: [], readings: [], fleets: [] }));
   for (const [route, secrecy] of Object.entries(mesh.stored ?? {})) Object.assign(at(route), { stored: true, secrecy });
   for (const node of mesh.nodes) {
-    for (const { route, schema_id: id, secrecy } of node.shares) Object.assign(at(route), { schema: node.schemas[id], secrecy }).owners.push(node.name);
+    for (const { route, schema_id: id, secrecy, stays_on_node: local } of node.shares) Object.assign(at(route), { schema: node.schemas[id], secrecy, local }).owners.push(node.name);
     for (const reading of node.readings) at(reading.route).readings.push(reading);
   }
-  return [...routes.values()].sort((a, b) => byName(a.name, b.name));
+  const all = [...routes.values()].sort((a, b) => byName(a.name, b.name));
+  for (const fleet of all.filter((route) => hasPlaceholders(route.name))) {
+    const found = matchesOf(fleet.name, all);
+    const owners = [...new Set(found.flatMap((route) => route.owners))];
+    const secrecy = found.find((route) => route.secrecy === "none")?.secrecy ?? found[0]?.secrecy;
+    Object.assign(fleet, { matches: found, owners, secrecy, stored: found.some((route) => route.stored), schema: found.find((route) => route.schema)?.schema });
+    for (const route of found) route.fleets.push(fleet);
+  }
+  return all;
 }
+
+/** The names of the nodes that read a route, directly or through placeholders. */
+export const readersOf = (route) => [...new Set([route, ...route.fleets].flatMap(({ readings }) => readings.map((reading) => reading.reader)))];
 
 /** How bad a backlog is, by the seconds that it takes to deliver it. */
 export function backlogTone({ pending, rate, lagS, lagUnknown }) {

@@ -3,15 +3,13 @@ import { html } from "../vendor/preact.js";
 import { useWatch } from "../api.js";
 import { fleetsOfNodes } from "../fleets.js";
 import { ago, count, duration, size } from "../format.js";
+import { nodeLink, rolloutBadge, stateBadge, urgency } from "../nodes.js";
 import { Action, Card, Head, Table, age, badge, reasons, routeLink, useFilter } from "../parts.js";
 
 const offset = (ms) => (ms ? `${duration(Math.abs(ms))} ${ms > 0 ? "ahead" : "behind"}` : "in sync");
 const disk = ({ free, total }) => html`<meter value=${total - free} max=${total} aria-label="Used space" /> ${size(free)} free`;
 const stepDown = (group) => group.leader && group.voters?.length !== 1 && html`
   <${Action} name="step-down" subject=${group.group} confirmation="Make the leader of ${group.group} step down?">Step down<//>`;
-const troubled = () => html`<a href="#/problems">${badge("has problems", "warn")}</a>`;
-const state = (node) => (node.silent ? badge("no response", "bad") : node.troubled ? troubled() : node.status ? badge("online", "good") : badge("pending"));
-const urgency = (node) => 2 * node.silent + node.troubled;
 const FIRST_ROWS = 16;
 const GROUPS = [
   ["Group", (group) => html`<b>${group.group}</b>`],
@@ -20,13 +18,18 @@ const GROUPS = [
   ["Voters", (group) => group.voters?.join(", ") ?? "–"],
 ];
 const NODES = [
-  ["Node", (node) => html`<b>${node.name}</b>`],
-  ["State", state],
+  ["Node", nodeLink],
+  ["State", stateBadge],
   ["Machine", ({ status }) => status?.host ?? "–"],
   ["Disk", ({ status }) => (status?.disk ? disk(status.disk) : "–")],
   ["Clock", ({ status }) => (status ? offset(status.ahead_ms) : "–")],
   ["Event loop delay", ({ status }) => (status?.delay_ms === undefined ? "–" : duration(status.delay_ms)), "number"],
   ["Rejected frames", ({ status }) => (status ? reasons(status.rejected) : "–"), "number"],
+];
+/** Columns that are shown only if a node has a value for them. */
+const OPTIONAL = [
+  [(node) => node.roles.length, ["Roles", (node) => node.roles.join(", ") || "–"]],
+  [(node) => node.revision !== null || node.rollout !== "unassigned", ["Revision", (node) => html`${node.revision ?? "–"} ${rolloutBadge(node)}`]],
 ];
 const CONNECTORS = [
   ["Connector", (row) => html`<b>${row.name}</b> ${badge(row.kind)}`],
@@ -50,12 +53,13 @@ const TASKS = [
 
 export function HealthView({ mesh, subject }) {
   useWatch(() => ["health"]);
-  const [field, fits] = useFilter("health", subject, "Filter by node or machine");
+  const [field, fits] = useFilter("health", subject, "Filter by node, role or machine");
   const fleets = fleetsOfNodes(mesh.nodes);
-  const nodes = mesh.nodes.filter((node) => fits(node.name, node.status?.host, fleets.get(node.name)?.title)).sort((a, b) => urgency(b) - urgency(a));
+  const nodes = mesh.nodes.filter((node) => fits(node.name, node.roles, node.status?.host, fleets.get(node.name)?.title)).sort((a, b) => urgency(b) - urgency(a));
   const rowsOf = (section) => nodes.flatMap(({ name, status }) => (status?.[section] ?? []).map((row) => ({ ...row, node: name })));
   const [tasks, connectors] = [rowsOf("tasks"), rowsOf("connectors")];
-  const aged = [...NODES, ["Age", (node) => age(mesh, [node.status].filter(Boolean)), "number"]];
+  const optional = OPTIONAL.filter(([has]) => mesh.nodes.some(has)).map(([, column]) => column);
+  const aged = [...NODES.toSpliced(2, 0, ...optional), ["Age", (node) => age(mesh, [node.status].filter(Boolean)), "number"]];
   const columns = mesh.administers ? [...GROUPS, ["Change", stepDown]] : GROUPS;
   return html`
     <${Head} title="Health" about="The nodes, their connectors and consumers, and the current leaders.">${field}<//>

@@ -1,18 +1,20 @@
 // Machines, their nodes, and the routes between them.
-import { html, useMemo } from "../vendor/preact.js";
+import { html, useMemo, useRef, useState } from "../vendor/preact.js";
 import { useWatch } from "../api.js";
 import { Diagram } from "../diagram.js";
 import { fleetsOfNodes, fleetsOfSites } from "../fleets.js";
 import { byName, count, href, plural, rate, sum } from "../format.js";
-import { backlog, backlogTone, linksOf, waitingOf } from "../model.js";
+import { backlog, backlogTone, fleetLinksOf, linksOf, useRoutes, waitingOf } from "../model.js";
+import { revisionOf, revisionsOf, rolloutOf, stateOf, statesOf, toneOf } from "../nodes.js";
 import { Card, Metrics, Head, Icon, SITE_TONES, age } from "../parts.js";
 
 const width = (hz) => Math.min(9, 1 + 1.8 * Math.log10(1 + hz)).toFixed(1);
+const [REVISIONS_MAX, FLEET_WIDTH] = [3, 200];
 const TONES = ["bad", "warn", "plain", "good"];
 const worst = (tones) => TONES.find((tone) => tones.includes(tone));
-const toneOf = (node) => (node.silent ? "bad" : node.troubled ? "warn" : "good");
 const machineOf = ({ status }) => [status?.site !== "local" && status?.site, status?.host].filter(Boolean).join(" / ");
-const routesOf = (node) => [node.shares.length && `shares ${node.shares.length}`, node.readings.length && `reads ${node.readings.length}`];
+const sharedBy = (node) => node.shares.filter((row) => !row.stays_on_node);
+const routesOf = (node) => [sharedBy(node).length && `shares ${sharedBy(node).length}`, node.readings.length && `reads ${node.readings.length}`];
 const joined = (texts) => texts.filter(Boolean).join(" · ");
 const distinct = (fleets) => [...new Set(fleets.values())];
 
@@ -22,43 +24,61 @@ function nodeBox(node) {
   return {
     id: node.name,
     title: node.name,
-    detail: node.silent ? "not responding" : detail,
+    detail: node.silent ? "not responding" : node.offline ? "offline" : detail,
+    rows: [revisionOf(node), rolloutOf(node)].filter(Boolean),
     group: machineOf(node),
     icon: node.leads.length > 0 && "leader",
     tone: toneOf(node),
-    href: node.silent ? "#/health" : node.troubled ? "#/problems" : href("routes", node.name),
+    href: node.silent ? "#/health" : node.troubled ? "#/problems" : href(revisionOf(node) ? "networks" : "routes", node.name),
   };
 }
 
 function fleetBox({ id, title, members }) {
-  const { bad = [], warn = [] } = Object.groupBy(members, toneOf);
-  const state = bad.length ? `${bad.length} silent` : warn.length ? `${warn.length} with problems` : routesOf(members[0]).find(Boolean);
+  const [state = routesOf(members[0]).find(Boolean), ...more] = statesOf(members);
   const machines = new Set(members.map(machineOf).filter(Boolean));
   return {
     id,
     title,
     detail: joined([plural(members.length, "node"), state]),
+    rows: [...more, ...revisionsOf(members).slice(0, REVISIONS_MAX)],
     group: machines.size === 1 ? [...machines][0] : "",
     many: true,
-    tone: worst(members.map(toneOf)),
+    width: FLEET_WIDTH,
+    tone: members.every((node) => node.offline) ? "plain" : worst(members.filter((node) => !node.offline).map(toneOf)),
     href: href("health", title),
   };
 }
 
+const tile = (node) => html`
+  <a class="tile ${toneOf(node)}" key=${node.name} href=${href("networks", node.name)} title=${node.rejected}>
+    <b>${node.name}</b>
+    <span>${joined([stateOf(node), revisionOf(node)])}</span>
+    ${rolloutOf(node) && html`<span>${rolloutOf(node)}</span>`}
+  </a>`;
+
+/** The nodes of a box, one by one. They are drawn only while it is expanded. */
+function Fleet({ title, members }) {
+  const [open, setOpen] = useState(false);
+  return html`
+    <details class="card fleet" onToggle=${({ target }) => setOpen(target.open)}>
+      <summary><b>${title}</b> ${joined([plural(members.length, "node"), ...statesOf(members), ...revisionsOf(members)])}</summary>
+      ${open && html`<div class="tiles">${members.map(tile)}</div>`}
+    </details>`;
+}
+
 /** One line for the links between two boxes. `filterOf` gives the word that finds the routes of a node's box. */
-function line(links, shares, filterOf) {
-  const routes = new Set(links.flatMap((link) => [...link.routes]));
-  const known = links.flatMap((link) => (shares.get(link.from) ?? []).filter((row) => link.routes.has(row.route)));
-  const plain = new Set(known.filter((row) => row.secrecy === "none").map((row) => row.route)).size;
+function line(links, secrecies, filterOf) {
+  const routes = [...new Set(links.flatMap((link) => [...link.routes]))];
+  const plain = routes.filter((route) => secrecies.get(route) === "none").length;
   const [hz, loses] = [sum(links, (link) => link.rate), links.some((link) => link.loses)];
   const [from, to] = [links[0].from, links[0].to].map(filterOf);
   return {
     label: rate(hz),
     width: width(hz),
     tone: worst([...links.map(backlogTone), loses && "warn"]),
-    icon: plain ? "open" : new Set(known.map((row) => row.route)).size === routes.size && "access",
+    icon: plain ? "open" : routes.every((route) => secrecies.get(route)) && "access",
     href: href("routes", `${from} ${to}`),
-    about: `${from} to ${to}: ${plural(routes.size, "route")}${plain ? `, ${plain} in plaintext` : ""}, lag: ${backlog(links)}${loses ? ", has lost events" : ""}`,
+    about: `${from} to ${to}: ${plural(routes.length, "route")}${plain ? `, ${plain} in plaintext` : ""}, lag: ${backlog(links)}${loses ? ", has lost events" : ""}`,
   };
 }
 
@@ -95,13 +115,14 @@ function sitesOf({ name, links }, nodes, boxOf) {
   return { boxes: places.map(siteBox), lines };
 }
 
-function drawingOf(nodes, shares) {
-  const fleets = fleetsOfNodes(nodes);
+function drawingOf(mesh, routes, fleets) {
+  const { nodes } = mesh;
+  const secrecies = new Map(routes.map((route) => [route.name, route.secrecy]));
   const boxOf = (name) => fleets.get(name)?.id ?? name;
   const filterOf = (name) => fleets.get(name)?.prefix ?? name;
-  const between = nodes.flatMap(linksOf).filter((link) => boxOf(link.from) !== boxOf(link.to));
+  const between = [...nodes.flatMap(linksOf), ...fleetLinksOf(mesh, routes)].filter((link) => boxOf(link.from) !== boxOf(link.to));
   const lines = [...Map.groupBy(between, (link) => `${boxOf(link.from)}>${boxOf(link.to)}`).values()]
-    .map((links) => ({ from: boxOf(links[0].from), to: boxOf(links[0].to), ...line(links, shares, filterOf) }));
+    .map((links) => ({ from: boxOf(links[0].from), to: boxOf(links[0].to), ...line(links, secrecies, filterOf) }));
   const sites = nodes.filter((node) => node.links).map((end) => sitesOf(end, nodes, boxOf));
   return {
     boxes: [...nodes.filter((node) => !fleets.has(node.name)).map(nodeBox), ...distinct(fleets).map(fleetBox), ...sites.flatMap((drawn) => drawn.boxes)],
@@ -110,13 +131,19 @@ function drawingOf(nodes, shares) {
 }
 
 export function MapView({ mesh }) {
-  useWatch(() => ["map"]);
+  const routes = useRoutes(mesh);
+  const watched = useRef();
+  // The totals of a node have nothing for these routes.
+  watched.current = routes.filter((route) => route.matches && route.readings.some((reading) => !reading.producers.length));
+  useWatch(() => ["map", ...watched.current.map((route) => route.name)]);
+  const fleets = fleetsOfNodes(mesh.nodes);
+  const offline = mesh.nodes.filter((node) => node.offline).length;
   const totals = mesh.nodes.map((node) => node.totals).filter(Boolean);
   const total = (field) => sum(totals, (row) => row[field]);
-  const shares = new Map(mesh.nodes.map((node) => [node.name, node.shares]));
-  const shared = useMemo(() => new Set([...shares.values()].flat().map((row) => row.route)).size, [...shares.values()]);
+  const shares = mesh.nodes.map((node) => node.shares);
+  const shared = useMemo(() => new Set(mesh.nodes.flatMap(sharedBy).map((row) => row.route)).size, shares);
   const metrics = [
-    ["Nodes responding", `${mesh.nodes.length - mesh.silent.length} of ${mesh.nodes.length}`, mesh.silent.length && "bad"],
+    ["Nodes responding", `${mesh.nodes.length - mesh.silent.length - offline} of ${mesh.nodes.length}`, mesh.silent.length && "bad"],
     ["Shared routes", count(shared)],
     ["Events delivered", rate(total("rate_hz"))],
     ["Lag", backlog(totals.map(waitingOf))],
@@ -129,12 +156,13 @@ export function MapView({ mesh }) {
     <//>
     <${Metrics} items=${metrics} />
     <${Card} title="Machines, nodes and sites">
-      <${Diagram} label="Map of the mesh" ...${drawingOf(mesh.nodes, shares)} />
+      <${Diagram} label="Map of the mesh" ...${drawingOf(mesh, routes, fleets)} />
       <p class="legend">
         <span>Wider lines carry more events</span>
         <span><i class="good" />up to date</span><span><i class="warn" />lag over 1 s, or lost events</span><span><i class="bad" />lag over 10 s</span>
         <span><${Icon} name="access" />encrypted</span><span class="warn"><${Icon} name="open" />some plaintext</span>
         <span><${Icon} name="leader" />leader</span><span><${Icon} name="sites" />another site</span>
       </p>
-    <//>`;
+    <//>
+    ${distinct(fleets).map((fleet) => html`<${Fleet} key=${fleet.id} ...${fleet} />`)}`;
 }

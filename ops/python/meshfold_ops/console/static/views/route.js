@@ -3,9 +3,9 @@ import { html, useRef, useState } from "../vendor/preact.js";
 import { useFeed, useWatch } from "../api.js";
 import { ChartCard } from "../chart.js";
 import { EventTable, RouteHead } from "../events.js";
-import { byName, count, duration, rate } from "../format.js";
-import { backlog, freshest, tail, useRoutes } from "../model.js";
-import { Card, Choice, Table, age, note, reasons, waiting } from "../parts.js";
+import { byName, count, duration, moment, rate } from "../format.js";
+import { backlog, freshest, hasPlaceholders, tail, useRoutes } from "../model.js";
+import { Card, Choice, Table, age, note, reasons, routeLink, waiting } from "../parts.js";
 
 const POINTS_MAX = 4000;
 const FIRST_ROWS = 10;
@@ -24,6 +24,12 @@ const CREDIT = [
   ["Waits", (row) => count(row.waits), "number"],
 ];
 
+const VALUES = [
+  ["Time", (row) => moment(row.time / 1e6), "time"],
+  ["Key", (row) => row.key ?? "–", "field"],
+  ["Value", (row) => html`<span class="name">${row.value}</span>`, "wide"],
+];
+
 function Credit({ owner, route }) {
   const feed = useFeed("credit", `${owner} ${route}`);
   const rows = feed.data?.rows.filter((row) => row.row === "EdgeCreditRow");
@@ -38,7 +44,7 @@ function Events({ values }) {
   const [kind, choose] = useState(RECENT);
   const [paused, pause] = useState();
   const { recent, latest, keys } = paused ?? values;
-  const events = kind === RECENT ? recent : latest.toSorted((a, b) => byName(a.key ?? "", b.key ?? ""));
+  const events = kind === RECENT ? recent : latest.toSorted((a, b) => byName(a.device ?? "", b.device ?? "") || byName(a.key ?? "", b.key ?? ""));
   const aside = html`
     ${kind === LATEST && latest.length < keys && `the newest ${latest.length} of ${count(keys)} keys`}
     ${latest.some((event) => event.key !== null) && html`<${Choice} titles=${[RECENT, LATEST]} chosen=${kind} choose=${choose} />`}
@@ -49,29 +55,56 @@ function Events({ values }) {
     <//>`;
 }
 
-export function RouteView({ mesh, subject }) {
-  useWatch(() => [subject]);
+/** The events of a local route never leave its node, so the page asks that node. */
+function LocalValues({ owner, route }) {
+  const feed = useFeed("local", `${owner} ${route}`);
+  const preview = feed.data?.routes[route];
+  const table = preview && html`<${Table} columns=${VALUES} rows=${preview.values} id=${(row) => row.key} empty="No event has been published since the node started." />`;
+  return html`
+    <${Card} title="Latest values on ${owner}" aside=${preview?.keys > preview?.values.length && `the first ${preview.values.length} of ${count(preview.keys)} keys`}>
+      ${feed.data ? table ?? note("You may not read the values of this route.") : waiting(feed)}
+    <//>`;
+}
+
+/** A route without a declaration may be a local one whose node has not responded yet. */
+function Values({ route, isPending }) {
   const points = useRef([]);
   const onData = (data) => {
     points.current = [...points.current, ...data.points.filter((point) => Object.keys(point[2]).length)].slice(-POINTS_MAX);
   };
-  const feed = useFeed("route", subject, { onData });
-  const route = freshest(mesh, useRoutes(mesh).find(({ name }) => name === subject) ?? { owners: [], readings: [] });
+  const feed = useFeed("route", route, { onData });
+  if (!feed.data) return html`<${Card} title="Events">${waiting(isPending ? {} : feed)}<//>`;
+  return html`
+    <${ChartCard} title="Recent values" points=${points.current} isFleet=${hasPlaceholders(route)}>
+      ${feed.data.skipped > 0 && note(`The route is faster than the chart, which skipped ${count(feed.data.skipped)} events.`)}
+    <//>
+    <${Events} values=${feed.data} />`;
+}
+
+export function RouteView({ mesh, subject }) {
+  useWatch(() => [subject]);
+  const route = freshest(mesh, useRoutes(mesh).find(({ name }) => name === subject) ?? { owners: [], readings: [], fleets: [] });
+  const namesake = mesh.nodes.find(({ name }) => subject.startsWith(`${name}/`));
+  const isUnknown = !route.stored && !route.owners.length;
+  const values = route.local
+    ? html`<${LocalValues} owner=${route.owners[0]} route=${subject} />`
+    : isUnknown && namesake?.offline
+      ? html`<${Card} title="Events">${note(`${namesake.name} is offline, and the mesh stores no events of this route.`)}<//>`
+      : html`<${Values} route=${subject} isPending=${isUnknown && mesh.nodes.some((node) => !node.listed && !node.silent && !node.offline)} />`;
+  const throughFleet = ({ name, readings }) => html`
+    <p class="note">Read through ${routeLink(name)} by ${readings.map((reading) => reading.reader).join(", ")}. The counters are on that page.</p>`;
   return html`
     <${RouteHead} name=${subject} route=${route} current="Live" />
-    ${feed.data && html`
-      <${ChartCard} title="Recent values" points=${points.current}>
-        ${feed.data.skipped > 0 && note(`The route is faster than the chart, which skipped ${count(feed.data.skipped)} events.`)}
-      <//>`}
-    ${feed.data ? html`<${Events} values=${feed.data} />` : html`<${Card} title="Events">${waiting(feed)}<//>`}
+    ${values}
     <div class="pair">
       <${Card} title="Readers" aside=${route.readings.length > 0 && html`<span>Age of the counters: ${age(mesh, route.readings)}</span>`}>
-        <${Table} columns=${READERS} rows=${route.readings} empty="No node reports events of this route." />
+        ${(route.readings.length > 0 || !route.fleets.length) && html`<${Table} columns=${READERS} rows=${route.readings} empty="No node reports events of this route." />`}
+        ${route.fleets.map(throughFleet)}
         ${mesh.nodes.flatMap(({ name, outboxes }) => outboxes
           .filter((row) => row.route === subject)
           .map((row) => note(`${count(row.batches)} batches are still waiting in the outbox of ${name}.`)))}
       <//>
-      ${route.owners.slice(0, 2).map((owner) => html`<${Credit} key=${owner} owner=${owner} route=${subject} />`)}
+      ${!route.matches && !route.local && route.owners.slice(0, 2).map((owner) => html`<${Credit} key=${owner} owner=${owner} route=${subject} />`)}
     </div>
     ${route.schema && html`
       <details class="card"><summary><b>Schema</b> ${route.schema.name}</summary><pre tabindex="0">${JSON.stringify(route.schema, null, 2)}</pre></details>`}`;

@@ -2,18 +2,18 @@
 import { html } from "../vendor/preact.js";
 import { useWatch } from "../api.js";
 import { clip, count, plural, rate, sum } from "../format.js";
-import { backlog, freshest, tail, useRoutes } from "../model.js";
+import { backlog, freshest, readersOf, tail, useRoutes } from "../model.js";
 import { Card, Head, Table, age, badge, routeLink, secrecy, useFilter } from "../parts.js";
 
-const readers = (route) => route.readings.map((reading) => reading.reader);
+const OWNERS_MAX = 3;
 const COLUMNS = [
   ["Route", (route) => routeLink(route.name)],
   ["Rate", (route) => (route.readings.length ? rate(Math.max(...route.readings.map((reading) => reading.rate))) : "–"), "number"],
   ["Lag", (route) => backlog(route.readings), "number"],
   ["Lost", (route) => count(sum(route.readings, (reading) => reading.lost)) + tail(route.readings), "number"],
-  ["Shared by", (route) => clip(route.owners.join(", "), 48) || (route.stored ? "no online node; it is stored" : "–")],
-  ["Delivered to", (route) => clip(readers(route).join(", "), 48) || "–"],
-  ["Payload", (route) => [secrecy(route.secrecy), route.stored && badge("stored")]],
+  ["Shared by", (route) => (route.owners.length > OWNERS_MAX ? plural(route.owners.length, "node") : clip(route.owners.join(", "), 48)) || (route.stored ? "no online node; it is stored" : "–")],
+  ["Delivered to", (route) => clip(readersOf(route).join(", "), 48) || "–"],
+  ["Payload", (route) => [secrecy(route.secrecy), route.stored && badge("stored"), route.local && badge("local")]],
 ];
 
 function onScreen() {
@@ -25,9 +25,9 @@ export function RoutesView({ mesh, subject }) {
   useWatch(onScreen);
   const columns = [...COLUMNS, ["Age", (route) => age(mesh, route.readings), "number"]];
   const [field, fits] = useFilter("routes", subject, "Filter by route or node");
-  const rows = useRoutes(mesh).filter((route) => fits(route.name, route.owners, readers(route)));
+  const rows = useRoutes(mesh).filter((route) => fits(route.name, route.owners, readersOf(route)));
   return html`
-    <${Head} title="Routes" about="The shared and the stored routes that your grants let you see.">${field}<//>
+    <${Head} title="Routes" about="The shared, stored and local routes that your grants let you see.">${field}<//>
     <${Card} title=${plural(rows.length, "route")}>
       <${Table} columns=${columns} rows=${rows} shown=${(route) => freshest(mesh, route)} id=${(route) => route.name} empty=${"A route appears here after `node.publish(route, value)`."} />
     <//>`;

@@ -1,0 +1,31 @@
+// The state and the revision of a node, as all views show them.
+import { html } from "./vendor/preact.js";
+import { count, href } from "./format.js";
+import { badge } from "./parts.js";
+
+const ROLLOUT = { pending: ["update pending", ""], rejected: ["update rejected", "warn"], disabled: ["not opted in", "warn"] };
+
+/** A node that is offline for no longer than its role allows is neither good nor bad. */
+export const toneOf = (node) => (node.silent ? "bad" : node.troubled ? "warn" : node.offline ? "plain" : "good");
+export const urgency = (node) => ["good", "plain", "warn", "bad"].indexOf(toneOf(node));
+export const stateOf = (node) => (node.silent ? "no response" : node.troubled ? "has problems" : node.offline ? "offline" : node.status ? "online" : "pending");
+export const revisionOf = (node) => (node.revision === null ? "" : `revision ${node.revision}`);
+export const rolloutOf = (node) => ROLLOUT[node.rollout]?.[0];
+export const nodeLink = ({ name }) => html`<a href=${href("networks", name)}><b>${name}</b></a>`;
+export const rolloutBadge = (node) => node.rollout in ROLLOUT && html`<span title=${node.rejected}>${badge(...ROLLOUT[node.rollout])}</span>`;
+
+export function stateBadge(node) {
+  const shown = badge(stateOf(node), node.status || node.silent || node.troubled ? toneOf(node) : "");
+  return node.troubled && !node.silent ? html`<a href="#/problems">${shown}</a>` : shown;
+}
+
+/** How many nodes are not simply online, the worst first. */
+export function statesOf(nodes) {
+  const { bad, warn, plain } = Object.groupBy(nodes, toneOf);
+  return [[bad, "silent"], [warn, "with problems"], [plain, "offline"]].filter(([same]) => same).map(([same, text]) => `${count(same.length)} ${text}`);
+}
+
+/** How many nodes run each revision, the newest first. */
+export const revisionsOf = (nodes) => [...Map.groupBy(nodes.filter(revisionOf), (node) => node.revision)]
+  .sort(([a], [b]) => b - a)
+  .map(([revision, same]) => `${count(same.length)} on revision ${revision}`);
