@@ -19,6 +19,7 @@ from meshfold_connectors.gateway.installation import Installation
 from meshfold_connectors.gateway.lifecycle import GatewayLifecycle, version_in
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 from meshfold_connectors.gateway.revision_plan import (
+    UNREACHABLE,
     check_name,
     check_revision,
     plan_of,
@@ -40,7 +41,6 @@ from meshfold_mesh.protocol.gateways import (
     SignedFiles,
 )
 from meshfold_mesh.protocol.replicas import member_of
-from meshfold_mesh.rpc.voter_client import TRANSIENT
 
 __all__ = ("AssignedGateway",)
 
@@ -50,7 +50,7 @@ RETRY: Final = Backoff(2.0, 600.0)
 POLL_S: Final = 1.0
 #: Seconds in which the grants of a revision may still arrive, so that a denial is not reported yet.
 GRANTS_S: Final = 10.0
-_TEMPORARY: Final = (*TRANSIENT, StoreUnavailable, QueueFull, KeyMissing)
+_TEMPORARY: Final = (*UNREACHABLE, StoreUnavailable, QueueFull, KeyMissing)
 _EMPTY: Final = b'format = "meshfold-network/1"\nname = "none"\n'
 
 _log = get_logger("meshfold.gateway")

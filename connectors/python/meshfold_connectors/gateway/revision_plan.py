@@ -14,15 +14,25 @@ from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 from meshfold_connectors.gateway.referenced_files import Bundle
 from meshfold_connectors.gateway.saved_version import SavedVersion
 from meshfold_connectors.gateway.state_changes import rebuilt_actors
-from meshfold_core.errors import GrantDenied, MeshfoldError, StoreUnavailable, WiringError
+from meshfold_core.errors import (
+    GrantDenied,
+    MeshfoldError,
+    NoQuorum,
+    NotLeader,
+    StoreUnavailable,
+    TransportClosed,
+    TransportTimeout,
+    WiringError,
+)
 from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.gateways import REASON_CHARS_MAX, GatewayCheck, GatewayFiles
-from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.rules.gateways import variables_of
 
-__all__ = ("check_name", "check_revision", "plan_of", "referenced_by", "require_space")
+__all__ = ("UNREACHABLE", "check_name", "check_revision", "plan_of", "referenced_by", "require_space")
 
 ERRORS_MAX: Final = 8
+#: These errors say nothing about a revision.
+UNREACHABLE: Final = (TransportTimeout, TransportClosed, NotLeader, NoQuorum)
 
 
 def referenced_by(content: GatewayFiles) -> Mapping[Path, bytes]:
@@ -106,7 +116,7 @@ async def check_revision(
     for route in plan.written.values():
         try:
             await revisions.dry_run(route)
-        except (GrantDenied, *TRANSIENT):
+        except (GrantDenied, *UNREACHABLE):
             notes.append(f"cannot check the schema of {route.text} yet")
         except MeshfoldError as error:
             errors.append(error)

@@ -108,7 +108,7 @@ class _Site:
 
     def _revision(self) -> int | None:
         try:
-            return (node := self._mesh.node(self.name)) and node.admin.revisions.running
+            return None if (node := self._mesh.node(self.name)) is None else node.admin.revisions.running
         except WiringError:
             return None
 
