@@ -27,6 +27,7 @@ from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.rules import parse_rules
 from meshfold_mesh.rules.gateways import files_by_role, is_for, variables_of
 from meshfold_ops import cli
+from meshfold_ops.cli.gateways import require_protected
 
 RULES = """
 [roles.site]
@@ -144,6 +145,10 @@ async def test_plan_predicts_each_rejection_and_the_previous_revision_runs(
     mistakes = {
         "other.local": FILE.replace('${broker}", subject = "tags', 'other.local", subject = "tags'),
         "the variable gain is not defined for site-1": FILE.replace("${factor}", "${gain}"),
+        "/etc/passwd": FILE.replace(
+            "[actors]", '[actors]\nspy = { use = "read_file", config.path = "/etc/passwd" }'
+        ),
+        "/proc/1/root": MODBUS.replace("tags.csv", "/proc/1/root/tags.csv"),
         "repeat their results": FILE.replace('name = "line"', 'name = "other"'),
         "site-1/line/scaled": as_text.replace("value * ${factor}", "'high'"),
         "office/line/scaled": FILE.replace("{self}/line/scaled", "office/line/scaled"),
@@ -200,6 +205,9 @@ async def test_a_member_cannot_forge_replay_or_read_a_file(mesh: SimulatedMesh, 
     for forged in (older, renumbered, edited, structs.replace(newer, grant=own_grant)):
         with pytest.raises(FrameRejected):
             verify(forged, newer)
+    # After a restore of the voters, the older files can have the higher number.
+    with pytest.raises(FrameRejected, match="older than"):
+        verify(newer, structs.replace(older, signed_ms=newer.signed_ms + 1))
     with pytest.raises(FrameRejected, match="for other nodes"):
         stranger.admin.revisions.verify(newer, None)
 
@@ -251,6 +259,14 @@ async def test_a_file_of_the_machine_needs_a_permission_and_one_of_the_rules_doe
         await mesh.apply(fleet.folder / "rules.toml")
 
 
+def test_an_allow_list_must_not_include_the_settings(tmp_path: Path) -> None:
+    paths = {"the settings": tmp_path / "meshfold.toml"}
+    require_protected(GatewayEnvironment(Effects(files=[tmp_path / "data"], secrets=["$TOKEN"])), paths)
+    for effects in (Effects(files=[tmp_path]), Effects(secrets=[tmp_path.parent])):
+        with pytest.raises(ConfigError, match="the rules could reach the settings"):
+            require_protected(GatewayEnvironment(effects), paths)
+
+
 def test_an_exact_name_selects_the_canary() -> None:
     text = RULES.replace(
         "[nodes]", '[roles.canary]\ngateway = "next/gateway.toml"\n[nodes]\ncanary = ["site-2"]'
@@ -272,6 +288,7 @@ def test_an_exact_name_selects_the_canary() -> None:
     [
         ('"gateway.toml"', '"../gateway.toml"', "cannot be the path"),
         ('"gateway.toml"', '"/etc/gateway.toml"', "cannot be the path"),
+        ('offline_max = "7d"', "until = 2031-01-01", "cannot expire"),
         ("variables.site-2", 'variables."*-2"', "both define factor"),
         ("factor = 3", "factor = 2030-01-01", "cannot contain the value"),
         ("factor = 3", '"a b" = 1', "cannot be the name"),

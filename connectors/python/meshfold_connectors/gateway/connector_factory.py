@@ -140,7 +140,10 @@ class ConnectorFactory:
                 check_folder(real)
 
         path = self._folder / text
-        check_file(Path(os.path.realpath(path)))
+        try:
+            check_file(Path(os.path.realpath(path)))
+        except OSError as error:
+            raise WiringError(f"cannot resolve {text}: {error.strerror}", item="config") from None
         return AllowedPath(path, check_file, check_folder)
 
     def _is_secret(self, path: Path) -> bool:

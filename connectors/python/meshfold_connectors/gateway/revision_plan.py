@@ -24,13 +24,19 @@ from meshfold_core.errors import (
     TransportTimeout,
     WiringError,
 )
+from meshfold_core.graph import Graph
 from meshfold_mesh.node import Node
-from meshfold_mesh.protocol.gateways import REASON_CHARS_MAX, GatewayCheck, GatewayFiles
+from meshfold_mesh.protocol.gateways import (
+    MESSAGES_MAX,
+    PERMISSIONS_MAX,
+    REASON_CHARS_MAX,
+    GatewayCheck,
+    GatewayFiles,
+)
 from meshfold_mesh.rules.gateways import variables_of
 
 __all__ = ("UNREACHABLE", "check_name", "check_revision", "plan_of", "referenced_by", "require_space")
 
-ERRORS_MAX: Final = 8
 #: These errors say nothing about a revision.
 UNREACHABLE: Final = (TransportTimeout, TransportClosed, NotLeader, NoQuorum)
 
@@ -63,14 +69,26 @@ def plan_of(
 
     :param folder: where relative paths start
     :param saved: where the files that came with it are written
-    :raises WiringError: in the same cases as `Plan`
+    :raises WiringError: in the same cases as `Plan`, and for any unexpected error
+    :raises EffectDenied: if an actor needs what the machine does not allow
     :raises StoreUnavailable: if those files cannot be written
     """
     copies = _stage(files, saved) if (files := referenced_by(content)) else {}
     name, text = content.files[0]
     own = dataclasses.replace(environment, variables=variables_of(content, environment.node))
     bundle = Bundle(folder, {str(path): copy for path, copy in copies.items()})
-    return Plan(Path(name), text.encode(), own, bundle=bundle)
+    try:
+        plan = Plan(Path(name), text.encode(), own, bundle=bundle)
+        if not plan.errors:
+            with Graph() as graph:
+                for info in plan.declare(graph)[0].actors():
+                    info.actor.check_effects()
+    except MeshfoldError:
+        raise
+    except Exception as error:
+        # If the process ended, no corrected revision could reach it.
+        raise WiringError(f"{name} cannot be loaded: {error!r:.300}", item=name) from error
+    return plan
 
 
 def check_name(before: Plan, after: Plan) -> None:
@@ -121,8 +139,8 @@ async def check_revision(
         except MeshfoldError as error:
             errors.append(error)
     permissions = [revisions.permission(verb, target) for verb, own in plan.rules.items() for target in own]
-    return GatewayCheck(errors=_texts(errors), notes=notes, permissions=permissions)
+    return GatewayCheck(True, _texts(errors), notes[:MESSAGES_MAX], permissions[:PERMISSIONS_MAX])
 
 
 def _texts(errors: Sequence[Exception]) -> list[str]:
-    return [str(error)[:REASON_CHARS_MAX] for error in errors[:ERRORS_MAX]]
+    return [str(error)[:REASON_CHARS_MAX] for error in errors[:MESSAGES_MAX]]

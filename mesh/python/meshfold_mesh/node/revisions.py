@@ -31,6 +31,7 @@ from meshfold_mesh.rules.roles import Permission
 from meshfold_mesh.rules.verbs import Verb
 from meshfold_security import Identity
 from meshfold_security.capability import Capability, covers
+from meshfold_security.identity import SKEW_MS
 
 __all__ = ("Revisions",)
 
@@ -69,7 +70,8 @@ class Revisions:
     def verify(self, signed: SignedFiles, accepted: SignedFiles | None) -> None:
         """Check that files are signed, assigned to this node, and not older than those it has accepted.
 
-        After the voters were restored from a backup, a newer revision can have a lower number.
+        The time of the signature decides, because the numbers go back if the voters are restored from a
+        backup. The number decides only if the accepted files are from the future of this node's clock.
 
         :raises FrameRejected: if not
         """
@@ -80,7 +82,12 @@ class Revisions:
             raise FrameRejected("member", "the gateway files are for other nodes")
         if accepted is None or accepted == signed:
             return
-        if signed.content.revision <= accepted.content.revision and signed.signed_ms <= accepted.signed_ms:
+        is_later = (signed.signed_ms, signed.content.revision) > (
+            accepted.signed_ms,
+            accepted.content.revision,
+        )
+        has_wrong_time = accepted.signed_ms > self._me.clock.now_ms() + SKEW_MS
+        if not (is_later or (has_wrong_time and signed.content.revision > accepted.content.revision)):
             raise FrameRejected("replay", f"it is older than revision {accepted.content.revision}")
 
     @property

@@ -15,6 +15,8 @@ __all__ = (
     "GATEWAY_CHANGED",
     "GATEWAY_CHECK",
     "GATEWAY_SYNC",
+    "MESSAGES_MAX",
+    "PERMISSIONS_MAX",
     "REASON_CHARS_MAX",
     "GatewayAssignment",
     "GatewayCheck",
@@ -27,6 +29,9 @@ __all__ = (
 )
 
 REASON_CHARS_MAX: Final = 1000
+MESSAGES_MAX: Final = 8
+PERMISSIONS_MAX: Final = 256
+_Messages = Annotated[list[str], msgspec.Meta(max_length=MESSAGES_MAX)]
 #: `pending`: the node has not tried the current revision yet. `disabled`: its machine has not opted in.
 RolloutState = Literal["unassigned", "pending", "running", "rejected", "disabled"]
 
@@ -93,9 +98,9 @@ class GatewayCheck(Record, frozen=True):
 
     is_enabled: bool = True
     #: why it would reject the revision
-    errors: list[str] = []
-    notes: list[str] = []
-    permissions: list[NeededPermission] = []
+    errors: _Messages = []
+    notes: _Messages = []
+    permissions: Annotated[list[NeededPermission], msgspec.Meta(max_length=PERMISSIONS_MAX)] = []
 
 
 GATEWAY_SYNC: Final = Call(

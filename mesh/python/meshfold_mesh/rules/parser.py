@@ -133,6 +133,9 @@ class _Parser(Document):
                 (*place, "reads_since"),
                 "reads_since applies to the routes of `reads`, but this role has none",
             )
+        if "gateway" in table and "until" in table:
+            fix = "assign the file with another role"
+            raise self.error((*place, "until"), "a role with a gateway file cannot expire", fix)
         return Role(
             name,
             tuple(permissions),

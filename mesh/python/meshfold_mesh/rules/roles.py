@@ -124,7 +124,7 @@ class Role:
         if self.offline_max_ms is not None:
             yield f"offline for up to {duration_text(self.offline_max_ms)}"
         if self.gateway:
-            yield f"gateway {self.gateway[0]}{until}"
+            yield f"gateway {self.gateway[0]}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import sys
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
@@ -25,6 +26,7 @@ from meshfold_connectors.gateway.variables import ANY_NODE
 from meshfold_core.errors import ConfigError, WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.logs import printable
+from meshfold_mesh.base.files import resolves_outside
 from meshfold_mesh.member.config.settings import load_allow_settings
 from meshfold_mesh.node import Node
 from meshfold_mesh.rules.verbs import SELF
@@ -39,6 +41,7 @@ __all__ = (
     "environment_of",
     "open_gateway",
     "probe_lines",
+    "require_protected",
     "review_gateway",
     "serve_gateway",
 )
@@ -75,6 +78,25 @@ def _variable(text: str) -> tuple[str, object]:
         return name, parse(f"value = {value}", "toml", "--var")["value"]
     except WiringError:
         return name, value
+
+
+def require_protected(environment: GatewayEnvironment, paths: Mapping[str, str | Path | None]) -> None:
+    """Check that a file of the rules cannot extend the allow list, read the node's keys, or install code.
+
+    :param paths: what must be out of reach besides the packs and Python, by its description
+    :raises ConfigError: if an allowed folder contains one of them
+    """
+    packs = environment.packs.folder if isinstance(environment.packs, Packs) else None
+    effects = environment.effects
+    allowed = [own for own in (*effects.files, *effects.secrets) if not str(own).startswith("$")]
+    for what, path in {**paths, "the packs": packs, "the Python installation": sys.prefix}.items():
+        for folder in allowed if path is not None else ():
+            if not resolves_outside(Path(path or ""), Path(folder)):
+                raise ConfigError(
+                    f"the allow list includes {folder}, so the rules could reach {what} in {path}",
+                    fix="allow only directories with the gateway's data and secrets",
+                    item="allow",
+                )
 
 
 def announce(gateway: GatewayLifecycle) -> None:

@@ -78,12 +78,14 @@ def _gateway_of(app: str | None, config: Path | None, options: dict[str, Any]) -
     if app is None or not (app == "gateway" or app.endswith(GATEWAY_SUFFIXES)):
         return None
     from meshfold_connectors.gateway.assigned import AssignedGateway
-    from meshfold_ops.cli.gateways import announce, environment_of, open_gateway
+    from meshfold_ops.cli.gateways import announce, environment_of, open_gateway, require_protected
 
     environment = environment_of(config, None, {})
     if app != "gateway":
         return open_gateway(Path(app), environment, lambda: find_node_folder(None, config, options))
     settings_file = config or os.environ.get("MESHFOLD_CONFIG")
+    state = load_settings(config, options=options).dir
+    require_protected(environment, {"the settings": settings_file, "the state directory": state})
     gateway = AssignedGateway(
         environment, Path(settings_file).absolute().parent if settings_file else Path.cwd()
     )

@@ -13,7 +13,13 @@ from msgspec import field
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.protocol.call import NOTHING, Record
-from meshfold_mesh.protocol.gateways import GATEWAY_CHECK, GatewayFiles, NeededPermission
+from meshfold_mesh.protocol.gateways import (
+    GATEWAY_CHECK,
+    MESSAGES_MAX,
+    REASON_CHARS_MAX,
+    GatewayFiles,
+    NeededPermission,
+)
 from meshfold_mesh.protocol.members import MEMBER_LIST, RecordedMember
 from meshfold_mesh.protocol.rules import Revision, RulesPlan, RulesText
 from meshfold_mesh.rules import MeshRules, parse_rules
@@ -31,14 +37,15 @@ __all__ = ("NodeOutcome", "Rollout", "outcome_lines", "wait_for_rollout")
 CHECKS_MAX: Final = 16
 POLL_S: Final = 0.5
 
-Outcome = Literal["unchanged", "accepted", "rejected", "unchecked", "pending", "disabled"]
+Outcome = Literal["unchanged", "accepted", "rejected", "unchecked", "pending", "unconfirmed", "disabled"]
 
 
 class NodeOutcome(Record, frozen=True):
     """What a node does, or would do, with its gateway file."""
 
     node: str
-    #: `unchecked` and `pending` are for a node that is offline or has not responded
+    #: `unchecked` and `pending` are for an offline node. `unconfirmed` is for one that was online, and has
+    #: not reported an outcome in time
     outcome: Outcome
     #: why it rejects the file, or what the change involves
     details: list[str] = field(default_factory=list[str])
@@ -95,8 +102,8 @@ class Rollout:
             notes = [_needs(name, own) for own in missing if own.verb == "reads" and "*" in own.target]
             errors = [text for own in missing if (text := _needs(name, own)) not in notes]
             if errors := [*checked.errors, *errors]:
-                return NodeOutcome(name, "rejected", errors)
-            return NodeOutcome(name, "accepted", [*checked.notes, *notes])
+                return NodeOutcome(name, "rejected", _shortened(errors))
+            return NodeOutcome(name, "accepted", _shortened([*checked.notes, *notes]))
 
         assigned = ((own, _content_for(self.by_role, own.name)) for own in members if not own.retired)
         return await all_of(check(member, content) for member, content in assigned if content)
@@ -118,6 +125,10 @@ class Rollout:
             return False
         is_withdrawn = was_given or (self._new.closed and not self._old.closed)
         return not needed.is_held or (is_withdrawn and not plan.is_open)
+
+
+def _shortened(texts: list[str]) -> list[str]:
+    return [text[:REASON_CHARS_MAX] for text in texts[:MESSAGES_MAX]]
 
 
 def _needs(name: str, permission: NeededPermission) -> str:
@@ -150,16 +161,20 @@ async def wait_for_rollout(node: Node, wait_s: float) -> list[NodeOutcome]:
     awaited: set[str] = set()
     while True:
         members = [own for own in (await node.admin.query(MEMBER_LIST, NOTHING)).nodes if not own.retired]
-        awaited.update(own.id for own in members if own.alive)
+        awaited.update(own.id for own in members if own.alive and wait_s)
         if loop.time() >= end_s or not any(own.gateway == "pending" and own.id in awaited for own in members):
-            return [_outcome_of(member) for member in members if member.gateway != "unassigned"]
+            assigned = (member for member in members if member.gateway != "unassigned")
+            return [_outcome_of(member, is_awaited=member.id in awaited) for member in assigned]
         await asyncio.sleep(POLL_S)
 
 
-def _outcome_of(member: RecordedMember) -> NodeOutcome:
+def _outcome_of(member: RecordedMember, *, is_awaited: bool) -> NodeOutcome:
     match member.gateway:
         case "rejected":
             return NodeOutcome(member.name, "rejected", [member.rejected])
+        case "pending" if is_awaited:
+            state = "is still starting it" if member.alive else "has gone offline"
+            return NodeOutcome(member.name, "unconfirmed", [f"{state}; see `meshfold node ls` later"])
         case "pending":
             return NodeOutcome(member.name, "pending", [] if member.alive else ["offline"])
         case state:
@@ -174,6 +189,7 @@ def outcome_lines(outcomes: list[NodeOutcome], *, is_applied: bool) -> Iterator[
         "rejected": "rejected" if is_applied else "would reject",
         "unchecked": "unchecked",
         "pending": "pending",
+        "unconfirmed": "unconfirmed",
         "disabled": "not started with --app gateway",
     }
     for outcome, word in words.items():

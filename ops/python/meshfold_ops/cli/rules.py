@@ -104,7 +104,8 @@ def apply(
     """Apply a rules file to the mesh, with the gateway files that it names.
 
     After `meshfold plan`, the command fails if the mesh has changed since the plan was made. It exits with 1
-    if a gateway rejects its file. An offline gateway gets its file when it returns.
+    if an online gateway rejects its file, or does not confirm it in time. An offline gateway gets its file
+    when it returns.
 
     Example: meshfold apply rules.toml
     """
@@ -131,7 +132,7 @@ def apply(
 
 def _finish(call: Invocation, report: RulesReport, lines: Callable[[RulesReport], list[str]]) -> None:
     call.emit(report, lines)
-    if any(own.outcome == "rejected" for own in report.gateways):
+    if any(own.outcome in ("rejected", "unconfirmed") for own in report.gateways):
         raise typer.Exit(1)
 
 

@@ -320,8 +320,8 @@ class Formula(NamedTuple):
 class RolloutRow:
     end_ns: int
     count: int
-    sum: int
-    max: int | None
+    sum: float
+    max: float | None
     taints: tuple[str, ...]
 
 

@@ -96,10 +96,7 @@ class RulesLog:
 
     def gateway_of(self, node: str) -> SignedFiles | None:
         """Return the gateway files that are assigned to a node."""
-        if not (gateways := self.gateways):
-            return None
-        own = (gateways.get(role.name) for role in self.current.roles_at(node, self._clock.now_ms()))
-        return next((signed for signed in own if signed and is_for(signed.content, node)), None)
+        return next((signed for signed in self.gateways.values() if is_for(signed.content, node)), None)
 
     @property
     def is_open(self) -> bool:
