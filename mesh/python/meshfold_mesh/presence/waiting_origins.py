@@ -63,7 +63,7 @@ class WaitingOrigins:
                 max(0, min(since_ns // 10**6, SINCE_MS_MAX)),
             )
             for (route, producer, key), since_ns in slowest
-            if self._name_of(producer) not in except_of
+            if (self._name_of(producer) or "") not in except_of
         ]
 
     async def problems(self, graphs: Iterable[Graph]) -> list[Problem]:

@@ -105,7 +105,7 @@ def files_by_role(rules: MeshRules, files: Mapping[str, str], revision: int) -> 
     :param files: the text of each of `rules.gateway_paths`
     :raises ConfigError: if these are other files, or too large
     """
-    if files.keys() != set(rules.gateway_paths):
+    if set(files) != set(rules.gateway_paths):
         named = ", ".join(rules.gateway_paths) or "none"
         fix = "apply them with `meshfold apply`"
         raise ConfigError(f"the rules come without their gateway files: {named}", fix=fix, item="files")
