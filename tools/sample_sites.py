@@ -159,7 +159,8 @@ async def running_sites(folder: Path, count: int) -> AsyncGenerator[Sites]:
         stack.push_async_callback(sites.close)
         for number in range(count):
             name = f"site-{number + 1}"
-            started, stop = asyncio.Event(), asyncio.Event()
+            started = asyncio.Event()
+            stop = asyncio.Event()
             with mock.patch("socket.gethostname", return_value=name):
                 task = asyncio.create_task(run_site(mesh.node(name), started, stop))
                 sites.running[name] = task, stop
