@@ -5,6 +5,7 @@ The gateway, the voter and the NATS server are measured. Telegraf neither encryp
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 import sys
@@ -74,7 +75,6 @@ def measure_disk(*, quick: bool) -> list[Comparison]:
     for name, case in (
         ("means", "1,000 Modbus tags, means, Parquet: gateway's disk"),
         ("local-means", "the same with local, compressed readings"),
-        ("compressed-means", "the same with compressed means, too"),
     ):
         usage = _run(name, TAGS, warm_s, seconds, is_ours=True)
         rows.append(Comparison(case, "GB/day", usage.per_day(usage.written_bytes["gateway"]) / 1e9))
@@ -95,18 +95,23 @@ def _daily_mb(warm_s: int, seconds: int, *, is_ours: bool) -> float:
             bench.mesh()
             (bench.folder / "rules.toml").write_text(SITE_RULES)
             _command(bench, "apply rules.toml")
-        bench.program("gateway", _OURS if is_ours else _THEIRS)
+            (bench.folder / "token").write_text(json.loads(_command(bench, "invite gateway --json"))["token"])
+            _command(bench, "join --token-file token --dir site")
+        bench.program("gateway", [*_OURS, "--context=site/context.json"] if is_ours else _THEIRS)
         plant.call("run_modbus", 2, warm_s)
         with bench.measuring(f"site-{'meshfold' if is_ours else 'telegraf'}") as usage:
             time.sleep(seconds)
         if is_ours and seconds >= 60:
-            _command(bench, "route export gateway/line-7/means means.jsonl")
+            _command(
+                bench,
+                f"route export gateway/line-7/means means.jsonl --context={bench.folder}/mesh/context.json",
+            )
             assert len((bench.folder / "means.jsonl").read_text().splitlines()) >= 4 * (seconds // 60)
     return usage.per_day(usage.client_bytes["gateway"]) / 1e6
 
 
-def _command(bench: Bench, line: str) -> None:
-    subprocess.check_output([sys.executable, "-m", "meshfold", *line.split()], cwd=bench.folder)
+def _command(bench: Bench, line: str) -> bytes:
+    return subprocess.check_output([sys.executable, "-m", "meshfold", *line.split()], cwd=bench.folder)
 
 
 def measure_traffic(*, quick: bool) -> list[Comparison]:

@@ -74,11 +74,6 @@ MESHFOLD: Final = {
     "mqtt": _HEADER + _MQTT + _POSTGRES,
     "means": _HEADER + _MODBUS + _MEANS + _PARQUET,
     "local-means": _HEADER + _LOCAL + _MODBUS + _MEANS + _PARQUET,
-    "compressed-means": _HEADER
-    + _LOCAL
-    + _MODBUS
-    + _MEANS.replace('"float" }', '"float", compress = true }')
-    + _PARQUET,
     "site": _HEADER + _LOCAL + _MODBUS.replace('"tags.csv"', '"tags.csv", every = "2s"') + _MEANS,
 }
 

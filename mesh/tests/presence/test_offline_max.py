@@ -13,6 +13,7 @@ from mesh.tests.support.node_parts import parts_of
 from meshfold.core import Action
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.presence.credentials import Credentials
 from meshfold_mesh.telemetry.metrics import METRIC_SECTIONS, render
 
 pytestmark = pytest.mark.slow
@@ -57,7 +58,7 @@ async def test_a_roll_up_of_four_tags_uses_little_traffic(mesh: SimulatedMesh) -
     await mesh.advance(65)
     before = mesh.network_bytes("edge")
     await mesh.advance(120)
-    # The queries of every tenth minute add about 2 MB.
+    # The queries of every tenth minute add about 3 MB.
     assert (mesh.network_bytes("edge") - before) * 720 < 12e6
     assert len(await edge.history(MEANS)) >= 8
     status = await mesh.status()
@@ -106,3 +107,24 @@ async def test_an_offline_site_is_a_problem_only_after_offline_max(mesh: Simulat
     await mesh.advance(40)
     status = await mesh.status()
     assert not (status.problems or status.warnings or status.offline)
+
+
+async def test_it_keeps_its_login_until_that_is_old_or_its_permissions_change(
+    mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The notice of a new grant is lost.
+    monkeypatch.setattr(Credentials, "renew_login_soon", lambda _: None)
+    parts = parts_of(await start_at_low_rate(mesh))
+
+    async def refreshed_login() -> str:
+        parts.scope.loop.call_soon_threadsafe(parts.presence.credentials.refresh_soon)
+        await mesh.advance(2)
+        return (mesh.folder("edge") / "login.jwt").read_text()
+
+    first = await refreshed_login()
+    assert await refreshed_login() == first
+    await mesh.command("grant issue edge 'office/>' --action reads")
+    second = await refreshed_login()
+    assert first != second == await refreshed_login()
+    await mesh.skip("7h")
+    assert await refreshed_login() != second

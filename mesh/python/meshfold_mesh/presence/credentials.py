@@ -81,6 +81,9 @@ REFRESH_S: Final = 600.0
 RETRY_S: Final = 30.0
 #: The same for a node without any grant.
 GRANTLESS_S: Final = 5.0
+#: At the low reporting rate, a login is kept for this many milliseconds unless its basis changes. Each new
+#: one costs a reconnect, and about 50 kB. A login is valid for at least a day.
+LOW_RATE_LOGIN_MS: Final = 6 * 3_600_000
 #: If the server rejects the login, the node requests a new one immediately, and then with exponential backoff
 #: up to the maximum.
 REFUSED_S_MIN: Final = 0.5
@@ -131,6 +134,8 @@ class Credentials:
         #: are in use; otherwise 0
         self._again_s = 0.0
         self._logging_in = asyncio.Lock()
+        #: `_login_basis` of the last response that had a login, and when that login was saved
+        self._last_login: tuple[object, int] = (None, 0)
         #: what is in use and not on disk yet: hashes of grants, and the functions that save identities
         self._unsaved_grants: set[bytes] = set()
         self._unsaved: deque[Callable[[], None]] = deque(maxlen=UNSAVED_MAX)
@@ -240,10 +245,10 @@ class Credentials:
             timeout_s=wait_s,
         )
 
-    async def _ask_keys(self, ask_s: float) -> MemberKeys:
+    async def _ask_keys(self, ask_s: float, *, login: bool = True) -> MemberKeys:
         grants = [grant.raw for grant in self._me.grants.values()]
         request = FetchKeys(
-            grants, nonce=os.urandom(16), login=True, routes=self._trust.wildcard_routes.name_next()
+            grants, nonce=os.urandom(16), login=login, routes=self._trust.wildcard_routes.name_next()
         )
         try:
             answer = await self._voter_client.ask(KEYS, request, ask_s, self._prove)
@@ -357,8 +362,11 @@ class Credentials:
         self._unsaved_grants.clear()
         save_logins = partial(self._me.store.save_logins, has_login=not self._connection.transport.narrow)
         try:
-            changed |= await asyncio.to_thread(save_logins, answer.login, answer.narrow, grace_ms // 1000)
-            self._problems.clear("login")
+            if answer.login:
+                self._last_login = None, 0
+                changed |= await asyncio.to_thread(save_logins, answer.login, answer.narrow, grace_ms // 1000)
+                self._last_login = _login_basis(answer), self._me.clock.now_ms()
+                self._problems.clear("login")
         except FrameRejected as error:
             # The clock of the voter that signed it may be wrong. Use the rest of the response, and keep the
             # old login.
@@ -421,7 +429,10 @@ class Credentials:
         again_s = min(max(2 * self._again_s, FIRST_RETRY_S), RETRY_S)
         self._again_s = 0.0
         try:
-            changed = await self._install(await self._ask_keys(min(REFRESH_ASK_S + again_s, KEYS_ASK_S_MAX)))
+            answer = await self._ask_again(
+                min(REFRESH_ASK_S + again_s, KEYS_ASK_S_MAX), renew_login=renew_login
+            )
+            changed = await self._install(answer)
             if changed or renew_login:
                 await self._log_in()
             if me.grants:
@@ -454,6 +465,16 @@ class Credentials:
                 # grants do.
                 with contextlib.suppress(MeshfoldError):
                     await self._log_in()
+
+    async def _ask_again(self, ask_s: float, *, renew_login: bool) -> MemberKeys:
+        """The response has no login if the node can keep the one that it has."""
+        basis, saved_ms = self._last_login
+        is_recent = 0 <= self._me.clock.now_ms() - saved_ms < LOW_RATE_LOGIN_MS
+        if is_recent and self._me.reporting.is_low and not (renew_login or self._connection.transport.narrow):
+            answer = await self._ask_keys(ask_s, login=False)
+            if _login_basis(answer) == basis:
+                return answer
+        return await self._ask_keys(ask_s)
 
     async def _log_in(self) -> None:
         async with self._logging_in:
@@ -501,3 +522,9 @@ class Credentials:
         """Handle `shredded`: report whether an epoch is erased here."""
         self._trust.require_voter(sender)
         return ErasureStatus(await self._policy_sync.has_shredded(request.name))
+
+
+def _login_basis(answer: MemberKeys) -> object:
+    """Return what determines the permissions, the signer and the lifetime of a login."""
+    grace_ms = PolicyRecord.parse(answer.policy).grace_ms
+    return sorted(answer.grants), answer.identity, answer.voter_state, grace_ms
