@@ -37,6 +37,8 @@ EXEMPT = {
         "actors.templates.* core.flow.mailbox mesh.sites.merge_rules": "values of users",
         "actors.files.* actors.reflow.* core.manifest.*": "documented files of users",
         "mesh.consumers.partitions.keys mesh.voter.grants.rule_handlers": "the input of a hash",
+        "mesh.member.signed_files": "the input of a signature",
+        "connectors.gateway.variables": "values of users",
         "mesh.node.introspection.route_tables mesh.voter.members.contact_handlers": "measures a size",
         "mesh.voter.store.schemas": "checks that a schema is canonical JSON",
         "mesh.transport.* mesh.log.client.jetstream mesh.voter.store.stream": "the protocol of NATS",

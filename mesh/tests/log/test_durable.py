@@ -31,9 +31,9 @@ from meshfold.security import Capability
 from meshfold_core.model.registry import Action
 from meshfold_mesh.log import ProducerId, ReaderOffset, Retention, Sections
 from meshfold_mesh.node.local_mesh import LocalMesh
+from meshfold_mesh.protocol.acknowledgements import DURABLE_ACKNOWLEDGE, AcknowledgeRequest
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
-from meshfold_mesh.protocol.store import DURABLE_ACKNOWLEDGE, AcknowledgeRequest
 from meshfold_mesh.rules.links import CARRYING
 
 

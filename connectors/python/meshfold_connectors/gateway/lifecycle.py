@@ -110,7 +110,8 @@ class GatewayLifecycle(ABC):
                     return False
                 if (earlier := fallback or await asyncio.to_thread(self._earlier_than, plan)) is None:
                     raise
-                self.plan, fallback = earlier, None
+                self.plan = earlier
+                fallback = None
                 self._refuse(error, plan)
             else:
                 return True

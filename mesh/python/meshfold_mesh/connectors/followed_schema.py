@@ -99,9 +99,11 @@ class FollowedSchema:
             while True:
                 why = "no node has declared that route"
                 try:
-                    found = await context.voters.ask(DECLARATION_FIND, FindDeclaration(self._given.address))
-                    if found.declared is not None:
-                        return found.declared.route(_schema_of).schema
+                    response = await context.voters.ask(
+                        DECLARATION_FIND, FindDeclaration(self._given.address)
+                    )
+                    if response.declared is not None:
+                        return response.declared.route(_schema_of).schema
                 except MeshfoldError as error:
                     why = error.what
                 problems.report(

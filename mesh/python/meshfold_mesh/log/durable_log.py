@@ -65,6 +65,7 @@ from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.acknowledgements import AcknowledgeRequest, AcknowledgingPartitions
 from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.declarations import LookedUpRoute
 from meshfold_mesh.protocol.partition import Partition
@@ -79,8 +80,6 @@ from meshfold_mesh.protocol.store import (
     DURABLE_ROUTES,
     DURABLE_STATE,
     DURABLE_TRIM,
-    AcknowledgeRequest,
-    AcknowledgingPartitions,
     DeclareResponse,
     DeclareRoute,
     FollowResponse,

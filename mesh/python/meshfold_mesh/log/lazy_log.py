@@ -23,7 +23,7 @@ from meshfold_mesh.protocol.local_routes import (
     LOCAL_BATCHES,
     LOCAL_LOCATE,
     LOCAL_SUMMARIES,
-    LocalBatches,
+    LocalPage,
     LocalRange,
     LocalRoute,
     LocalSummaries,
@@ -137,7 +137,7 @@ class LazyLog:
     async def _on_local_summaries(self, sender: Identity, query: LocalRange) -> LocalSummaries:
         return await self._local_queries().summaries(sender, query)
 
-    async def _on_local_batches(self, sender: Identity, query: LocalRange) -> LocalBatches:
+    async def _on_local_batches(self, sender: Identity, query: LocalRange) -> LocalPage:
         return await self._local_queries().batches(sender, query)
 
     def resume(self) -> None:

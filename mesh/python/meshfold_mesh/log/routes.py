@@ -42,14 +42,14 @@ from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.enrolment.link_grants import carries
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.route_rows import OutboxRow
-from meshfold_mesh.protocol.store import (
+from meshfold_mesh.protocol.acknowledgements import (
     DURABLE_ACKNOWLEDGE,
     DURABLE_RESUME,
-    DURABLE_WRITER_ADDED,
     AcknowledgeRequest,
     AcknowledgeResponse,
 )
+from meshfold_mesh.protocol.route_rows import OutboxRow
+from meshfold_mesh.protocol.store import DURABLE_WRITER_ADDED
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_security import Identity, Keyring
 

@@ -17,8 +17,8 @@ __all__ = (
     "LOCAL_SUMMARIES",
     "PAGE_BYTES",
     "LocalBatch",
-    "LocalBatches",
     "LocalOutbox",
+    "LocalPage",
     "LocalRange",
     "LocalRoute",
     "LocalSummaries",
@@ -66,7 +66,7 @@ class LocalBatch(Record, frozen=True, array_like=True):
     description: bytes
 
 
-class LocalBatches(Record, frozen=True):
+class LocalPage(Record, frozen=True):
     """The first batches of a range."""
 
     batches: list[LocalBatch]
@@ -95,7 +95,7 @@ LOCAL_LOCATE: Final = Call(
 LOCAL_BATCHES: Final = Call(
     "local_batches",
     LocalRange,
-    LocalBatches,
+    LocalPage,
     answered_by="node",
     timeout_s=15.0,
     repeatable=True,

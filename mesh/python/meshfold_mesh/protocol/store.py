@@ -24,7 +24,6 @@ from meshfold_mesh.protocol.supersessions import Supersessions
 __all__ = (
     "CHECKED_MAX",
     "CREDIT_BYTES",
-    "DURABLE_ACKNOWLEDGE",
     "DURABLE_CHECK",
     "DURABLE_CHUNK",
     "DURABLE_DECLARE",
@@ -35,7 +34,6 @@ __all__ = (
     "DURABLE_PULL",
     "DURABLE_QUOTA",
     "DURABLE_RELEASE",
-    "DURABLE_RESUME",
     "DURABLE_RETENTION",
     "DURABLE_ROUTES",
     "DURABLE_SCHEMA",
@@ -53,9 +51,6 @@ __all__ = (
     "SIZE_BYTES_MIN",
     "STREAM_REPLICAS",
     "WRITERS_TOLD_MAX",
-    "AcknowledgeRequest",
-    "AcknowledgeResponse",
-    "AcknowledgingPartitions",
     "CheckResponse",
     "CheckStream",
     "ChunkWriter",
@@ -76,7 +71,6 @@ __all__ = (
     "PullEntries",
     "Quota",
     "ReleaseConsumer",
-    "ResumeAcknowledgements",
     "Retention",
     "RouteLayout",
     "RoutePage",
@@ -562,44 +556,6 @@ class StoreSummary(Record, frozen=True):
     offline: tuple[str, ...] = ()
 
 
-class AcknowledgingPartitions(ChangeRequest, frozen=True):
-    """A set of partitions of a consumer. An event is acknowledged only when all partitions have it."""
-
-    consumer: Annotated[str, msgspec.Meta(max_length=128)]
-    total: Annotated[int, msgspec.Meta(ge=1, le=64)]
-    numbers: Annotated[list[Annotated[int, msgspec.Meta(ge=0, lt=64)]], msgspec.Meta(max_length=64)]
-
-
-class AcknowledgeRequest(ChangeRequest, frozen=True):
-    """The query `durable_acknowledge`, to a producer: the sender has its events up to a sequence number."""
-
-    route: str
-    incarnation: _Tag
-    seq: Count
-    #: `read` only queries whether the producer is waiting for `processed`
-    level: Literal["read", "processed", "replicated"]
-    #: the timestamp of a snapshot, if `seq` counts the snapshot's parts instead. A link cannot see which
-    #: events they replace
-    snapshot: int = 0
-    #: the partitions that have the events, if the sender's consumer is partitioned
-    partitions: AcknowledgingPartitions | None = None
-
-
-class AcknowledgeResponse(Record, frozen=True):
-    """A producer's response to an acknowledgement."""
-
-    #: whether the producer is waiting for one of these events to be `processed`
-    is_awaited: bool = False
-    #: whether the sender should pause its acknowledgements until it receives `durable_resume`
-    pause: bool = False
-
-
-class ResumeAcknowledgements(Record, frozen=True):
-    """The query `durable_resume`, to a reader: the sender waits for its events to be `processed`."""
-
-    route: str
-
-
 class FetchChunk(Record, frozen=True):
     """The query `durable_chunk`: have the broker send a stored chunk to the sender's inbox.
 
@@ -802,24 +758,6 @@ DURABLE_STORE: Final = Call(
     timeout_s=3.0,
     repeatable=True,
     changes_mesh=False,
-)
-DURABLE_RESUME: Final = Call(
-    "durable_resume",
-    ResumeAcknowledgements,
-    Empty,
-    answered_by="node",
-    timeout_s=2.0,
-    repeatable=True,
-    changes_mesh=False,
-)
-DURABLE_ACKNOWLEDGE: Final = Call(
-    "durable_acknowledge",
-    AcknowledgeRequest,
-    AcknowledgeResponse,
-    answered_by="node",
-    timeout_s=5.0,
-    repeatable=True,
-    changes_mesh=True,
 )
 #: A voter notifies the only writer of a route that it has got a second one. A node that misses this finds
 #: out when it repeats `durable_follow`.

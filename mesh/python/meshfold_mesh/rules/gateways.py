@@ -70,9 +70,9 @@ def parse_variables(document: Document, value: object) -> dict[str, dict[str, An
                 raise document.error(
                     (*place, name), f"a gateway file cannot contain the value of {name}", fix
                 )
-    for one, other in combinations([node for node in tables if "*" in node], 2):
-        if may_be_one_node(one, other) and (both := tables[one].keys() & tables[other].keys()):
-            what = f"{one} and {other} can match the same node, and both define {min(both)}"
+    for first, other in combinations([node for node in tables if "*" in node], 2):
+        if may_be_one_node(first, other) and (both := tables[first].keys() & tables[other].keys()):
+            what = f"{first} and {other} can match the same node, and both define {min(both)}"
             raise document.error(("variables", other), what, "define it for one of them")
     return tables
 
@@ -88,13 +88,13 @@ def _is_json(value: object, depth: int) -> bool:
 
 def check_assignments(document: Document, roles: Sequence[Role]) -> None:
     """Reject roles that could give one node two gateway files."""
-    for one, other in combinations([role for role in roles if role.gateway], 2):
-        patterns = [name for name in one.nodes if "*" in name]
+    for first, other in combinations([role for role in roles if role.gateway], 2):
+        patterns = [name for name in first.nodes if "*" in name]
         for index, name in enumerate(other.nodes):
-            if name in one.nodes or ("*" in name and any(may_be_one_node(name, own) for own in patterns)):
+            if name in first.nodes or ("*" in name and any(may_be_one_node(name, own) for own in patterns)):
                 raise document.error(
                     ("nodes", other.name, index),
-                    f"{name} could get a gateway file from both {one.name} and {other.name}",
+                    f"{name} could get a gateway file from both {first.name} and {other.name}",
                     "list the nodes of one role by their exact names, which take precedence over *",
                 )
 

@@ -31,7 +31,7 @@ from meshfold_security.capability import covers
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("NodeOutcome", "Rollout", "outcome_lines", "wait_for_rollout")
+__all__ = ("GatewayChange", "NodeOutcome", "outcome_lines", "wait_for_rollout")
 
 #: The nodes that are checked at the same time.
 CHECKS_MAX: Final = 16
@@ -51,18 +51,21 @@ class NodeOutcome(Record, frozen=True):
     details: list[str] = field(default_factory=list[str])
 
 
-class Rollout:
+class GatewayChange:
     """The change of the gateway files from the current revision to a proposed one."""
 
     def __init__(self, current: Revision, proposed: RulesText) -> None:
-        self._old, self._new = parse_rules(current.text), parse_rules(proposed.text)
-        self._old_files, self._new_files = current.files, proposed.files
+        self._old = parse_rules(current.text)
+        self._new = parse_rules(proposed.text)
+        self._old_files = current.files
+        self._new_files = proposed.files
         self._before = files_by_role(self._old, current.files, current.revision)
         self.by_role = files_by_role(self._new, proposed.files, current.revision + 1)
 
     def differences(self) -> list[str]:
         """Return a unified diff of the gateway files and the variables."""
-        old, new = _documents(self._old, self._old_files), _documents(self._new, self._new_files)
+        old = _documents(self._old, self._old_files)
+        new = _documents(self._new, self._new_files)
         return [
             line
             for name in new | old

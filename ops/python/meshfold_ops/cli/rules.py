@@ -21,7 +21,7 @@ from meshfold_mesh.protocol.rules import (
 )
 from meshfold_ops.cli.grants import grant_line
 from meshfold_ops.cli.options import Invocation, on_mesh
-from meshfold_ops.cli.rollout import NodeOutcome, Rollout, outcome_lines, wait_for_rollout
+from meshfold_ops.cli.rollout import GatewayChange, NodeOutcome, outcome_lines, wait_for_rollout
 from meshfold_ops.cli.support import say
 
 if TYPE_CHECKING:
@@ -84,9 +84,9 @@ def plan(call: Invocation, file: RulesFile = Path("rules.toml")) -> None:
 
     async def preview(node: Node) -> RulesReport:
         plan = await node.admin.query(RULES_PLAN, request)
-        rollout = Rollout(await node.admin.query(RULES_EXPORT, RulesQuery()), request)
-        gateways = await rollout.check(node, plan)
-        return RulesReport(**structs.asdict(plan), diff=rollout.differences(), gateways=gateways)
+        files = GatewayChange(await node.admin.query(RULES_EXPORT, RulesQuery()), request)
+        gateways = await files.check(node, plan)
+        return RulesReport(**structs.asdict(plan), diff=files.differences(), gateways=gateways)
 
     def lines(plan: RulesReport) -> list[str]:
         outlook = [f"`meshfold apply` would write revision {plan.revision + 1}"] if plan.differs else []
@@ -114,14 +114,14 @@ def apply(
 
     async def change(node: Node) -> RulesReport:
         node.diagnostics.inspector.require_admin("apply rules")
-        rollout = Rollout(await node.admin.query(RULES_EXPORT, RulesQuery()), request)
-        signature = node.admin.revisions.sign(rollout.by_role) if rollout.by_role else None
+        files = GatewayChange(await node.admin.query(RULES_EXPORT, RulesQuery()), request)
+        signature = node.admin.revisions.sign(files.by_role) if files.by_role else None
         plan = await node.admin.query(RULES_APPLY, structs.replace(request, signature=signature))
         gateways: list[NodeOutcome] = []
-        if rollout.by_role:
+        if files.by_role:
             say(f"waiting for the gateways to start revision {plan.revision}")
             gateways = await wait_for_rollout(node, wait_s)
-        return RulesReport(**structs.asdict(plan), diff=rollout.differences(), gateways=gateways)
+        return RulesReport(**structs.asdict(plan), diff=files.differences(), gateways=gateways)
 
     def lines(plan: RulesReport) -> list[str]:
         applied = [f"applied revision {plan.revision}"] if plan.differs else []

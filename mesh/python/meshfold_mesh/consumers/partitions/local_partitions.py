@@ -24,7 +24,8 @@ from meshfold_mesh.log import DurableLog, ReaderOffset
 from meshfold_mesh.log.reading.seeker import Seeker
 from meshfold_mesh.log.subscriptions.acknowledger import Acknowledger
 from meshfold_mesh.member.refusals import Refusals
-from meshfold_mesh.protocol.store import AcknowledgingPartitions, StreamOffset
+from meshfold_mesh.protocol.acknowledgements import AcknowledgingPartitions
+from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_native import events_report, hash_slot
 
 __all__ = ("LocalPartitions",)

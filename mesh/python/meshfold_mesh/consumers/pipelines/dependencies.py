@@ -51,16 +51,16 @@ class Dependencies:
 
         :param until: operators that are included, but whose inputs are not followed
         """
-        found = Upstream(set(), set())
+        reached = Upstream(set(), set())
         waiting = list(routes)
         while waiting:
-            if (route := waiting.pop()) not in found.routes:
-                found.routes.add(route)
+            if (route := waiting.pop()) not in reached.routes:
+                reached.routes.add(route)
                 waiting += self.sources.get(route, ())
                 for name in self.writers.get(route, ()):
-                    found.operators.add(name)
+                    reached.operators.add(name)
                     waiting += () if name in until else (port.route for port in self.operators[name].inputs)
-        return found
+        return reached
 
     def before(self, names: Iterable[str]) -> Upstream:
         """Return what is upstream of operators."""

@@ -164,11 +164,11 @@ def lookbacks(
     def of_route(route: Route[Any]) -> int:
         if route not in known:
             known[route] = END_OF_TIME_NS  # applies if the route is in a cycle
-            found = [
+            lookbacks = [
                 *map(of_operator, graph.writers.get(route, ())),
                 *map(of_route, graph.sources.get(route, ())),
             ]
-            known[route] = unknown if graph.has_unknown_writer(route) else max(found, default=0)
+            known[route] = unknown if graph.has_unknown_writer(route) else max(lookbacks, default=0)
         return known[route]
 
     return {route.address: ns for route in outputs if (ns := of_route(route))}

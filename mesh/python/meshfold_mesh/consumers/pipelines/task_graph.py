@@ -305,8 +305,8 @@ class TaskGraph:
 
     def is_replayed_input(self, address: str) -> bool:
         """Return whether a route is one of `replayed_inputs`, or matches one."""
-        found = self._inputs.get(address)
-        return found is None or self._inputs.given(found) in self.replayed_inputs
+        route = self._inputs.get(address)
+        return route is None or self._inputs.given(route) in self.replayed_inputs
 
     def lacks_new_input(self, rewind: Rewind) -> bool:
         """Return whether a rewind rebuilds state from an old input and a new one, which it cannot replay."""

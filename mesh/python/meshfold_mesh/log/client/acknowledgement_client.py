@@ -11,14 +11,14 @@ from typing import Final
 
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.call import NOTHING, Empty
-from meshfold_mesh.protocol.store import (
+from meshfold_mesh.protocol.acknowledgements import (
     DURABLE_ACKNOWLEDGE,
     DURABLE_RESUME,
     AcknowledgeRequest,
     AcknowledgeResponse,
     ResumeAcknowledgements,
 )
+from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_security import Identity
 

@@ -26,8 +26,8 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.local_routes import (
     PAGE_BYTES,
     LocalBatch,
-    LocalBatches,
     LocalOutbox,
+    LocalPage,
     LocalRange,
     LocalRoute,
     LocalSummaries,
@@ -80,7 +80,7 @@ class LocalQueries:
                 left -= len(page[-1])
         return LocalSummaries(page)
 
-    async def batches(self, sender: Identity, query: LocalRange) -> LocalBatches:
+    async def batches(self, sender: Identity, query: LocalRange) -> LocalPage:
         """Return the first batches of a range."""
         rows = self._outbox(sender, query)
         route = Route(rows.address, Schema.bytes(), "sealed", False)
@@ -103,7 +103,7 @@ class LocalQueries:
                 parts = header.encode(), opened.meta, opened.payload, rows.description(header.schema_id)
                 batches.append(LocalBatch(row.number, row.at_ms, *parts))
                 size_bytes += sum(len(part or b"") for part in parts)
-        return LocalBatches(batches, last, damaged)
+        return LocalPage(batches, last, damaged)
 
     def _outbox(self, sender: Identity, query: LocalRange) -> LocalRows:
         for rows in self._log.outboxes.readable:

@@ -15,7 +15,7 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.log.client.acknowledgement_client import PAUSE_S_MAX
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.offset import ReaderOffset, SequenceRanges
-from meshfold_mesh.protocol.store import AcknowledgingPartitions
+from meshfold_mesh.protocol.acknowledgements import AcknowledgingPartitions
 
 __all__ = ("Acknowledger",)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from meshfold_mesh.protocol.store import AcknowledgingPartitions
+from meshfold_mesh.protocol.acknowledgements import AcknowledgingPartitions
 
 __all__ = ("Acknowledgements",)
 

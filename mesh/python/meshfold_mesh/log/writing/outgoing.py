@@ -36,8 +36,8 @@ from meshfold_mesh.log.writing.waiters import Waiter, Waiters
 from meshfold_mesh.log.writing.writer import CONFIRM_S, IDLE_S, RouteWriter
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.acknowledgements import AcknowledgingPartitions
 from meshfold_mesh.protocol.site_names import SPANS
-from meshfold_mesh.protocol.store import AcknowledgingPartitions
 from meshfold_native import running_turn, stamps_events
 from meshfold_security import Keyring
 

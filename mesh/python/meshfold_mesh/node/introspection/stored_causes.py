@@ -71,13 +71,13 @@ class StoredCauses:
             own = await self._find_own(tag, of_route)
             rest = [event_id for event_id in of_route if not (event_id in own and own[event_id].cause.known)]
             stored = await self._find_at_broker(tag, rest) if rest else {}
-            results |= stored | own | {event_id: one for event_id, one in stored.items() if one.cause.known}
+            results |= stored | own | {event_id: row for event_id, row in stored.items() if row.cause.known}
             for event_id in (event_id for event_id in rest if event_id not in own and not self._failure):
                 if event_id not in stored or stored[event_id].cause.missing in ("not_stored", "expired"):
                     results |= await self._find_remote(event_id)
             if not own:
                 # The producer may have turned out to be on this machine.
-                results |= await self._find_own(tag, [one for one in rest if _is_local(results.get(one))])
+                results |= await self._find_own(tag, [key for key in rest if _is_local(results.get(key))])
         return results
 
     async def _find_own(self, tag: bytes, ids: list[str]) -> dict[str, StoredCause]:
