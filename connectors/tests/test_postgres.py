@@ -24,7 +24,7 @@ from meshfold.core import Graph, route, sum_
 from meshfold.core.errors import ConfigError, Rejected
 from meshfold_connectors import postgres
 from meshfold_connectors.conformance.harness import RESULTS, Harness, until
-from meshfold_core.model.registry import Action
+from meshfold_core.model.registry import Action, Taint
 from meshfold_ops.lookup.consumers import find_consumer, listed_tasks, submit_command
 from meshfold_security import Capability
 
@@ -119,6 +119,16 @@ async def test_a_result_has_one_row_and_no_older_update_replaces_it(peer: Table)
         assert await rows() == [(0, False), (13, False), (14, False), (21, True)]
     async with opened(sink, RESULTS) as offset:
         assert offset == b"4"
+
+
+async def test_a_row_from_partial_state_is_marked(peer: Table) -> None:
+    graph = Graph()
+    await peer.start()
+    for batch in (((1.0, []),), ((2.0, [Taint.STATE_PARTIAL]), (3.0, [])), ((4.0, []),)):
+        async with opened(sink := peer.connector()(), RESULTS):
+            await sink.write([graph.publish(RESULTS, value, taints=taints) for value, taints in batch], b"1")
+    rows = await peer.query("SELECT value, state_partial FROM numbers ORDER BY value")
+    assert rows == [(1, False), (2, True), (3, False), (4, False)]
 
 
 async def test_a_provisional_row_appears_at_once_and_the_final_one_replaces_it(

@@ -15,12 +15,13 @@ import asyncpg
 import msgspec
 
 from meshfold_connectors.endpoint import Endpoint
-from meshfold_connectors.postgres_results import PROVISIONAL_COLUMN, StoredRow, changes, signed
+from meshfold_connectors.postgres_results import FLAG_COLUMN, StoredRow, changes, signed
 from meshfold_connectors.postgres_table import Table, column_type, quoted
 from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.history.layout import Layout
 from meshfold_core.model.event import Event
+from meshfold_core.model.registry import Taint
 from meshfold_core.model.results import last_updates
 from meshfold_core.ports.connectors import Secret, Setup
 from meshfold_core.schema.codec import finite
@@ -65,7 +66,8 @@ class Postgres:
 
     With the first result of a window, the sink adds the columns `result_id` and `provisional`. Each result
     has one row: an update replaces the provisional row atomically, and only a rewind replaces a final row.
-    The sink deletes the rows of the results that a rewind has superseded.
+    The sink deletes the rows of the results that a rewind has superseded. With the first event that
+    is tainted `STATE_PARTIAL`, it adds the boolean column `state_partial`.
 
     If the table does not fit the route and the sink cannot migrate it, the sink waits, and `meshfold status`
     shows the statement to run. An event becomes a dead letter only if the database rejects its row in
@@ -129,6 +131,7 @@ class Postgres:
         columns |= {name: column_type(shape, layout.root) for name, shape in layout.fields.items()}
         self._row_key = f"{quoted(layout.time)}, {quoted(self._id)}"
         self._result_columns = layout.free_name("result_id"), layout.free_name("provisional")
+        self._partial_column = layout.free_name("state_partial")
         self._connection = await self._connect(setup)
         await Table(self._offsets).migrate(self._connection, _OFFSET_COLUMNS, "into_table, sink, route")
         existing = await self._definition.column_names(self._connection)
@@ -148,7 +151,7 @@ class Postgres:
 
     async def _use_columns(self, columns: dict[str, str], *, with_results: bool) -> None:
         if with_results:
-            columns = columns | dict(zip(self._result_columns, ("bigint", PROVISIONAL_COLUMN), strict=True))
+            columns = columns | dict(zip(self._result_columns, ("bigint", FLAG_COLUMN), strict=True))
         await self._definition.migrate(self._connection, columns, self._row_key)
         self._columns = columns
         self._has_results = with_results
@@ -269,6 +272,9 @@ class Postgres:
         )
         if has_results and not self._has_results:
             await self._use_columns(self._columns, with_results=True)
+        if self._partial_column not in self._columns and any(map(_is_partial, events)):
+            columns = self._columns | {self._partial_column: FLAG_COLUMN}
+            await self._use_columns(columns, with_results=self._has_results)
         try:
             if has_results:
                 self._last_row = await self._write_results(last_updates(events), offset)
@@ -381,6 +387,7 @@ class Postgres:
         # Decoded JSON has neither bytes nor NaN.
         is_plain = layout.schema.kind == "json"
         times = {ns: _time_of(ns) for ns in {event.time for event in events}}
+        has_partial = self._partial_column in self._columns
         rows: list[dict[str, Any]] = []
         for event in events:
             for place, row in enumerate(layout.rows(event)):
@@ -394,6 +401,8 @@ class Postgres:
                     row.update(
                         zip(self._result_columns, (signed(event.result_id), event.provisional), strict=True)
                     )
+                if has_partial:
+                    row[self._partial_column] = _is_partial(event)
                 rows.append(row)
         return rows
 
@@ -402,6 +411,10 @@ class Postgres:
         if self._connection is not None:
             self._connection.terminate()
         self._connection = None
+
+
+def _is_partial(event: Event[Any]) -> bool:
+    return Taint.STATE_PARTIAL in event.taints
 
 
 def _time_of(time_ns: int) -> datetime:

@@ -15,10 +15,10 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.results import ResultKey, result_key
 
-__all__ = ("PROVISIONAL_COLUMN", "StoredRow", "changes", "signed")
+__all__ = ("FLAG_COLUMN", "StoredRow", "changes", "signed")
 
 #: The default applies to the rows that a table had before its first result.
-PROVISIONAL_COLUMN: Final = "boolean NOT NULL DEFAULT false"
+FLAG_COLUMN: Final = "boolean NOT NULL DEFAULT false"
 
 
 class StoredRow(NamedTuple):

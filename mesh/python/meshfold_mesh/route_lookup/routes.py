@@ -223,7 +223,7 @@ def _not_declared(address: Address, responses: Responses[LocalRoute]) -> ConfigE
     if holders := ", ".join(name for name, located in responses.answers.items() if located.address):
         return ConfigError(
             f"{address.short} is a local route, which is stored only on {holders}",
-            fix="run the command on that machine, with the context of the node",
+            fix="run the command on that machine, with --context STATE_DIRECTORY/context.json",
             item=address.short,
         )
     absent = {*responses.offline, *(text.partition(":")[0] for text in responses.silent)}

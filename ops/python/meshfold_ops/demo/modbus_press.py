@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import contextlib
 import math
@@ -48,5 +49,7 @@ async def _main(port: int) -> None:
 
 def main() -> None:
     """Serve on the port that is given on the command line, until Ctrl-C."""
+    parser = argparse.ArgumentParser("python -m meshfold.ops.demo.modbus_press", description=__doc__)
+    parser.add_argument("port", type=int, nargs="?", default=PORT)
     with contextlib.suppress(KeyboardInterrupt):
-        asyncio.run(_main(int(sys.argv[1]) if sys.argv[1:] else PORT))
+        asyncio.run(_main(parser.parse_args().port))
