@@ -141,6 +141,7 @@ async def test_plan_predicts_each_rejection_and_the_previous_revision_runs(
     mesh.allow_failures()
     await fleet.start("site-1")
     await fleet.run("apply")
+    node = mesh.node("site-1")
     as_text = FILE.replace('scaled", schema = "float"', 'scaled", schema = "str"')
     mistakes = {
         "other.local": FILE.replace('${broker}", subject = "tags', 'other.local", subject = "tags'),
@@ -161,6 +162,7 @@ async def test_plan_predicts_each_rejection_and_the_previous_revision_runs(
         assert (code, "rejected: site-1" in said) == (1, True), said
         assert await fleet.members() == {"site-1": ("rejected", 1)}
         assert await fleet.scaled("site-1") == 2.0
+    assert mesh.node("site-1") is node, "a rejected revision has restarted the node"
     assert "is rejected, and revision 1 runs" in " ".join((await mesh.status()).problems)
 
     # The permission and the file that needs it arrive in one revision.
@@ -265,6 +267,15 @@ def test_an_allow_list_must_not_include_the_settings(tmp_path: Path) -> None:
     for effects in (Effects(files=[tmp_path]), Effects(secrets=[tmp_path.parent])):
         with pytest.raises(ConfigError, match="the rules could reach the settings"):
             require_protected(GatewayEnvironment(effects), paths)
+
+
+def test_an_aggregate_needs_a_field_in_the_schema() -> None:
+    window = 'use = "window", config = { width = "1m", aggregate = { n = "count", top = "max" } }'
+    file = FILE.replace('use = "compute", config.expression = "value * ${factor}"', window)
+    file = file.replace('scaled", schema = "float"', 'scaled", schema = { n = "int" }')
+    environment = GatewayEnvironment(Effects(), enforces=False, variables={"broker": "plc"})
+    [error] = Plan(Path("gateway.toml"), file.encode(), environment).errors
+    assert "no field for the aggregate top" in str(error)
 
 
 def test_an_exact_name_selects_the_canary() -> None:

@@ -7,6 +7,7 @@ it runs an empty file and waits for the next one, so that an operator can always
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import math
 from collections.abc import Iterator
@@ -16,7 +17,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from meshfold_connectors.gateway.installation import Installation
-from meshfold_connectors.gateway.lifecycle import GatewayLifecycle, version_in
+from meshfold_connectors.gateway.lifecycle import GatewayLifecycle, needs_new_node, version_in
 from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 from meshfold_connectors.gateway.revision_plan import (
     UNREACHABLE,
@@ -27,7 +28,7 @@ from meshfold_connectors.gateway.revision_plan import (
     require_space,
 )
 from meshfold_connectors.gateway.saved_version import SavedVersion
-from meshfold_core.concurrency.tasks import Backoff, first_of, wait_for_event
+from meshfold_core.concurrency.tasks import Backoff, all_of, first_of, wait_for_event
 from meshfold_core.errors import GrantDenied, KeyMissing, MeshfoldError, QueueFull, StoreUnavailable
 from meshfold_core.logs import get_logger
 from meshfold_core.model.problems import Problems
@@ -234,6 +235,10 @@ class AssignedGateway(GatewayLifecycle):
                 await asyncio.to_thread(require_space, revision.signed.content, self._saved)
             plan = await self._plan_of(revision)
             check_name(before, plan)
+            if revision is not accepted and needs_new_node(self.plan, plan):
+                # A restart interrupts the sources, so it should not be in vain.
+                with contextlib.suppress(*UNREACHABLE):
+                    await all_of(map(node.admin.revisions.dry_run, plan.written.values()))
             await self._switch(installation, plan)
         except MeshfoldError as error:
             self._fail(revision, error)

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import msgspec
 from msgspec import structs
@@ -20,7 +20,7 @@ from meshfold_actors.files.loader import Loader, PackSource
 from meshfold_actors.files.syntax import convert, located
 from meshfold_actors.names import unknown
 from meshfold_actors.network import Network
-from meshfold_actors.spec import ConnectionSpec, NetworkSpec
+from meshfold_actors.spec import ActorSpec, ConnectionSpec, NetworkSpec
 from meshfold_connectors.connector_classes import Kind, extra_of, find_class, load_class
 from meshfold_connectors.endpoint import Reach
 from meshfold_connectors.gateway.connector_factory import ConnectorFactory
@@ -271,12 +271,27 @@ class Plan:
                     types = {own: self.routes[ends[0]].schema.descriptor()} | actors[actor].types
                     actors[actor] = structs.replace(actors[actor], types=types)
                     exposed[f"{ends[0]}-{place}" if ends[0] in exposed else ends[0]] = port
+                    if link.sink in self.routes and own == "out":
+                        self._require_aggregates(actors[actor], link.sink)
         for name in (name for name, actor in actors.items() if actor.on is not None):
             with self._at(f"actors.{name}"):
                 raise WiringError(
                     "a gateway runs on one node", fix="leave out `on`, and use routes", item=name
                 )
         return structs.replace(network, actors=actors, connections=tuple(inner), exposed=exposed)
+
+    def _require_aggregates(self, actor: ActorSpec, route: str) -> None:
+        """Reject a window with an aggregate that the schema of its route would discard."""
+        aggregates: object = actor.config.get("aggregate") if actor.use == "window" else None
+        schema = self.document.routes[route].schema
+        if isinstance(aggregates, dict) and isinstance(schema, dict):
+            fields = {name.removesuffix("?") for name in schema}
+            for name in (name for name in cast("dict[str, object]", aggregates) if name not in fields):
+                raise WiringError(
+                    f"the schema of {route} has no field for the aggregate {name:.100}",
+                    fix=f'add {name:.100} = "float?" to that schema, or another type',
+                    item=route,
+                )
 
     def _check_fleets(self) -> None:
         fleets = [route for route in self.routes.values() if route.placeholders]

@@ -33,7 +33,7 @@ LOOKUP_S: Final = 2.0
 #: The schemas of batches for which the decision is remembered.
 SCHEMAS_MAX: Final = 256
 #: A field with such a name would take the column of the event's own attribute.
-_ATTRIBUTES: Final = frozenset(["device", "id", "key", "provisional", "time"])
+_ATTRIBUTES: Final = frozenset(["device", "id", "key", "provisional", "result_id", "state_partial", "time"])
 _UNUSABLE: Final[tuple[type[BaseException], ...]] = (SchemaMismatch, *CODEC_ERRORS)
 
 

@@ -17,7 +17,7 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh.member.authorization import missing_grant
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.gateways import GatewayFiles, SignedFiles
-from meshfold_mesh.protocol.rules import RulesSignature
+from meshfold_mesh.protocol.rules import ProposedSignature, RulesSignature
 from meshfold_security import Grant, GrantStore
 from meshfold_security.keys import verify
 
@@ -35,7 +35,7 @@ def _administers(grant: Grant) -> bool:
     return any(own.actions & Action.KEY_ADMIN and own.pattern == ">" for own in grant.capabilities)
 
 
-def sign_files(me: ThisNode, book: GrantStore, by_role: Mapping[str, GatewayFiles]) -> RulesSignature:
+def sign_files(me: ThisNode, book: GrantStore, by_role: Mapping[str, GatewayFiles]) -> ProposedSignature:
     """Sign the files of one revision, of which there must be some.
 
     :raises GrantDenied: if this node is not an administrator
@@ -48,7 +48,7 @@ def sign_files(me: ThisNode, book: GrantStore, by_role: Mapping[str, GatewayFile
         role: me.keys.sign(DOMAIN, _message(me.context.cluster, content, now_ms))
         for role, content in by_role.items()
     }
-    return RulesSignature(next(iter(by_role.values())).revision, now_ms, grant.raw, signatures)
+    return ProposedSignature(next(iter(by_role.values())).revision, now_ms, grant.raw, signatures)
 
 
 def with_signatures(by_role: Mapping[str, GatewayFiles], signed: RulesSignature) -> dict[str, SignedFiles]:

@@ -25,7 +25,7 @@ from meshfold_mesh.protocol.gateways import (
     SignedFiles,
 )
 from meshfold_mesh.protocol.replicas import member_of
-from meshfold_mesh.protocol.rules import RulesSignature
+from meshfold_mesh.protocol.rules import ProposedSignature
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.rules.roles import Permission
 from meshfold_mesh.rules.verbs import Verb
@@ -63,7 +63,7 @@ class Revisions:
         require_admin(self._trust.book, sender, "check a gateway file")
         return GatewayCheck(is_enabled=False) if self.check is None else await self.check(content)
 
-    def sign(self, by_role: Mapping[str, GatewayFiles]) -> RulesSignature:
+    def sign(self, by_role: Mapping[str, GatewayFiles]) -> ProposedSignature:
         """See `sign_files`."""
         return sign_files(self._me, self._trust.book, by_role)
 

@@ -13,6 +13,7 @@ __all__ = (
     "RULES_EXPORT",
     "RULES_PLAN",
     "PermissionsChange",
+    "ProposedSignature",
     "Revision",
     "RulesPlan",
     "RulesQuery",
@@ -24,13 +25,17 @@ __all__ = (
 EARLIER_MAX: Final = 20
 
 
-class RulesSignature(ChangeRequest, frozen=True):
+class RulesSignature(Record, frozen=True):
     """An administrator's signatures of the gateway files of one revision. See `SignedFiles`."""
 
     revision: Count
     signed_ms: Count
     grant: bytes
     by_role: dict[str, bytes]
+
+
+class ProposedSignature(RulesSignature, frozen=True, forbid_unknown_fields=True):
+    """The signatures in a request. The voters reject a field that they do not know."""
 
 
 class RulesText(ChangeRequest, frozen=True):
@@ -40,7 +45,7 @@ class RulesText(ChangeRequest, frozen=True):
     #: the text of each file that `gateway` names in a role, by that path
     files: dict[str, str] = {}
     #: `rules_apply` needs it if there are files
-    signature: RulesSignature | None = None
+    signature: ProposedSignature | None = None
 
 
 class RulesQuery(Record, frozen=True):
