@@ -112,7 +112,10 @@ class GatewayApp:
         def check_names(plan: Plan) -> None:
             # A later version may remove a connector.
             gateway.on_start = lambda plan: None
-            declared: dict[Kind, Mapping[str, object]] = {"source": plan.document.sources, "sink": plan.document.sinks}
+            declared: dict[Kind, Mapping[str, object]] = {
+                "source": plan.document.sources,
+                "sink": plan.document.sinks,
+            }
             for kind, names in declared.items():
                 for name in self._own[kind]:
                     if name not in names:
