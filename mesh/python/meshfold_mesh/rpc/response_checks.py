@@ -75,9 +75,8 @@ class _Checks:
                 check_depth(answer, sender.name)
             case LatestEvent():
                 self._require_grant(answer.event.route if answer.event is not None else None)
-            case LocalRoute():
-                if answer.address and not self._has(answer.address, _OWNING):
-                    return LocalRoute()
+            case LocalRoute() if answer.address and not self._has(answer.address, _OWNING):
+                return LocalRoute()
             case Previews():
                 return Previews(
                     {route: row for route, row in answer.routes.items() if self._has(route, _ANY)}
