@@ -124,9 +124,12 @@ async def test_a_result_has_one_row_and_no_older_update_replaces_it(peer: Table)
 async def test_a_row_from_partial_state_is_marked(peer: Table) -> None:
     graph = Graph()
     await peer.start()
-    for batch in (((1.0, []),), ((2.0, [Taint.STATE_PARTIAL]), (3.0, [])), ((4.0, []),)):
+    for values in ([1.0], [2.0, 3.0], [4.0]):
+        events = [
+            graph.publish(RESULTS, value, taints=[Taint.STATE_PARTIAL] * (value == 2)) for value in values
+        ]
         async with opened(sink := peer.connector()(), RESULTS):
-            await sink.write([graph.publish(RESULTS, value, taints=taints) for value, taints in batch], b"1")
+            await sink.write(events, b"1")
     rows = await peer.query("SELECT value, state_partial FROM numbers ORDER BY value")
     assert rows == [(1, False), (2, True), (3, False), (4, False)]
 
