@@ -354,7 +354,7 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
         await confirmed(shared)
         info = await api(hub, "INFO")
         victim = parts.connection.subjects.entries(COUNTS.address)
-        own = victim.replace(".edge.", ".liar.")
+        own = parts.connection.subjects.entries(COUNTS.address.replace(".edge.", ".liar."))
         delete = f"$JS.API.STREAM.DELETE.{info['config']['name']}"
         entries = parts_of(liar).store.routes.log.entries([COUNTS])
         while (original := await entries.poll()) is None:

@@ -21,7 +21,7 @@ from meshfold_mesh.log import ranges
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.history import index
 from meshfold_mesh.log.summary import BlockSummary, key_hash
-from meshfold_mesh.log.writing import indexer
+from meshfold_mesh.log.writing import block_builder, indexer
 
 T = TypeVar("T")
 
@@ -45,7 +45,7 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(index, "RANGES_MAX", 4)
     monkeypatch.setattr(indexer, "BLOCK_BYTES_MAX", 1000)
     monkeypatch.setattr(indexer, "INLINE_KEYS_MAX", 2)
-    monkeypatch.setattr(indexer, "KEYS_MAX", 5)
+    monkeypatch.setattr(block_builder, "KEYS_MAX", 5)
 
 
 async def store(node: mf.Node, time: int, keys: list[str], size_bytes: int = 1000) -> None:

@@ -31,7 +31,7 @@ SECRET = route("edge", "line", "secret", schema=Schema.int())
 async def test_a_route_works_after_both_nodes_restarted_without_a_voter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold_mesh.presence.voter_watch.POLICY_LATE_MS", 0)
+    monkeypatch.setattr("meshfold_mesh.member.policy_sync.POLICY_LATE_MS", 0)
     monkeypatch.setattr(credentials, "RESUME_S", 0.1)
     async with founded(tmp_path, "hub") as machines:
 
