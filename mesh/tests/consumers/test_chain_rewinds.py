@@ -356,3 +356,23 @@ async def test_a_redriven_event_behind_a_final_result_names_the_command_that_cor
     assert await chain.values(HOURS) == [9, 10, 3]
     await chain.rewind()
     assert await chain.values(HOURS) == [11, 10, 3]
+
+
+async def test_a_replay_from_the_outbox_includes_the_last_progress_report(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    """Only the report of the quiet producer closes the window."""
+    mesh = simulated_mesh
+    chain = Chain(mesh)
+    fuel = mf.route("w1/meter/fuel", int, retention="30d", local=True)
+
+    def declare(node: mf.Node) -> None:
+        capped = node.pipe(fuel).map(lambda litres: min(litres, chain.limit))
+        capped.window(width="1s", aggregate=mf.sum_()).map(int).into(MINUTES, name="minutes")
+
+    worker, chain.panel = await mesh.start(("w1", app(declare)), "panel")
+    await worker.publish(fuel, 9)
+    await mesh.advance(10)
+    assert await chain.values(MINUTES) == [5]
+    await chain.rewind()
+    assert await chain.values(MINUTES) == [9]

@@ -107,6 +107,10 @@ class Rewind(msgspec.Struct, array_like=True):
             limit_ns = max(self.began_ns, batch.stored_ns) + CLOCK_SKEW_NS
             self.add_gap(min(limit_ns, max(time_ns, _ns_after(batch.hlc))))
 
+    def has_unread_reports(self, read: ReaderOffset) -> bool:
+        """Return whether a reader has not reached a progress report that the task had read from an outbox."""
+        return any(read.reports.get(name, -1) < hlc for name, hlc in self.passed.reports.items())
+
     def unread_until_ns(self, read: ReaderOffset, inputs: Sequence[Route[Any]]) -> int:
         """Return when the last passed event was written that a reader has not reached. 0 if there is none."""
         routes = RouteFinder(inputs)

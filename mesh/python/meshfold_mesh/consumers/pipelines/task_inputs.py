@@ -332,7 +332,9 @@ class TaskInputs(ABC):
         # Entries can have the same time.
         end = max(rewind.passed.furthest, ((rewind.passed.since_ns or 0) - 1, 0))
         return self.caught_up or (
-            read.furthest >= end and not rewind.unread_until_ns(read, self._graph.replayed_inputs)
+            read.furthest >= end
+            and not rewind.has_unread_reports(read)
+            and not rewind.unread_until_ns(read, self._graph.replayed_inputs)
         )
 
     def _check_retention(self, replay: Rewind) -> None:
