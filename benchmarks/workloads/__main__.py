@@ -56,6 +56,7 @@ WORKLOADS: Final[dict[str, _Workload]] = {
     "fleet": jobs.measure_fleet,
     "fleet-workers": jobs.measure_workers,
     "fleet-saturation": jobs.measure_saturation,
+    "floor": jobs.measure_floor,
     "steady": jobs.measure_steady,
     "bulk": jobs.measure_bulk,
     "defaults": jobs.measure_defaults,

@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from benchmarks.workloads.bench import Bench, Comparison, Role
-from benchmarks.workloads.jobs import with_meshfold, with_quix
+from benchmarks.workloads.jobs import floor, with_meshfold, with_quix
 from benchmarks.workloads.jobs.model import WINDOW_MS, Case, celsius
 
 __all__ = (
@@ -23,6 +23,7 @@ __all__ = (
     "measure_bulk",
     "measure_defaults",
     "measure_fleet",
+    "measure_floor",
     "measure_saturation",
     "measure_steady",
     "measure_workers",
@@ -113,6 +114,19 @@ def measure_fleet(*, quick: bool) -> list[Comparison]:
         Comparison("200 devices: the device", "µs", ours.producer, "Kafka's producer", theirs.producer),
         Comparison("200 devices: the wire", "B", ours.wire_bytes, PEER, theirs.wire_bytes),
         Comparison("200 devices: all processes", "µs", ours.total, PEER, theirs.total),
+    ]
+
+
+def measure_floor(*, quick: bool) -> list[Comparison]:
+    """Measure each role beside a program that does only the work that the guarantees need for each entry."""
+    fleet = cost_of(_fleet(quick=quick))
+    fleet_floor = cost_of(_fleet(quick=quick), floor.start)
+    steady = cost_of(_steady(quick=quick))
+    steady_floor = cost_of(_steady(quick=quick), floor.start)
+    return [
+        Comparison("floor, 200 devices: the worker", "µs", fleet.worker, "nats-py", fleet_floor.worker),
+        Comparison("floor, 200 devices: the voter", "µs", fleet.voter, "nats-py", fleet_floor.voter),
+        Comparison("floor, 1,000/s: the producer", "µs", steady.producer, "nats-py", steady_floor.producer),
     ]
 
 
