@@ -5,8 +5,8 @@
 //!   trace is recorded completely or not at all. An event that is not sampled costs only one check.
 //! - Span ids follow from event ids. So every node can refer to an event's span as a parent without having received the
 //!   span.
-//! - For derived events, the input that caused the event last is the parent, if it has the same trace. All other inputs
-//!   are links. A span never has a link to its own parent.
+//! - A result of an operator continues the trace of one input, which is its parent. All other inputs are links, if
+//!   their traces are still known. A span never has a link to its own parent.
 //! - Records wait in a bounded ring. If it is full, the oldest is dropped and counted.
 
 use std::collections::{HashMap, VecDeque};
@@ -360,9 +360,9 @@ impl Tracer {
         record.parent = record.parent.or(cause);
         if kind != SpanKind::Process {
             let (inputs, count) = inputs_of(&event.parents);
-            // All inputs had the same trace, including those that are no longer known.
+            // A published event continues a trace only if its parents share it. The inputs of an operator may differ.
             let trace = event.trace();
-            let one = trace != root_trace(&event.id());
+            let one = kind == SpanKind::Publish && trace != root_trace(&event.id());
             let known = inputs.iter().filter_map(|id| {
                 let trace = trace_of(id).or_else(|| one.then_some(trace))?;
                 let span = local_span(id, node);

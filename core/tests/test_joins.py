@@ -47,7 +47,7 @@ def test_results_have_both_sides_as_parents_and_the_taints_of_both() -> None:
     assert made.value == 3
     assert set(made.parents) == {left.id, right.id}
     assert set(made.taints) == {"TIME_ESTIMATED", "ORDER_POSSIBLY_OUT_OF_ORDER"}
-    assert made.trace not in (left.trace, right.trace)
+    assert (made.trace, made.causality) == (right.trace, right.id)
 
 
 def test_two_sides_that_come_of_one_event_are_never_joined_half_changed() -> None:

@@ -139,9 +139,7 @@ def test_every_hop_of_every_kind_names_its_causes_in_one_trace(hop: str) -> None
         assert (told.correlation, told.route) == ("job-7", r.text)
         numbers = {parse_event_id(parent)[3] for parent in made.parents}
         assert all(any(n in range(p.first, p.last + 1) for p in told.parents) for n in numbers)
-        if "join" not in hop:
-            # Inputs of several traces begin a new one; everything else goes on in the trace it came in.
-            assert told.trace == sent.trace
+        assert told.trace == sent.trace
         cause = made.id
 
 

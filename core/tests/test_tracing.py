@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from meshfold.core import Graph, Schema, SpanRecord, Tracing, WiringError, event_span, route
@@ -235,6 +237,36 @@ def test_of_several_inputs_the_one_that_came_last_is_the_parent() -> None:
     fired = next(event for event in last if event.id in pulse.parents)
     assert record.parent == event_span(fired.id)
     assert record.links == [(root.trace, event_span(reset.id))]
+
+
+@pytest.mark.parametrize("sampled", [True, False])
+@pytest.mark.parametrize("restored_after", [2, 3])
+@pytest.mark.parametrize("extent", [{"width": "20ns"}, {"width": "20ns", "slide": "5ns"}, {"gap": "12ns"}])
+def test_a_restored_window_continues_the_trace_of_the_input_that_arrived_last(
+    extent: dict[str, Any], restored_after: int, sampled: bool
+) -> None:
+    graph, tracing = traced()
+    graph.flow.retain(SOURCE, history=1)
+    graph.flow.retain(SINK, history=20)
+    pipeline = graph.pipe(SOURCE, replay_latest=False).window(
+        aggregate=sum, out_of_orderness="50ns", **extent
+    )
+    window = pipeline.into(SINK)
+    for number, time in enumerate((101, 118, 108), 1):
+        flags = sampled == (number == 3)
+        graph.publish(SOURCE, 1.0, time=time, traceparent=f"00-{number:032x}-{'cd' * 8}-{flags:02x}")
+        if number == restored_after:
+            state = window.checkpoint()
+            window.close()
+            window = pipeline.into(SINK)
+            window.restore(state)
+    last = graph.latest(SOURCE)
+    assert last is not None
+    graph.publish(SOURCE, 1.0, time=500)
+    (result,) = (event for event in graph.replay(SINK).events if event.value == 3)
+    assert (result.trace, result.causality, result.sampled) == (last.trace, last.id, sampled)
+    spans = [(span.parent, span.links) for span in tracing.take() if span.event == result.id]
+    assert spans == ([(event_span(last.id), [])] if sampled else [])
 
 
 def test_a_cause_that_waits_for_its_turn_is_a_cause_all_the_same() -> None:

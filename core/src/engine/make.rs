@@ -101,20 +101,16 @@ impl Engine {
         operator: Arc<str>,
     ) -> Arc<Event> {
         let own = self.next_id(route);
-        // Inputs of one trace continue it. Inputs of several traces start a new one.
         // A result that only a timer caused has no parent.
         let caused = item.id != EventId::default();
-        let (trace, causality) = match (caused, item.lineage.mixed) {
-            (true, true) => (Some(root_trace(&own)), Some(item.id)),
-            (true, false) => (item.lineage.trace, Some(item.lineage.causality)),
-            (false, _) => (None, None),
-        };
+        let trace = item.lineage.trace.filter(|_| caused);
+        let causality = caused.then_some(item.lineage.causality);
         let sampled = if caused {
             item.lineage.sampled
         } else {
             self.tracer.is_on() && self.tracer.decide(&root_trace(&own), item.ingest)
         };
-        if sampled && caused && !item.lineage.mixed {
+        if sampled && caused {
             self.tracer.made(own, &item.id);
         }
         let parents = match std::mem::take(&mut item.lineage.parents) {

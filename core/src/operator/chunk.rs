@@ -303,14 +303,10 @@ pub struct Chunk {
     /// The index of the value in the run that caused each row.
     rows: Steps,
     pub(crate) ids: Ids,
-    /// The event whose id determines the trace.
-    trace: Ids,
-    /// The event at which the chain of causes began.
+    /// The event at which the chain of causes began. Its id determines the trace.
     causality: Ids,
     /// The last parent, if it differs between rows.
     cause: Option<Ids>,
-    /// Whether the inputs had different traces.
-    pub(crate) mixed: bool,
     pub(crate) parents: Parents,
     /// What `parents` refers to instead of `ids`, if those are of an intermediate route.
     sources: Option<Ids>,
@@ -389,11 +385,9 @@ impl Chunk {
             times,
             keys,
             rows: Steps::default(),
-            trace: ids.clone(),
             causality: ids.clone(),
             ids,
             cause: None,
-            mixed: false,
             parents: Parents::Own,
             sources: None,
             common,
@@ -485,8 +479,7 @@ impl Chunk {
             ingest: self.common.ingest,
             key: self.keys.as_ref().map(|keys| keys[row].clone()),
             lineage: Lineage {
-                trace: self.trace_of(row),
-                mixed: self.mixed,
+                trace: None,
                 sampled: false,
                 causality: self.causality.at(row),
                 parents: match &self.parents {
@@ -498,9 +491,9 @@ impl Chunk {
         })
     }
 
-    /// Return the first id, if the rows are consecutive events without taints, each with its own trace.
+    /// Return the first id, if the rows are consecutive events without taints.
     pub(crate) fn plain(&self) -> Option<EventId> {
-        let unmarked = self.common.taints == 0 && self.common.labels.is_empty() && !self.mixed;
+        let unmarked = self.common.taints == 0 && self.common.labels.is_empty();
         let whole = self.ids.steps.0.is_none().then_some(self.ids.first);
         whole.filter(|_| unmarked && matches!(self.parents, Parents::Own) && self.sources.is_none())
     }
@@ -510,15 +503,9 @@ impl Chunk {
         self.sources.as_ref().unwrap_or(&self.ids).at(row)
     }
 
-    /// Return the id, trace and causality of a row.
-    pub(crate) fn chain_of(&self, row: usize) -> (EventId, Option<[u8; 16]>, EventId) {
-        (self.ids.at(row), self.trace_of(row), self.causality.at(row))
-    }
-
-    /// Return the trace of a row. None stands for the default trace of its causality.
-    pub(crate) fn trace_of(&self, row: usize) -> Option<[u8; 16]> {
-        let trace = self.trace.at(row);
-        (trace != self.causality.at(row)).then(|| root_trace(&trace))
+    /// Return the id and the causality of a row.
+    pub(crate) fn chain_of(&self, row: usize) -> (EventId, EventId) {
+        (self.ids.at(row), self.causality.at(row))
     }
 
     pub(crate) fn ranges(&self, row: usize) -> Vec<ParentRange> {
@@ -548,7 +535,7 @@ impl Chunk {
         }
         let picks: Arc<[u32]> = picks.into();
         self.rows.keep(&picks);
-        for ids in [&mut self.ids, &mut self.trace, &mut self.causality] {
+        for ids in [&mut self.ids, &mut self.causality] {
             ids.steps.keep(&picks);
         }
         for ids in self.cause.iter_mut().chain(&mut self.sources) {
@@ -570,10 +557,8 @@ impl Chunk {
             keys: self.keys.as_mut().map(|keys| keys.split_off(at)),
             rows: self.rows.split_off(at, len),
             ids: self.ids.split_off(at, len),
-            trace: self.trace.split_off(at, len),
             causality: self.causality.split_off(at, len),
             cause: self.cause.as_mut().map(|cause| cause.split_off(at, len)),
-            mixed: self.mixed,
             parents: self.parents.clone(),
             sources: self.sources.as_mut().map(|ids| ids.split_off(at, len)),
             common: self.common.clone(),
@@ -589,24 +574,11 @@ impl Chunk {
             .collect()
     }
 
-    /// Mark the rows as results of several traces. Each row's chain of causes then starts at the event with its id.
-    pub(crate) fn mix(&mut self) {
-        self.mixed = true;
-        self.causality = self.ids.clone();
-    }
-
     /// Add `other` to the causes of all rows. Returns false, and changes nothing, if the result would differ between
     /// rows.
     pub(crate) fn also(&mut self, other: &Item) -> bool {
         let lineage = &other.lineage;
-        let (first, begins) = (self.trace.first, lineage.causality);
-        let shared = EventId {
-            seq: first.seq,
-            ..begins
-        } == first
-            && begins.seq >= first.seq;
-        let plain = !self.mixed && matches!(self.parents, Parents::Own);
-        if !plain || lineage.sampled || (shared && !lineage.mixed) {
+        if !matches!(self.parents, Parents::Own) {
             return false;
         }
         let own = self.source(0).range();
@@ -625,7 +597,6 @@ impl Chunk {
             whole &= add_range(&mut parents, *range);
         }
         self.parents = Parents::And(parents[1..].into());
-        self.mixed = true;
         self.common.edge = 0;
         self.mark(other.taints);
         if !whole {
@@ -654,17 +625,12 @@ impl Chunk {
         let seq = on.first.seq + row as u64;
         let own = EventId { seq, ..on.first };
         let derived = on.operator.is_some();
-        let trace = if self.mixed { own } else { self.trace.at(row) };
-        let causality = if self.mixed {
-            self.ids.at(row)
-        } else {
-            self.causality.at(row)
-        };
+        let causality = self.causality.at(row);
         let said = || Extra {
             logical: self.common.logical,
             epoch: self.common.epoch,
             qos: self.common.qos,
-            trace: (trace != if derived { causality } else { own }).then(|| root_trace(&trace)),
+            trace: (!derived && causality != own).then(|| root_trace(&causality)),
             causality: derived.then_some(causality),
             clock: self.common.clock.clone(),
             key: self.keys.as_ref().map(|keys| keys[row].clone()),
@@ -683,7 +649,7 @@ impl Chunk {
             result: 0,
             is_provisional: false,
         };
-        let nothing = !derived && trace == own && self.keys.is_none() && self.common.is_usual();
+        let nothing = !derived && causality == own && self.keys.is_none() && self.common.is_usual();
         Event {
             route: own.route,
             producer: own.producer,
@@ -701,8 +667,9 @@ impl Chunk {
 
     /// Return the events that the rows become on a route as a table. None if they differ in more than a table holds.
     pub(crate) fn table(&self, on: &Landing) -> Option<Table> {
-        let roots =
-            on.operator.is_none() && self.trace.first == on.first && self.trace.steps.0.is_none();
+        let roots = on.operator.is_none()
+            && self.causality.first == on.first
+            && self.causality.steps.0.is_none();
         if self.len < 2 || !roots || self.keys.is_some() {
             return None;
         }
@@ -745,13 +712,8 @@ impl Chunk {
                 }
                 _ => Some(sources.clone()),
             };
-            if self.mixed {
-                self.trace = own.clone();
-                self.causality = self.ids;
-            }
         }
         self.ids = own;
-        self.mixed = false;
         if on.is_intermediate {
             self.sources = Some(sources);
         } else {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::event::{Event, EventId, ParentRange, add_range, root_trace};
+use crate::event::{Event, EventId, ParentRange, add_range};
 use crate::key;
 use crate::origin::{Origin, digest};
 use crate::registry::LINEAGE_TRUNCATED;
@@ -84,11 +84,9 @@ pub struct Record {
 /// The trace, causality and parents of an event that is made from an item.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Lineage {
-    /// The trace of all inputs, or of the last one if they differ. None stands for the default trace of `causality`.
+    /// The trace of the event with the item's id. None stands for the default trace of `causality`.
     pub trace: Option<[u8; 16]>,
-    /// Whether the inputs had different traces. The result then starts a new trace.
-    pub mixed: bool,
-    /// Whether the trace of an input is recorded.
+    /// Whether that trace is recorded.
     pub sampled: bool,
     /// The event at which the chain of causes began.
     pub causality: EventId,
@@ -96,23 +94,12 @@ pub struct Lineage {
     pub parents: Vec<ParentRange>,
 }
 
-/// Whether two traces are the same. Each is given with its causality, from which the default trace follows, so that it
-/// need not be computed.
-pub(super) fn same_trace(a: (Option<[u8; 16]>, &EventId), b: (Option<[u8; 16]>, &EventId)) -> bool {
-    let trace = |(trace, began): (Option<_>, _)| trace.unwrap_or_else(|| root_trace(began));
-    match (a.0, b.0) {
-        (None, None) => a.1 == b.1,
-        _ => trace(a) == trace(b),
-    }
-}
-
 impl Lineage {
-    /// Whether both have the same trace.
-    pub fn of_one_trace(&self, other: &Self) -> bool {
-        same_trace(
-            (self.trace, &self.causality),
-            (other.trace, &other.causality),
-        )
+    /// Take the trace, the sampling decision and the causality of `other`. The parents stay.
+    pub(crate) fn continue_trace(&mut self, other: &Self) {
+        self.trace = other.trace;
+        self.sampled = other.sampled;
+        self.causality = other.causality;
     }
 }
 
@@ -138,7 +125,6 @@ impl Item {
             taints: event.taints,
             lineage: Lineage {
                 trace: event.trace,
-                mixed: false,
                 sampled: event.sampled,
                 causality: event.causality.unwrap_or(id),
                 parents: match (event.is_intermediate, &event.parents[..]) {
@@ -196,7 +182,7 @@ impl Item {
         self
     }
 
-    /// Add `other` to the causes of this item: its parents and its taints.
+    /// Add `other` to the causes of this item: its parents and its taints. This item keeps its trace.
     pub fn also(&mut self, other: &Self) {
         let this = &mut *self.0;
         if this.lineage.parents.is_empty() {
@@ -226,9 +212,6 @@ impl Item {
                 this.labels.push(label.clone());
             }
         }
-        this.lineage.sampled |= other.lineage.sampled;
-        this.lineage.mixed =
-            this.lineage.mixed || other.lineage.mixed || !other.lineage.of_one_trace(&this.lineage);
     }
 
     /// Add taints.

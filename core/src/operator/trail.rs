@@ -9,7 +9,6 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::chunk::Parents;
-use super::item::same_trace;
 use super::{Chunk, Item};
 use crate::event::{EventId, ParentRange, add_spaced_range};
 use crate::registry::LINEAGE_TRUNCATED;
@@ -20,7 +19,6 @@ struct Crumb {
     id: EventId,
     trace: Option<[u8; 16]>,
     causality: EventId,
-    mixed: bool,
     sampled: bool,
     taints: u64,
     parents: Vec<ParentRange>,
@@ -33,15 +31,13 @@ pub struct Trail {
     crumbs: VecDeque<Crumb>,
     /// Number of neighbours whose parents are not consecutive events of one route.
     breaks: usize,
-    /// Number of neighbours with different traces, and of items with several traces.
-    turns: usize,
-    /// Number of items that have taints or labels, or whose trace is recorded.
+    /// Number of items that have taints or labels.
     marked: usize,
 }
 
 impl Crumb {
     fn marked(&self) -> bool {
-        self.taints != 0 || self.sampled || !self.labels.is_empty()
+        self.taints != 0 || !self.labels.is_empty()
     }
 
     fn breaks(&self, next: &Self) -> bool {
@@ -62,13 +58,6 @@ impl Crumb {
             _ => None,
         }
     }
-
-    fn of_one_trace(&self, other: &Self) -> bool {
-        same_trace(
-            (self.trace, &self.causality),
-            (other.trace, &other.causality),
-        )
-    }
 }
 
 impl Trail {
@@ -88,7 +77,6 @@ impl Trail {
             id: item.id,
             trace: item.lineage.trace,
             causality: item.lineage.causality,
-            mixed: item.lineage.mixed,
             sampled: item.lineage.sampled,
             taints: item.taints,
             parents: item.lineage.parents.clone(),
@@ -99,9 +87,6 @@ impl Trail {
     fn remember(&mut self, crumb: Crumb) {
         if let Some(last) = self.crumbs.back() {
             self.breaks += usize::from(last.breaks(&crumb));
-            self.turns += usize::from(!last.of_one_trace(&crumb) || crumb.mixed);
-        } else {
-            self.turns = usize::from(crumb.mixed);
         }
         self.marked += usize::from(crumb.marked());
         self.crumbs.push_back(crumb);
@@ -114,13 +99,10 @@ impl Trail {
         };
         self.marked -= usize::from(gone.marked());
         if let Some(first) = self.crumbs.front() {
-            // The pair of the removed item and its neighbour no longer counts, and the new first item counts by itself.
+            // The pair of the removed item and its neighbour no longer counts.
             self.breaks -= usize::from(gone.breaks(first));
-            let turns = !gone.of_one_trace(first) || first.mixed;
-            self.turns -= usize::from(turns) + usize::from(gone.mixed);
-            self.turns += usize::from(first.mixed);
         } else {
-            (self.breaks, self.turns) = (0, 0);
+            self.breaks = 0;
         }
     }
 
@@ -130,7 +112,7 @@ impl Trail {
     }
 
     /// Return how many rows of a chunk must be processed as single items before `slide_over` can process the rest.
-    /// After them, every result depends on consecutive events of several traces, without taints.
+    /// After them, every result depends on consecutive events without taints.
     pub(super) fn alone(&self, chunk: &Chunk, size: usize) -> usize {
         let Some(first) = chunk.plain().filter(|_| size > 1) else {
             return chunk.len();
@@ -147,9 +129,7 @@ impl Trail {
             // After this many rows, everything in the trail now is gone.
             return size.min(chunk.len());
         }
-        let (_, trace, causality) = chunk.chain_of(0);
-        let same = same_trace((last.trace, &last.causality), (trace, &causality));
-        usize::from(same).max(self.marked.min(1) * size.min(chunk.len()))
+        self.marked.min(1) * size.min(chunk.len())
     }
 
     /// Add the rows of a chunk and keep the last `size` items. Each row becomes a result of itself and the items before
@@ -162,12 +142,11 @@ impl Trail {
             self.marked = 0;
         }
         for row in chunk.len() - fresh..chunk.len() {
-            let (id, trace, causality) = chunk.chain_of(row);
+            let (id, causality) = chunk.chain_of(row);
             self.remember(Crumb {
                 id,
-                trace,
+                trace: None,
                 causality,
-                mixed: false,
                 sampled: false,
                 taints: 0,
                 parents: Vec::new(),
@@ -177,12 +156,11 @@ impl Trail {
                 self.pop();
             }
         }
-        chunk.mix();
         chunk.parents = Parents::Back(size as u64 - 1, oldest);
         chunk.common = chunk.common.clone().made();
     }
 
-    /// Make `item` a result of all items of the trail.
+    /// Make `item` a result of all items of the trail, in the trace of the last one.
     pub fn stamp(&self, item: &mut Item) {
         let (Some(first), Some(last)) = (self.crumbs.front(), self.crumbs.back()) else {
             return;
@@ -190,13 +168,8 @@ impl Trail {
         item.edge = 0;
         item.id = last.id;
         item.lineage.trace = last.trace;
-        item.lineage.causality = if self.turns == 0 {
-            first.causality
-        } else {
-            last.id
-        };
-        item.lineage.mixed = self.turns > 0;
-        item.lineage.sampled = false;
+        item.lineage.causality = last.causality;
+        item.lineage.sampled = last.sampled;
         item.taints = 0;
         item.labels = Vec::new();
         let mut whole = true;
@@ -220,7 +193,6 @@ impl Trail {
         if self.marked > 0 {
             for crumb in self.crumbs.iter().filter(|crumb| crumb.marked()) {
                 item.taints = taint::join(item.taints, crumb.taints);
-                item.lineage.sampled |= crumb.sampled;
                 for label in &crumb.labels {
                     if !item.labels.contains(label) {
                         item.labels.push(label.clone());

@@ -159,6 +159,7 @@ impl Tick<'_> {
         } else {
             let mut all = earlier.clone();
             all.also(&self.item);
+            all.lineage.continue_trace(&self.item.lineage);
             self.item.lineage = std::mem::take(&mut all.lineage);
             self.item.labels = std::mem::take(&mut all.labels);
             self.item.taints = all.taints;

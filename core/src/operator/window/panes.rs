@@ -53,6 +53,8 @@ struct State {
     late: u64,
     ahead: u64,
     next_number: u64,
+    /// How many items were added to slices. It numbers them in the order of arrival.
+    added: i64,
     /// The difference between the time of storage and the steady time at the last item, ns.
     offset: i64,
 }
@@ -189,6 +191,8 @@ impl<S: Shape> Windowed<S> {
             (self.items).add(party_of(&item.id), self.content.keeps_all().into());
         }
         (item.origin, item.result) = (Origin::LOCAL, update.unwrap_or(0));
+        self.state.added += 1;
+        item.ingest = self.state.added;
         let (time, is_new) =
             (self.shape).insert(&mut self.slices, number, &self.content, item, opened);
         if let Some(id) = update {

@@ -2,6 +2,9 @@
 //!
 //! Parents are exact while they fit into `PARENT_RANGES_MAX` ranges. Beyond that they become one range for each source,
 //! from its first event to its last, and the result is tainted `LINEAGE_TRUNCATED`.
+//!
+//! A result continues the trace of the item that arrived last. Inside a window, the `ingest` of an item is its number
+//! in the order of arrival, because the items of one step have the same steady time.
 
 use std::ops::Range;
 
@@ -20,7 +23,8 @@ use crate::value::Value;
 /// The causes of at least one item.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Causes {
-    /// The latest item in event time, without a value, and with the lineage, taints and labels of all.
+    /// The latest item in event time, without a value, and with the parents, taints and labels of all. Its id,
+    /// `ingest` and trace are those of the item that arrived last.
     latest: Item,
     /// Whether the parents are one range for each source.
     is_wide: bool,
@@ -70,14 +74,18 @@ impl Causes {
             self.add_parents(*range);
         }
         self.latest.inherit(&item);
-        if item.time >= self.latest.time {
-            let (all, trace) = (&mut *self.latest, item.lineage.trace);
+        let all = &mut *self.latest;
+        if item.ingest >= all.ingest {
+            all.id = item.id;
+            all.ingest = item.ingest;
+            all.lineage.continue_trace(&item.lineage);
+        }
+        if item.time >= all.time {
+            item.id = all.id;
+            item.ingest = all.ingest;
             item.lineage = std::mem::take(&mut all.lineage);
             item.labels = std::mem::take(&mut all.labels);
             item.taints = all.taints;
-            if item.lineage.mixed {
-                item.lineage.trace = trace;
-            }
             self.latest = item.made();
         }
     }
@@ -124,7 +132,7 @@ impl Summary {
         self.partials.carry(before);
     }
 
-    /// The id of its latest item.
+    /// The id of the item that arrived last.
     pub(super) fn source(&self) -> EventId {
         self.causes.latest.id
     }
@@ -162,8 +170,7 @@ impl Summary {
         let held = rows.len() * usize::from(content.keeps_all());
         summary.held.add(party_of(&chunk.ids.at(0)), held);
         let (causes, last) = (&mut summary.causes, rows.end - 1);
-        // The rows between the first and the last add only their parents: all rows have the same taints, and each has
-        // its own trace.
+        // The rows between the first and the last add only their parents: all rows have the same taints.
         let between = rows.start + 1..last;
         if chunk.plain().is_some() && !between.is_empty() {
             causes.add_parents(ParentRange {
@@ -199,10 +206,7 @@ impl Summary {
         bounds: (i64, i64),
         before: &Before,
     ) -> Result<Item, Fault> {
-        let mut item = self.causes.latest;
-        if item.lineage.mixed {
-            item.lineage.causality = item.id;
-        }
+        let item = self.causes.latest;
         Ok(item.with(content.result(self.partials, bounds, before)?))
     }
 }

@@ -15,6 +15,7 @@ import re
 import sys
 from collections.abc import Generator, Sequence
 from contextvars import ContextVar
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.kernel.tracing import SpanRecord
@@ -27,7 +28,7 @@ __all__ = ("active_traceparent", "app_span", "handler_span")
 
 _API: Final = "opentelemetry.trace"
 _TRACEPARENT: Final = re.compile(r"00-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})")
-#: The maximum further events of a batch that its span links to.
+#: The maximum further events of a batch that its span links to, and the maximum further traces with a span.
 LINKS_MAX: Final = 128
 _NO_SPAN: Final = contextlib.nullcontext()
 
@@ -77,14 +78,27 @@ def handler_span(
 ) -> contextlib.AbstractContextManager[object]:
     """Return a context manager for the span in which a handler processes events.
 
-    The span's parent is the first sampled event, and it links to the others.
+    The span's parent is the first sampled event, and it links to the others. Each other sampled trace gets a
+    span, too, because it would otherwise end before the handler.
     """
     sampled = [event for event in events if event.sampled]
     if not sampled and _API not in sys.modules:
         return _NO_SPAN
-    first, *others = sampled or events[:1]
+    return _batch_spans(recorder, name, sampled or events[:1])
+
+
+@contextlib.contextmanager
+def _batch_spans(recorder: Recorder, name: str, events: Sequence[Event[Any]]) -> Generator[None]:
+    first, *others = events
     links = [event.traceparent for event in others[:LINKS_MAX]]
-    return app_span(recorder, "handle", first.route.text, name, first.traceparent, first.id, links)
+    by_trace = {event.trace: event for event in others if event.trace != first.trace}
+    with contextlib.ExitStack() as stack:
+        for event in islice(by_trace.values(), LINKS_MAX):
+            stack.enter_context(
+                app_span(recorder, "handle", event.route.text, name, event.traceparent, event.id)
+            )
+        with app_span(recorder, "handle", first.route.text, name, first.traceparent, first.id, links):
+            yield
 
 
 @contextlib.contextmanager

@@ -62,6 +62,8 @@ impl<S: Shape> Windowed<S> {
         while let Some(frame) = self.shape.frame().filter(|_| row < rows) {
             let place = (number, frame.slice(chunk.times.get(row)));
             let next = first_from(&chunk.times, rows, place.1.saturating_add(1)).max(row + 1);
+            self.state.added += i64::from((next - row) as u32);
+            chunk.common.ingest = self.state.added;
             if self.slices.get(&place).is_none() {
                 self.slices.insert(place, Slice::new(opened));
             }
