@@ -3,7 +3,7 @@
 Numbers pass through a gateway, a partitioned pipeline on two workers, a link, and a handler at the other
 site. The results must equal those of a model: none is missing, repeated or out of order.
 
-The mesh starts with this checkout, and goes to `compatibility/next_release.py`.
+The mesh starts with this checkout, and goes to `compatibility/next_release.py` with `next_engine.py`.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from typing import Any
 import pytest
 
 from integration import upgrade_apps
+from integration.compatibility.next_engine import NEW_BATCH, NEW_STATE, build_next_engine
 from integration.compatibility.next_release import FIELD, LEVEL, create_next_release
 from integration.machines import RUN_S, Machine, Server, wait_for
 from integration.upgrade_apps import KEYS, RESULTS
@@ -123,7 +124,7 @@ class Deployment:
         )
         for site in (self.plant, self.office):
             self._add(Service("link-1", site, site.home, ("link", "run", *CONTEXT)))
-        self._clerk = self._join("clerk", self.office, *RUN, "--app", "upgrade_apps:clerk")
+        self.clerk = self._join("clerk", self.office, *RUN, "--app", "upgrade_apps:clerk")
 
     def _add(self, service: Service) -> Service:
         # As under systemd, each service has its own session, and so its own share of a busy processor.
@@ -157,7 +158,7 @@ class Deployment:
 
     def results(self) -> list[list[int]]:
         """Return the sums of each key that have arrived at the office."""
-        path = self._clerk.machine.folder / RESULTS
+        path = self.clerk.machine.folder / RESULTS
         rows = [line.split() for line in (path.read_text() if path.exists() else "").split("\n")[:-1]]
         return [[int(value) for name, value in rows if name.endswith(f".{key}")] for key in range(KEYS)]
 
@@ -198,15 +199,21 @@ class Deployment:
 
 
 @pytest.fixture
+def release(tmp_path: Path) -> Path:
+    folder = create_next_release(tmp_path / "next")
+    build_next_engine(tmp_path / "engine", folder)
+    return folder
+
+
+@pytest.fixture
 def deployment(tmp_path: Path) -> Iterator[Deployment]:
     with contextlib.ExitStack() as stack:
         yield Deployment(tmp_path, stack)
 
 
 def test_an_upgrade_a_rollback_and_a_finished_upgrade_lose_nothing(
-    deployment: Deployment, tmp_path: Path
+    release: Path, deployment: Deployment
 ) -> None:
-    release = create_next_release(tmp_path / "next")
     plant = deployment.plant
     services = deployment.services
     deployment.wait_for_traffic()
@@ -223,16 +230,23 @@ def test_an_upgrade_a_rollback_and_a_finished_upgrade_lose_nothing(
         assert refused.returncode and culprit in refused.stderr
     deployment.roll(services[-1:], release)
     assert not deployment.has_written_the_new_level()
+    assert NEW_BATCH not in deployment.logs()
+    assert NEW_STATE not in deployment.logs()
     for site in (plant, deployment.office):
         deployment.wait_until_behind(site)
         assert site.home.ask("upgrade", "finish", *CONTEXT)["level"] == LEVEL
         deployment.wait_for_traffic()
     wait_for(deployment.has_written_the_new_level, deployment.logs)
+    # Nothing has restarted. The worker reads batches of a node's graph, and the clerk those of a consumer's.
+    readers = (deployment.worker, deployment.clerk)
+    wait_for(lambda: all(NEW_BATCH in reader.machine.logs() for reader in readers), deployment.logs)
+    deployment.wait_for_traffic()
 
     # It is too late for a rollback. Then these restore checkpoints and a control log that have both levels.
     assert deployment.worker.restart(None).wait(RUN_S)
     assert f"has format level {LEVEL}" in deployment.worker.machine.logs()
     deployment.roll([deployment.worker, services[1], services[-1]], release)
+    wait_for(lambda: NEW_STATE in deployment.logs(), deployment.logs)
 
     count = deployment.stop_traffic()
     wait_for(lambda: sum(map(len, deployment.results())) >= count, deployment.logs)

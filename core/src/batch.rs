@@ -6,6 +6,7 @@
 //! specification.
 
 use crate::event::{Event, EventId, Extra, PARENT_RANGES_MAX, ParentRange, Tag};
+use crate::format_level::FormatLevel;
 use crate::origin::{EXPLICIT, ORDERED, Origin, OriginId, SUCCESSOR, WRITERS_MAX};
 use crate::payload::Payload;
 use crate::rows::Events;
@@ -49,11 +50,27 @@ const HAS_EXTRA: u64 = HAS_TAINTS - 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchError(pub &'static str);
 
+/// The versions of the format, oldest first, each with the level that has introduced it.
+const VERSIONS: &[(u8, FormatLevel)] = &[(VERSION, FormatLevel::FIRST)];
+
+fn version_at(level: FormatLevel) -> u8 {
+    let newest = VERSIONS.iter().rfind(|(_, since)| *since <= level);
+    newest.map_or(VERSION, |(version, _)| *version)
+}
+
+/// Return the level at which to encode a changed copy of a valid section, so that the copy has the same version.
+pub fn level_of(section: &[u8]) -> FormatLevel {
+    let own = VERSIONS
+        .iter()
+        .find(|(version, _)| section.first() == Some(version));
+    own.map_or(FormatLevel::FIRST, |(_, since)| *since)
+}
+
 /// Encode both sections. The events must have the same route, producer and incarnation, and consecutive numbers.
-pub fn encode(events: &[Arc<Event>]) -> (Vec<u8>, Vec<u8>) {
+pub fn encode(events: &[Arc<Event>], level: FormatLevel) -> (Vec<u8>, Vec<u8>) {
     let mut payload = vec![0; payload_bytes(events)];
-    encode_payload(events, &mut payload);
-    (encode_meta(events), payload)
+    encode_payload(events, &mut payload, level);
+    (encode_meta(events, level), payload)
 }
 
 /// Return the number of events.
@@ -62,9 +79,9 @@ pub fn count(parts: &[impl Events]) -> usize {
 }
 
 /// Encode the metadata section.
-pub fn encode_meta(parts: &[impl Events]) -> Vec<u8> {
+pub fn encode_meta(parts: &[impl Events], level: FormatLevel) -> Vec<u8> {
     let mut meta = Vec::with_capacity(32 + count(parts) * 24);
-    meta.push(VERSION);
+    meta.push(version_at(level));
     put(&mut meta, count(parts) as u64);
     put(&mut meta, parts.first().map_or(0, Events::first_seq));
     let mut previous = Times::default();
@@ -89,8 +106,8 @@ pub fn payload_bytes(parts: &[impl Events]) -> usize {
 }
 
 /// Write the payload section into a buffer of `payload_bytes` bytes.
-pub fn encode_payload(parts: &[impl Events], out: &mut [u8]) {
-    out[0] = VERSION;
+pub fn encode_payload(parts: &[impl Events], out: &mut [u8], level: FormatLevel) {
+    out[0] = version_at(level);
     let mut at = 1;
     let mut write = |number: usize, bytes: &[u8]| {
         leb128(number as u64, |byte| {

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use crate::batch::BatchError;
 use crate::counters::Ledger;
 use crate::event::{Event, EventId, ParentRange, Tag};
+use crate::format_level::FormatLevel;
 use crate::ids::IdMap;
 use crate::inlet::Track;
 use crate::lightweight_event::LightweightEvent;
@@ -289,6 +290,8 @@ pub struct Engine {
     input: Waiting,
     /// Spans of sampled events.
     pub tracer: Tracer,
+    /// The level at which its batches and saved states are encoded.
+    pub format_level: FormatLevel,
     /// Items inside nodes. The last one is processed first.
     stack: Vec<Work>,
     /// Items of side outputs that the caller has to encode. No other item moves until they are published.
@@ -356,6 +359,7 @@ impl Engine {
             next_id: 1,
             input: Waiting::default(),
             tracer: Tracer::default(),
+            format_level: FormatLevel::UNRESTRICTED,
             stack: Vec::new(),
             unencoded: VecDeque::new(),
             arrivals: BinaryHeap::new(),

@@ -12,6 +12,7 @@ pub mod decoder;
 pub mod engine;
 pub mod event;
 pub mod expr;
+pub mod format_level;
 pub mod ids;
 mod inlet;
 pub mod json;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use meshfold_core::batch::{Columns, columns, decode, encode, scan};
 use meshfold_core::event::{Event, EventId, Extra, ParentRange};
+use meshfold_core::format_level::FormatLevel;
 use meshfold_core::origin::{Origin, OriginId};
 use meshfold_core::taint::{join, normalize};
 use proptest::prelude::*;
@@ -76,7 +77,7 @@ fn a_root_event_carries_no_trace_and_gets_its_own_back() {
         seq: 7,
         ..Event::default()
     };
-    let (meta, payload) = encode(&[Arc::new(event.clone())]);
+    let (meta, payload) = encode(&[Arc::new(event.clone())], FormatLevel::UNRESTRICTED);
     assert_eq!(meta.len(), 6);
     let back = decode(&meta, Some(&payload), ROUTE, PRODUCER, LIFE).expect("own encoding");
     assert_eq!(back[0].trace(), event.usual_trace());
@@ -90,7 +91,7 @@ fn a_root_event_carries_no_trace_and_gets_its_own_back() {
 proptest! {
     #[test]
     fn what_was_encoded_decodes_to_the_same(events in batch()) {
-        let (meta, payload) = encode(&events);
+        let (meta, payload) = encode(&events, FormatLevel::UNRESTRICTED);
         let back = decode(&meta, Some(&payload), ROUTE, PRODUCER, LIFE).expect("own encoding");
         let plain: Vec<Event> = events.iter().map(|event| (**event).clone()).collect();
         prop_assert_eq!(back, plain);
@@ -98,7 +99,7 @@ proptest! {
 
     #[test]
     fn a_scan_finds_the_same_events_as_decoding(events in batch(), mask in any::<u64>()) {
-        let (meta, payload) = encode(&events);
+        let (meta, payload) = encode(&events, FormatLevel::UNRESTRICTED);
         let mut rows = Vec::new();
         scan::each(&meta, |row| rows.push((row.time, row.key))).expect("own encoding");
         prop_assert_eq!(rows, events.iter().map(|e| (e.time, e.key.as_deref())).collect::<Vec<_>>());
@@ -109,19 +110,19 @@ proptest! {
 
     #[test]
     fn a_truncated_batch_is_refused(events in batch(), cut in any::<prop::sample::Index>()) {
-        let (meta, payload) = encode(&events);
+        let (meta, payload) = encode(&events, FormatLevel::UNRESTRICTED);
         let short = cut.index(meta.len());
         prop_assert!(decode(&meta[..short], Some(&payload), ROUTE, PRODUCER, LIFE).is_err());
     }
 
     #[test]
     fn whatever_decodes_encodes_to_the_same_bytes(events in batch(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
-        let (mut meta, payload) = encode(&events);
+        let (mut meta, payload) = encode(&events, FormatLevel::UNRESTRICTED);
         let place = at.index(meta.len());
         meta[place] ^= 1 << bit;
         if let Ok(decoded) = decode(&meta, Some(&payload), ROUTE, PRODUCER, LIFE) {
             let again: Vec<_> = decoded.into_iter().map(Arc::new).collect();
-            prop_assert_eq!(encode(&again), (meta, payload));
+            prop_assert_eq!(encode(&again, FormatLevel::UNRESTRICTED), (meta, payload));
         }
     }
 
@@ -135,7 +136,7 @@ proptest! {
             taints: normalize(taints), payload: Some(vec![7; place * 60].into()), ..Event::default()
         });
         let events: Vec<_> = times.iter().enumerate().map(event).collect();
-        let (mut meta, mut payload) = encode(&events);
+        let (mut meta, mut payload) = encode(&events, FormatLevel::UNRESTRICTED);
         if let Some(bits) = flip {
             let place = at.index(meta.len() + payload.len());
             let mut both = meta.iter_mut().chain(payload.iter_mut());

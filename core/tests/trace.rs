@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use meshfold_core::engine::{Engine, Input, Outcome, TurnAction};
 use meshfold_core::event::{Event, Extra};
+use meshfold_core::format_level::FormatLevel;
 use meshfold_core::trace::{
     LINKS_MAX, Link, Outside, RECORDS_MAX, SpanKind, SpanRecord, event_span, local_span,
 };
@@ -119,7 +120,8 @@ fn an_event_of_another_node_is_processed_under_its_own_span_and_is_the_parent_of
         payload: Some(b"12345678"[..].into()),
         ..Event::default()
     });
-    let (meta, payload) = meshfold_core::batch::encode(std::slice::from_ref(&remote));
+    let (meta, payload) =
+        meshfold_core::batch::encode(std::slice::from_ref(&remote), FormatLevel::UNRESTRICTED);
     let mut incoming = engine
         .unpack(index, (&meta, Some(&payload)), THERE, LIFE, 0)
         .expect("a batch");

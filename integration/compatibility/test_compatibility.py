@@ -11,6 +11,7 @@ import pytest
 
 import meshfold as mf
 from integration.compatibility import plant
+from integration.compatibility.next_engine import changed_sources
 from integration.compatibility.next_release import changed_modules
 from integration.compatibility.plant import Panel, Weight, weights_of
 from integration.compatibility.recording import BODIES, PACKETS, Sent, Wire, load, understood
@@ -198,3 +199,7 @@ def test_no_field_of_a_message_is_refused_or_lost(release: Path) -> None:
 def test_the_patch_of_the_upgrade_rehearsal_still_applies() -> None:
     for module, source in changed_modules().items():
         compile(source, module, "exec")
+
+
+def test_the_patch_of_the_next_engine_still_applies() -> None:
+    assert changed_sources()

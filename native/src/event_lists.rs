@@ -13,6 +13,7 @@ use meshfold_core::batch;
 use meshfold_core::engine::{RUN_MAX, set_device};
 use meshfold_core::event::{Event as Inner, Tag};
 use meshfold_core::expr::Expr;
+use meshfold_core::format_level::FormatLevel;
 use meshfold_core::key;
 use meshfold_core::operator::{Item, partition_of};
 use meshfold_core::registry::STATE_RECOMPUTED;
@@ -143,7 +144,10 @@ pub(crate) fn slice_batch(
         return Err(invalid(py));
     }
     let part = events.into_iter().take(stop).skip(start);
-    Ok(batch::encode(&part.map(Arc::new).collect::<Vec<_>>()))
+    Ok(batch::encode(
+        &part.map(Arc::new).collect::<Vec<_>>(),
+        batch::level_of(meta),
+    ))
 }
 
 /// Return the metadata section of a batch for another route. Its events keep their traces, and the beginning of their causes.
@@ -164,7 +168,10 @@ pub(crate) fn move_batch(
         Arc::new(event)
     };
     let events = events.map_err(|_| invalid(py))?.into_iter();
-    Ok(batch::encode_meta(&events.map(moved).collect::<Vec<_>>()))
+    Ok(batch::encode_meta(
+        &events.map(moved).collect::<Vec<_>>(),
+        batch::level_of(meta),
+    ))
 }
 
 /// Return the two sections of one batch with the events of several, each given as (metadata, payloads, number of
@@ -182,7 +189,9 @@ pub(crate) fn join_batches(
 ) -> PyResult<(Vec<u8>, Vec<u8>)> {
     let (route, producer, incarnation) = source;
     let mut joined = Vec::with_capacity(batches.len());
+    let mut level = FormatLevel::FIRST;
     for (meta, payload, count) in &batches {
+        level = level.max(batch::level_of(meta));
         let events = batch::decode(meta, Some(payload), route, producer, incarnation);
         let events = events.map_err(|_| invalid(py))?;
         let next_seq = first_seq + joined.len() as u64;
@@ -194,7 +203,7 @@ pub(crate) fn join_batches(
     if joined.is_empty() || joined.len() > usize::from(u16::MAX) {
         return Err(invalid(py));
     }
-    Ok(batch::encode(&joined))
+    Ok(batch::encode(&joined, level))
 }
 
 /// Deliver events of other producers on their route. Return how many were refused because of their taints.
@@ -328,5 +337,5 @@ pub(crate) fn guard_batch(py: Python<'_>, meta: &[u8], guard: &str) -> PyResult<
         Arc::new(event)
     };
     let events: Vec<_> = events.into_iter().map(guarded).collect();
-    Ok(batch::encode_meta(&events))
+    Ok(batch::encode_meta(&events, batch::level_of(meta)))
 }

@@ -70,6 +70,7 @@ pub(crate) fn set_batch_origins(py: Python<'_>, meta: &[u8], kind: &str) -> PyRe
     };
     Ok(batch::encode_meta(
         &events.into_iter().map(flagged).collect::<Vec<_>>(),
+        batch::level_of(meta),
     ))
 }
 

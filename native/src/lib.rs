@@ -22,6 +22,7 @@ mod event_lists;
 mod event_time;
 mod failures;
 mod fork;
+mod format_level;
 mod graph;
 mod held;
 mod host;
@@ -107,6 +108,8 @@ mod meshfold_native {
     use crate::failures::{failure_rows, note_failure};
     #[pymodule_export]
     use crate::fork::{end_in_child, forked};
+    #[pymodule_export]
+    use crate::format_level::{format_level_of, set_format_level};
     #[pymodule_export]
     use crate::graph::GraphBase;
     #[pymodule_export]

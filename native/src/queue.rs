@@ -223,13 +223,13 @@ impl Queue {
     ) -> PyResult<Option<Batch>> {
         let graph = self.graph.get();
         let gate = graph.takes(py, self.edge, "")?;
-        let (taken, traced) = {
+        let (taken, traced, level) = {
             let engine = &mut graph.state().engine;
             let Some(ring) = engine.ring(self.edge) else {
                 return Ok(None);
             };
             let taken = ring.take_batch(max_events, max_bytes);
-            (taken, engine.tracer.is_on())
+            (taken, engine.tracer.is_on(), engine.format_level)
         };
         if gate && !taken.is_empty() {
             graph.let_on(py)?;
@@ -243,12 +243,12 @@ impl Queue {
             return Ok(None);
         };
         let (first, count) = (rows.common(), batch::count(&taken));
-        let meta = batch::encode_meta(&taken);
+        let meta = batch::encode_meta(&taken, level);
         let payload = PyBytes::new_with(py, batch::payload_bytes(&taken), |out| {
             if out.len() > DETACH_BYTES {
-                py.detach(|| batch::encode_payload(&taken, out));
+                py.detach(|| batch::encode_payload(&taken, out, level));
             } else {
-                batch::encode_payload(&taken, out);
+                batch::encode_payload(&taken, out, level);
             }
             Ok(())
         })?;

@@ -81,6 +81,7 @@ pub(crate) fn renumber_batch(
     let events = decode(py, meta, Some(payload))?.into_iter();
     Ok(batch::encode(
         &events.filter_map(renumber).collect::<Vec<_>>(),
+        batch::level_of(meta),
     ))
 }
 
@@ -99,5 +100,8 @@ pub(crate) fn taint_batch(
         Arc::new(event)
     };
     let events = decode(taints.py(), meta, None)?.into_iter();
-    Ok(batch::encode_meta(&events.map(tainted).collect::<Vec<_>>()))
+    Ok(batch::encode_meta(
+        &events.map(tainted).collect::<Vec<_>>(),
+        batch::level_of(meta),
+    ))
 }

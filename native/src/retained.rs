@@ -66,6 +66,7 @@ pub(crate) fn pack_newest<'py>(
 ) -> PyResult<(Vec<Packed<'py>>, bool)> {
     let index = graph.index(py, r)?;
     let events = graph.state().engine.newest_own(index, after);
+    let level = graph.state().engine.format_level;
     let (mut found, mut bytes) = (Vec::new(), 0);
     let wanted = |event: &Arc<Inner>| {
         let size = event.payload.as_ref().map_or(0, |payload| payload.len());
@@ -75,7 +76,7 @@ pub(crate) fn pack_newest<'py>(
         if bytes >= bytes_max {
             return Ok((found, true));
         }
-        let (meta, mut payload) = batch::encode(std::slice::from_ref(&event));
+        let (meta, mut payload) = batch::encode(std::slice::from_ref(&event), level);
         if !payloads {
             payload.clear();
         }
@@ -105,7 +106,7 @@ pub(crate) fn newest_in_batch<'py>(
     for event in events.into_iter().rev() {
         if keys.insert(event.key.clone()) {
             let (key, seq) = (event.key.as_deref().map(str::to_owned), event.seq);
-            let (meta, payload) = batch::encode(&[Arc::new(event)]);
+            let (meta, payload) = batch::encode(&[Arc::new(event)], batch::level_of(meta));
             let (meta, payload) = (PyBytes::new(py, &meta), PyBytes::new(py, &payload));
             found.push((key, (seq, meta, payload)));
         }

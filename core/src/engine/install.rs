@@ -6,6 +6,7 @@ use super::turn::Arriving;
 use super::{Edge, Engine, Kind, Spent};
 use crate::counters::Ledger;
 use crate::event::Tag;
+use crate::format_level::FormatLevel;
 use crate::node::{Description, Node, Sink, Spec, Stage, StageDescription};
 use crate::operator::BuildError;
 use crate::operator::saved::{load_layers, save_layer};
@@ -265,6 +266,15 @@ impl Engine {
 
     /// Return a layer of the state of a node, with one entry for each stage; see `operator/saved.rs`.
     pub fn save(&mut self, id: u32, extent: Extent) -> Result<Vec<Vec<u8>>, BuildError> {
+        self.save_at(id, extent, self.format_level)
+    }
+
+    fn save_at(
+        &mut self,
+        id: u32,
+        extent: Extent,
+        level: FormatLevel,
+    ) -> Result<Vec<Vec<u8>>, BuildError> {
         let node = self
             .nodes
             .get_mut(&id)
@@ -272,7 +282,7 @@ impl Engine {
         let mut states = vec![Vec::new(); node.stages.len()];
         for (place, state) in states.iter_mut().enumerate() {
             if let Some(operator) = node.operator(place) {
-                *state = save_layer(operator.as_mut(), self.producer, extent)?;
+                *state = save_layer(operator.as_mut(), self.producer, extent, level)?;
             }
         }
         Ok(states)
@@ -303,7 +313,7 @@ impl Engine {
         states: &[impl AsRef<[u8]>],
         translation: &mut Translation,
     ) -> Result<(), BuildError> {
-        let before = self.save(id, Extent::Whole);
+        let before = self.save_at(id, Extent::Whole, FormatLevel::UNRESTRICTED);
         let Some(node) = self.nodes.get_mut(&id) else {
             return Err(BuildError("no such operator".into()));
         };

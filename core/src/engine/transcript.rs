@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::Engine;
 use crate::batch;
 use crate::event::{Event, mix};
+use crate::format_level::FormatLevel;
 
 /// The running hash over the encoded envelopes and payloads of all events, in the order they were stored. It has two
 /// lanes.
@@ -17,7 +18,7 @@ pub struct Transcript {
 impl Transcript {
     fn absorb(&mut self, event: &Arc<Event>) {
         self.events += 1;
-        let (meta, payload) = batch::encode(std::slice::from_ref(event));
+        let (meta, payload) = batch::encode(std::slice::from_ref(event), FormatLevel::UNRESTRICTED);
         for tag in [event.producer, event.incarnation, event.route] {
             self.word(u64::from_be_bytes(tag));
         }

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use super::watermark::{Beat, Clock, SECOND, State, TimeSettings, Watermarks};
 use super::{BuildError, Item, Operator, Out, Table, load, save};
 use crate::event::Tag;
+use crate::format_level::FormatLevel;
 use crate::origin::OriginId;
 use crate::progress::{News, Progress, REPORT_ENTRIES_MAX, Report};
 
@@ -165,7 +166,7 @@ impl Operator for Announcer {
         self.watermarks.tables().into()
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.watermarks.state)
     }
 

@@ -10,6 +10,7 @@ use serde_json::Value as Config;
 
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::event::EventId;
+use crate::format_level::FormatLevel;
 use crate::registry::{DELIVERY_COALESCED, DropReason, SCHED_GATED};
 
 const ACK: usize = 1;
@@ -103,7 +104,7 @@ impl Operator for AwaitAck {
         ]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.state)
     }
 

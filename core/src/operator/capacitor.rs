@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use super::{BuildError, Chunk, Item, Operator, Out, Ran, config, load, save};
+use crate::format_level::FormatLevel;
 use crate::registry::{DELIVERY_COALESCED, DELIVERY_DROPPED, DropReason, Overflow};
 use crate::value::Value;
 
@@ -165,7 +166,7 @@ impl Operator for Capacitor {
         ]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.state)
     }
 

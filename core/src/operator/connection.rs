@@ -9,6 +9,7 @@ use serde_json::Value as Config;
 
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::event::EventId;
+use crate::format_level::FormatLevel;
 use crate::payload::Payload;
 use crate::registry::{DELIVERY_COALESCED, DELIVERY_DROPPED, DropReason, Overflow};
 use crate::value::Value;
@@ -137,7 +138,7 @@ impl Operator for Connection {
     }
 
     /// An empty connection has no state, so it can be removed without a trace.
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         if self.busy() {
             save(&self.state)
         } else {

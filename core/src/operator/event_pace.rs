@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::keyed::{Key, Keyed, keys_default};
 use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, Waiting, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
+use crate::format_level::FormatLevel;
 use crate::origin::{EXPLICIT, SHARED};
 use crate::progress::Progress;
 use crate::registry::{DELIVERY_COALESCED, DELIVERY_SAMPLED, DropReason};
@@ -242,7 +243,7 @@ impl Operator for EventPace {
         tables
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.watermarks.state)
     }
 

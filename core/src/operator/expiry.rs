@@ -9,6 +9,7 @@ use super::flow::Flow;
 use super::keyed::{Key, Keyed, keys_default};
 use super::watermark::{self, Beat, Clock, TimeSettings, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
+use crate::format_level::FormatLevel;
 use crate::key::covering;
 use crate::progress::{News, Progress, SKEW_MAX};
 
@@ -178,8 +179,8 @@ impl Operator for Expiring {
         tables
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
-        save(&(&self.watermarks.state, self.stage.save()?))
+    fn save(&self, level: FormatLevel) -> Result<Vec<u8>, BuildError> {
+        save(&(&self.watermarks.state, self.stage.save(level)?))
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {

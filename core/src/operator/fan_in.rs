@@ -22,6 +22,7 @@ use super::scatter::{NUMBERED, WAYS_MAX};
 use super::wall_clock_monitor::WallClockMonitor;
 use super::{BuildError, Item, Operator, Out, Table, config, load, save};
 use crate::event::Tag;
+use crate::format_level::FormatLevel;
 use crate::progress::SKEW_MAX;
 use crate::registry::{DropReason, ORDER_POSSIBLY_OUT_OF_ORDER};
 
@@ -324,7 +325,7 @@ impl Operator for FanIn {
         vec![&mut self.owners]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.state)
     }
 

@@ -4,6 +4,7 @@ use super::keyed::{Key, Keyed, keys_default};
 use super::sorted::Sorted;
 use super::watermark::{self, Beat, Clock, PASS_STEP_MAX, TimeSettings, WAIT_MAX, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
+use crate::format_level::FormatLevel;
 use crate::origin::{Origin, OriginId, digest};
 use crate::progress::{News, Progress};
 use crate::registry::STATE_PARTIAL;
@@ -128,7 +129,7 @@ impl Operator for First {
         vec![origins, keys, &mut self.open, &mut self.last]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.watermarks.state)
     }
 

@@ -10,6 +10,7 @@ use super::compute::Keys;
 use super::join::{SIDES, combine};
 use super::keyed::{Entry, Key, Keyed, Undone};
 use super::{BuildError, Item, Operator, Out, Table, load, save};
+use crate::format_level::FormatLevel;
 
 /// A row of the first input.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -137,7 +138,7 @@ impl Operator for ForeignKey {
         vec![&mut self.rows, &mut self.referred]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.changed)
     }
 

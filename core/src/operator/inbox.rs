@@ -21,6 +21,7 @@ use super::scatter::{NUMBERED, WAYS_MAX};
 use super::tick::Tick;
 use super::{BuildError, Fate, Item, Operator, Out, config, load, save};
 use crate::event::{EventId, ParentRange, add_range};
+use crate::format_level::FormatLevel;
 use crate::key;
 use crate::lightweight_event::LightweightEvent;
 use crate::payload::Payload;
@@ -649,7 +650,7 @@ impl Operator for Inbox {
     fn savepoint(&mut self) -> Result<Vec<u8>, BuildError> {
         self.released = self.state.number;
         let waiting = self.tick.as_ref().filter(|tick| tick.depth() > 0);
-        waiting.map_or(Ok(Vec::new()), Tick::save)
+        waiting.map_or(Ok(Vec::new()), |tick| tick.save(FormatLevel::UNRESTRICTED))
     }
 
     fn release(&mut self) {
@@ -672,9 +673,9 @@ impl Operator for Inbox {
         Ok(())
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         let waiting = self.tick.as_ref().filter(|tick| tick.depth() > 0);
-        let waiting = waiting.map(Tick::save).transpose()?;
+        let waiting = waiting.map(|tick| tick.save(level)).transpose()?;
         save(&(
             &self.settings.inputs,
             &self.settings.outputs,

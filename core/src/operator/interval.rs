@@ -23,6 +23,7 @@ use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, Waiting, Waterm
 use super::window::ITEMS_DEFAULT;
 use super::{BuildError, Item, Lead, Operator, Out, Table, config, load, save};
 use crate::event::EventId;
+use crate::format_level::FormatLevel;
 use crate::origin::{Origin, SHARED};
 use crate::progress::Progress;
 use crate::registry::{DELIVERY_DROPPED, DropReason, STATE_PARTIAL};
@@ -427,7 +428,7 @@ impl Operator for Interval {
         ]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&(&self.state, &self.watermarks.state))
     }
 

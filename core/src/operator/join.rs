@@ -10,6 +10,7 @@ use super::compute::Keys;
 use super::foreign_key;
 use super::keyed::{Key, Keyed, keys_default};
 use super::{BuildError, Chunk, Column, Item, Operator, Out, Ran, Table, config, load, save};
+use crate::format_level::FormatLevel;
 use crate::value::Value;
 
 /// Names of the inputs of a join.
@@ -196,7 +197,7 @@ impl Operator for Latest {
         vec![&mut self.known]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         if self.deferred.is_empty() {
             return Ok(Vec::new());
         }

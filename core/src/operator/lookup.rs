@@ -14,6 +14,7 @@ use super::keyed::{Key, keys_default};
 use super::producers::{ProducerFault, Usage, party_of};
 use super::versions::{Version, Versions};
 use super::{BuildError, Chunk, Column, Item, Operator, Out, Ran, Table, config, load, save};
+use crate::format_level::FormatLevel;
 use crate::key::{covering, covers};
 use crate::registry::{DELIVERY_DROPPED, DET_EXTERNAL_LOOKUP, DropReason};
 use crate::value::Value;
@@ -300,7 +301,7 @@ impl Operator for Lookup {
         self.table.tables()
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.state)
     }
 

@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value as Config;
 
 use crate::event::{EventId, Tag};
+use crate::format_level::FormatLevel;
 use crate::progress::Progress;
 use crate::registry::DropReason;
 
@@ -254,7 +255,7 @@ pub trait Operator: Send {
     }
 
     /// Return the state without its tables as bytes. Empty if there is none.
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         Ok(Vec::new())
     }
 
@@ -266,7 +267,7 @@ pub trait Operator: Send {
     /// Begin to record changes, and return what `roll_back` needs besides that record.
     fn savepoint(&mut self) -> Result<Vec<u8>, BuildError> {
         self.tables().into_iter().for_each(Table::savepoint);
-        self.save()
+        self.save(FormatLevel::UNRESTRICTED)
     }
 
     /// Keep the changes since `savepoint`.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use super::{BuildError, Item, Operator, Out, config, load, save};
+use crate::format_level::FormatLevel;
 use crate::registry::{DELIVERY_DROPPED, DropReason, SCHED_GATED};
 use crate::value::Value;
 
@@ -115,7 +116,7 @@ impl Operator for NextEpoch {
         ]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.state)
     }
 

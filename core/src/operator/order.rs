@@ -9,6 +9,7 @@ use serde_json::Value as Config;
 
 use super::{BuildError, Extent, Item, Operator, Out, Table, config, load, save};
 use crate::event::{EventId, Tag};
+use crate::format_level::FormatLevel;
 use crate::registry::{
     DELIVERY_DROPPED, DELIVERY_DUPLICATED, DET_NONREPLAYABLE, DropReason,
     ORDER_POSSIBLY_OUT_OF_ORDER, ORDER_RESEQUENCED, TAINT_DOMAINS, TAINTS, TRUST_TAMPER_SUSPECT,
@@ -68,7 +69,7 @@ impl RecentIds {
 }
 
 impl Table for RecentIds {
-    fn save(&self, extent: Extent) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, extent: Extent, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         let kept = match extent {
             Extent::Whole => 0,
             Extent::Changes => self.order.len().saturating_sub(self.unsettled),
@@ -157,7 +158,7 @@ impl Operator for Dedupe {
         vec![&mut self.ids]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.duplicates)
     }
 
@@ -394,7 +395,7 @@ impl Operator for Resequence {
         ]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&(&self.sources, self.heard))
     }
 

@@ -10,6 +10,7 @@ use super::compute::set_key;
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::event::mix;
 use crate::expr::Expr;
+use crate::format_level::FormatLevel;
 
 /// Number of keys with counts. Beyond that, the rarest key is replaced, so frequent keys stay.
 const HOT_KEYS: usize = 64;
@@ -95,7 +96,7 @@ impl Operator for Partition {
         NAMES.into_iter().zip([largest, hottest, items]).collect()
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         let sorted: std::collections::BTreeMap<_, _> = self.state.hot.iter().collect();
         save(&(&self.state.sizes, sorted))
     }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use super::{BuildError, Item, Operator, Out, config, load, save};
+use crate::format_level::FormatLevel;
 use crate::registry::{DELIVERY_DUPLICATED, DELIVERY_SAMPLED, DropReason};
 use crate::value::Value;
 
@@ -113,7 +114,7 @@ impl Operator for Resistor {
         ]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.state)
     }
 

@@ -6,6 +6,7 @@
 
 use super::{BuildError, Operator};
 use crate::event::Tag;
+use crate::format_level::FormatLevel;
 
 /// How much of a state to save.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +20,7 @@ pub enum Extent {
 /// A part of a state that can be large, and knows what has changed in it.
 pub trait Table {
     /// Return its part of a layer.
-    fn save(&self, extent: Extent) -> Result<Vec<u8>, BuildError>;
+    fn save(&self, extent: Extent, level: FormatLevel) -> Result<Vec<u8>, BuildError>;
 
     /// Replace the content by that of some layers, oldest first. Everything then counts as changed.
     fn load(&mut self, layers: &[&[u8]]) -> Result<(), BuildError>;
@@ -42,10 +43,11 @@ pub(crate) fn save_layer(
     operator: &mut dyn Operator,
     producer: Tag,
     extent: Extent,
+    level: FormatLevel,
 ) -> Result<Vec<u8>, BuildError> {
-    let mut parts = vec![operator.save()?];
+    let mut parts = vec![operator.save(level)?];
     for table in operator.tables() {
-        parts.push(table.save(extent)?);
+        parts.push(table.save(extent, level)?);
     }
     if extent == Extent::Whole && parts.iter().all(Vec::is_empty) {
         return Ok(Vec::new());

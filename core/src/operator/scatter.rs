@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use super::{BuildError, Item, Operator, Out, config, load, save};
+use crate::format_level::FormatLevel;
 use crate::value::Value;
 
 /// Maximum number of destinations.
@@ -111,7 +112,7 @@ impl Operator for Scatter {
         }
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.state)
     }
 

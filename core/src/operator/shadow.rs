@@ -12,6 +12,7 @@ use serde_json::Value as Config;
 
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::event::EventId;
+use crate::format_level::FormatLevel;
 use crate::registry::{
     COHERENCE_ECHO_UNMATCHED, COHERENCE_STABLE, COHERENCE_STALE_REPORTED, COHERENCE_WRITE_PENDING,
 };
@@ -218,7 +219,7 @@ impl Operator for Shadow {
         ]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.state)
     }
 

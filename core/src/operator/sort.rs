@@ -13,6 +13,7 @@ use super::sorted::Sorted;
 use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, Waiting, Watermarks};
 use super::window::ITEMS_DEFAULT;
 use super::{BuildError, Item, Lead, Operator, Out, Table, config, load, save};
+use crate::format_level::FormatLevel;
 use crate::origin::Origin;
 use crate::progress::Progress;
 use crate::registry::{DropReason, STATE_PARTIAL};
@@ -201,7 +202,7 @@ impl Operator for Sort {
         vec![origins, keys, &mut self.keys, &mut self.held]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&(&self.state, &self.watermarks.state))
     }
 

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 
 use super::keyed::Undone;
 use super::{BuildError, Extent, Table, load, save};
+use crate::format_level::FormatLevel;
 
 /// The list of changes is given up if it is this much longer than twice the table.
 const CHANGES_EXTRA: usize = 4096;
@@ -153,7 +154,7 @@ where
     K: Ord + Copy + Serialize + DeserializeOwned,
     V: Clone + Serialize + DeserializeOwned,
 {
-    fn save(&self, extent: Extent) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, extent: Extent, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         let layer: Layer<K, &V> =
             if let (Extent::Changes, Some(mut keys)) = (extent, self.log.changed.clone()) {
                 keys.sort_unstable();
@@ -256,7 +257,11 @@ mod tests {
                 table.release();
                 assert_eq!(content(&table), model, "seed {seed}");
                 if round % 3 == 0 {
-                    layers.push(table.save(Extent::Changes).expect("numbers"));
+                    layers.push(
+                        table
+                            .save(Extent::Changes, FormatLevel::UNRESTRICTED)
+                            .expect("numbers"),
+                    );
                     table.settle();
                     let mut loaded = Sorted::default();
                     let slices: Vec<&[u8]> = layers.iter().map(Vec::as_slice).collect();

@@ -11,6 +11,7 @@ use serde_json::Value as Config;
 
 use super::keyed::{Key, Keyed, keys_default};
 use super::{BuildError, Item, Operator, Out, Table, config, load, save};
+use crate::format_level::FormatLevel;
 use crate::key::covering;
 use crate::operator::literal::Literal;
 use crate::value::Value;
@@ -163,7 +164,7 @@ impl Operator for Switch {
         vec![&mut self.keys]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&(self.cases.len(), self.passed))
     }
 

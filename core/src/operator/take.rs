@@ -7,6 +7,7 @@ use serde_json::Value as Config;
 use super::keyed::{Keyed, keys_default};
 use super::literal::Literal;
 use super::{BuildError, Item, Operator, Out, Record, Table, config, load, save};
+use crate::format_level::FormatLevel;
 use crate::key::FullKey;
 use crate::origin::NONE;
 
@@ -100,7 +101,7 @@ impl Operator for Take {
         vec![&mut self.keys]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.state)
     }
 
@@ -169,7 +170,7 @@ impl Operator for StartWith {
         self.begin(now, out);
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.begun)
     }
 

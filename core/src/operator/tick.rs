@@ -23,6 +23,7 @@ use super::scatter::{NUMBERED, WAYS_MAX};
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::event::{Event, EventId};
 use crate::expr::Fault;
+use crate::format_level::FormatLevel;
 use crate::registry::DropReason;
 use crate::value::Value;
 
@@ -312,7 +313,7 @@ impl Operator for Tick {
         }
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.waiting)
     }
 

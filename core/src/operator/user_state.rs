@@ -17,6 +17,7 @@ use super::{
     BuildError, Chunk, Column, FEEDBACK, Item, Lead, Operator, Out, RESUME, Ran, Record, Table,
     config, load, save,
 };
+use crate::format_level::FormatLevel;
 use crate::origin::{EXPLICIT, ORDERED, Origin, SHARED};
 use crate::progress::Progress;
 use crate::registry::DropReason;
@@ -270,7 +271,7 @@ impl Operator for WithTime {
         self.watermarks.tables().into()
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.watermarks.state)
     }
 

@@ -8,6 +8,7 @@ use serde_json::Value as Config;
 
 use super::literal::Literal;
 use super::{BuildError, Item, Operator, Out, config, load, save};
+use crate::format_level::FormatLevel;
 use crate::value::Value;
 
 const CLOCK: usize = 1;
@@ -171,7 +172,7 @@ impl Operator for Watchdog {
         ]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.state)
     }
 

@@ -29,6 +29,7 @@ mod within;
 use serde::de::DeserializeOwned;
 use serde_json::Value as Config;
 
+use crate::format_level::FormatLevel;
 use crate::operator::{BuildError, config};
 pub(crate) use runner::{Runner, build};
 use streams::Reading;
@@ -83,7 +84,7 @@ trait Behavior: Send {
         Vec::new()
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         Ok(Vec::new())
     }
 
@@ -95,7 +96,10 @@ trait Behavior: Send {
 /// Implement `save` and `load` for the field that is the state.
 macro_rules! keeps {
     ($field:ident) => {
-        fn save(&self) -> Result<Vec<u8>, crate::operator::BuildError> {
+        fn save(
+            &self,
+            _level: crate::format_level::FormatLevel,
+        ) -> Result<Vec<u8>, crate::operator::BuildError> {
             crate::operator::save(&self.$field)
         }
 

@@ -18,6 +18,7 @@ use super::input::Input;
 use super::tick::{Emitted, Output, Results};
 use super::{Behavior, Outcome, Tick};
 use crate::event::EventId;
+use crate::format_level::FormatLevel;
 use crate::operator::inbox::Verdict;
 use crate::operator::tick::inputs_of;
 use crate::operator::{BuildError, Fate, Item, NUMBERED, Operator, Out, config, load, save};
@@ -483,7 +484,7 @@ impl Operator for Runner {
     }
 
     fn savepoint(&mut self) -> Result<Vec<u8>, BuildError> {
-        save(&(self.woken, self.save()?))
+        save(&(self.woken, self.save(FormatLevel::UNRESTRICTED)?))
     }
 
     fn roll_back(&mut self, own: &[u8]) -> Result<(), BuildError> {
@@ -493,13 +494,13 @@ impl Operator for Runner {
         self.load(state)
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         let waiting = (self.layout(), &self.unsent, &self.dead);
         save(&(
             &self.settings.behavior,
             self.now,
             waiting,
-            self.behavior.save()?,
+            self.behavior.save(level)?,
             &self.failed,
         ))
     }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use meshfold_core::batch;
 use meshfold_core::event::{Event, Tag};
+use meshfold_core::format_level::FormatLevel;
 
 /// Length of the head in bytes.
 pub const HEAD_BYTES: usize = 48;
@@ -75,7 +76,7 @@ impl Head {
 
 /// Encode the body of an event.
 pub fn body(event: &Arc<Event>) -> Vec<u8> {
-    let (meta, payload) = batch::encode(std::slice::from_ref(event));
+    let (meta, payload) = batch::encode(std::slice::from_ref(event), FormatLevel::FIRST);
     let mut body = Vec::with_capacity(28 + meta.len() + payload.len());
     for tag in [event.route, event.producer, event.incarnation] {
         body.extend_from_slice(&tag);

@@ -14,6 +14,7 @@ from meshfold_core import record_codec
 from meshfold_mesh.presence import heartbeats
 from meshfold_mesh.protocol.records import Heartbeat, encode
 from meshfold_mesh.protocol.upgrades import UPGRADE_FINISH, FinishUpgrade
+from meshfold_native import format_level_of
 
 OLD = record_codec.NEWEST_LEVEL
 NEW = OLD + 1
@@ -78,6 +79,17 @@ async def test_the_level_rises_only_when_all_members_and_sites_can_read_it(
     edge = await mesh.start("edge")
     await mesh.advance("3s")
     assert (await edge.diagnostics.report()).format_level == NEW
+
+
+async def test_the_engine_of_a_running_node_follows_the_level(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    upgrade_all_but(monkeypatch, set())
+    edge = await simulated_mesh.start("edge")
+    await simulated_mesh.advance("3s")
+    assert format_level_of(edge.graph) == OLD
+    await simulated_mesh.command("upgrade finish --force")
+    await simulated_mesh.until(lambda: format_level_of(edge.graph) == NEW)
 
 
 async def test_a_node_that_a_forced_upgrade_leaves_behind_stops(

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{Entry, Key, Keyed, Lost};
+use crate::format_level::FormatLevel;
 use crate::operator::{BuildError, Extent, Table, load, save};
 
 /// What has happened to an entry since its table was settled.
@@ -109,7 +110,7 @@ impl<S: Clone> Keyed<S> {
 }
 
 impl<S: Clone + Serialize + DeserializeOwned> Table for Keyed<S> {
-    fn save(&self, extent: Extent) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, extent: Extent, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         let mut layer = Layer {
             is_whole: extent == Extent::Whole || !self.changes.are_known,
             removed: Vec::new(),
@@ -223,7 +224,11 @@ mod tests {
                     random = mix(random);
                     change(&mut table, random);
                 }
-                layers.push(table.save(Extent::Changes).expect("numbers"));
+                layers.push(
+                    table
+                        .save(Extent::Changes, FormatLevel::UNRESTRICTED)
+                        .expect("numbers"),
+                );
                 table.settle();
                 let mut loaded = Keyed::<u64>::new(table.max);
                 let slices: Vec<&[u8]> = layers.iter().map(Vec::as_slice).collect();
@@ -263,7 +268,11 @@ mod tests {
                 table.release();
                 control.release();
                 for extent in [Extent::Whole, Extent::Changes] {
-                    assert_eq!(table.save(extent), control.save(extent), "seed {seed}");
+                    assert_eq!(
+                        table.save(extent, FormatLevel::UNRESTRICTED),
+                        control.save(extent, FormatLevel::UNRESTRICTED),
+                        "seed {seed}"
+                    );
                 }
                 for key in (0..12).map(key) {
                     let found = |table: &Keyed<u64>| table.get(&key).map(|entry| entry.state);
@@ -285,7 +294,13 @@ mod tests {
         }
         table.settle();
         table.touch(&Some("17".into())).state = 0;
-        assert!(table.save(Extent::Changes).expect("numbers").len() < 20);
+        assert!(
+            table
+                .save(Extent::Changes, FormatLevel::UNRESTRICTED)
+                .expect("numbers")
+                .len()
+                < 20
+        );
     }
 
     #[test]

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use super::content::Content;
+use crate::format_level::FormatLevel;
 use crate::operator::keyed::{Entry, Key, Keyed, keys_default};
 use crate::operator::{BuildError, Fold, Item, Operator, Out, Table, Trail, config, load, save};
 use crate::value::Value;
@@ -189,7 +190,7 @@ impl Operator for CountWindow {
         vec![&mut self.keys]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&self.arrived)
     }
 

@@ -18,6 +18,7 @@ pub(super) use self::known_keys::Memory;
 use super::content::{Before, Content};
 use super::slice::{Fit, Pane, Place, Shape, Slices};
 use super::summary::Summary;
+use crate::format_level::FormatLevel;
 use crate::operator::chunk::{Chunk, Ran};
 use crate::operator::keyed::{Key, Keyed, Undone};
 use crate::operator::producers::{Usage, party_of};
@@ -474,7 +475,7 @@ impl<S: Shape> Operator for Windowed<S> {
         ]
     }
 
-    fn save(&self) -> Result<Vec<u8>, BuildError> {
+    fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
         save(&(&self.state, &self.watermarks.state))
     }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Final
+from weakref import WeakSet
 
 from meshfold_core.graph import Graph
 from meshfold_core.model.clocks import SystemClock
@@ -12,6 +13,7 @@ from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment import Enrolment
 from meshfold_mesh.member.reporting_rate import ReportingRate
+from meshfold_native import set_format_level
 from meshfold_security import (
     Identity,
     StartRecord,
@@ -53,8 +55,26 @@ class ThisNode:
         self.start_record: StartRecord | None = None
         #: record of the newest wrapping key; empty until the first key is replaced
         self.wrap_record = b""
-        #: the mesh's format level, at which this node writes; `PolicySync` takes it from the policy
-        self.format_level: int = FIRST_LEVEL
+        self._format_level: int = FIRST_LEVEL
+        self._graphs: WeakSet[Graph] = WeakSet()
+        self.apply_format_level(graph)
+
+    @property
+    def format_level(self) -> int:
+        """The mesh's format level, at which this node writes. `PolicySync` takes it from the policy."""
+        return self._format_level
+
+    @format_level.setter
+    def format_level(self, level: int) -> None:
+        if level != self._format_level:
+            self._format_level = level
+            for graph in self._graphs:
+                set_format_level(graph, level)
+
+    def apply_format_level(self, graph: Graph) -> None:
+        """Let a graph encode its batches and states at this node's format level, also after that changes."""
+        self._graphs.add(graph)
+        set_format_level(graph, self._format_level)
 
     def is_ours(self, identity: Identity) -> bool:
         """Whether an identity is that of this node."""

@@ -29,7 +29,7 @@ from meshfold_mesh.log.writing.sealing_queue import with_origins
 from meshfold_mesh.log.writing.writer import RouteWriter
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.telemetry.recorder import Recorder
-from meshfold_native import Batch, restore
+from meshfold_native import Batch, format_level_of, restore, set_format_level
 
 __all__ = ("Appender", "AppendingToken", "check_append")
 
@@ -227,6 +227,7 @@ class Appender:
         graph = Graph(
             producer=producer_id.producer(self._graph.producer), incarnation=producer_id.incarnation
         )
+        set_format_level(graph, format_level_of(self._graph))
         with graph, self._recorder.including(graph, continues_traces=True):
             restore(graph, route, [], sequence)
             tap = graph.links.tap(route, capacity=EVENTS_MAX, own=True)

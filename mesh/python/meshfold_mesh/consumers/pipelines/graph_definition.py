@@ -225,6 +225,7 @@ class GraphDefinition(TaskDefinition):
                 shares=producer_shares(context, spec.name, checkpoints),
             )
         )
+        context.me.apply_format_level(graph.graph)
         async with (
             _closing(graph),
             contextlib.aclosing(self._follow(context, checkpoints, graph)) as inputs,
