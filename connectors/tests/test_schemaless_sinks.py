@@ -92,6 +92,18 @@ def test_only_a_sink_can_use_a_route_without_a_schema(tmp_path: Path, use: str) 
     assert "routes.rows: the route has no `schema`, so only sinks can use it" in str(error)
 
 
+def test_a_route_of_linked_sites_can_only_be_read(tmp_path: Path) -> None:
+    def planned(text: str) -> plan.Plan:
+        return plan.Plan(
+            tmp_path / "a.toml", text.encode(), plan.GatewayEnvironment(Effects(files=[tmp_path]))
+        )
+
+    reader = planned(RECORDER.replace("{site}/line/rows", "press/line/rows@*"))
+    assert [own.text for own in reader.inputs] == ["press/line/rows@{site}"]
+    (error,) = planned(SITE.replace('/line/rows"', '/line/rows@oslo"')).errors
+    assert "a route of another site can only be read" in str(error)
+
+
 @pytest.mark.slow
 async def test_a_new_field_is_one_edit_in_one_file(simulated_mesh: SimulatedMesh, tmp_path: Path) -> None:
     mesh = simulated_mesh

@@ -30,6 +30,7 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
 
     Without `latest`, `retention` is seven days by default.
 
+    :param address: `OWNER/FAMILY/STREAM`, followed by `@SITE` or `@*` to read it from linked sites
     :param schema: the name of a type, a table with the type of each field, or a list with the type of its
         items. With `?` after its type or its name, a field may be null or missing. Without it,
         only a sink can read the route, and takes the schema from its declaration
@@ -51,8 +52,9 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
 
     def route(self) -> Route[Any]:
         """Raises `WiringError` or `SchemaMismatch` if it is not valid."""
+        path, is_remote, site = self.address.partition("@")
         declared = route(
-            self.address,
+            path,
             self._schema(),
             retention="7d" if self.retention is None and not self.latest else self.retention,
             retention_bytes=self.retention_bytes,
@@ -62,6 +64,8 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
             compress=self.compress,
             local=self.local,
         )
+        if is_remote:
+            declared = declared.at_site(site)
         return SchemalessRoute.like(declared) if self.schema is None else declared
 
     def _schema(self) -> Schema[Any]:

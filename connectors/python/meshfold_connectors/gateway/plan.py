@@ -181,7 +181,18 @@ class Plan:
             self._require_only_sinks(name)
         if any(known.address == route.address for known in self.routes.values()):
             raise WiringError(f"{route.text} is declared twice", item=name)
+        if route.addr.site is not None:
+            self._require_only_readers(name)
         self.routes[name] = route
+
+    def _require_only_readers(self, name: str) -> None:
+        written = {link.sink for link in self.document.network.connections}
+        if name in written or name in (source.into for source in self.document.sources.values()):
+            raise WiringError(
+                "a route of another site can only be read",
+                fix="publish on a route of this site, and add that to `sends` of the link",
+                item=name,
+            )
 
     def _require_only_sinks(self, name: str) -> None:
         document = self.document

@@ -212,8 +212,8 @@ class Route(RouteBase, Generic[T]):
         >>> fuel.at_site("*")
         <Route engine/fuel/used@{site} of float>
 
-        :param site: the name of the site, or `*` for all remote sites. With `*`, the key of an event is the
-            name of its site, followed by `/` and the event's own key if it has one
+        :param site: the name of the site, or `*` for all remote sites. With `*`, the site is the device
+            of an event, as with a placeholder
         :raises WiringError: if the name is invalid, or the route is `local`
         """
         if self.local:
