@@ -1,4 +1,4 @@
-# Builds all that a release consists of, tries it, and keeps it as artifacts of the run. It publishes nothing.
+# Builds all that a release consists of, tries it, and keeps it as artifacts of the run. For a tag, it also publishes them.
 name: build
 
 on:
@@ -87,3 +87,43 @@ jobs:
           name: chart
           path: dist/*.tgz
           if-no-files-found: error
+
+  publish:
+    if: github.event_name == 'push' && github.ref_type == 'tag'
+    needs: [wheel, image, chart]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    environment: release
+    permissions:
+      id-token: write # for trusted publishing
+    env:
+      REGISTRY: ${{ vars.REGISTRY }}
+    steps:
+      - uses: actions/download-artifact@v6
+      - uses: azure/setup-helm@v4
+      - name: Check that the tag names the version of the wheels and the chart
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          echo "VERSION=$version" >>"$GITHUB_ENV"
+          mkdir dist
+          mv wheel-*/meshfold-"$version"-*.whl dist
+          helm show chart chart/*.tgz | grep --line-regexp --fixed-strings "appVersion: $version"
+      - name: Log in to the registry
+        env:
+          USERNAME: ${{ vars.REGISTRY_USERNAME }}
+          PASSWORD: ${{ secrets.REGISTRY_PASSWORD }}
+        run: |
+          docker login "${REGISTRY%%/*}" --username "$USERNAME" --password-stdin <<<"$PASSWORD"
+          helm registry login "${REGISTRY%%/*}" --username "$USERNAME" --password-stdin <<<"$PASSWORD"
+      - name: Push the image and the chart
+        run: |
+          image=$REGISTRY/meshfold:$VERSION
+          for platform in amd64 arm64; do
+            docker load --input "image-$platform/meshfold.tar"
+            docker tag meshfold "$image-$platform"
+            docker push "$image-$platform"
+          done
+          docker buildx imagetools create --tag "$image" "$image-amd64" "$image-arm64"
+          helm push chart/*.tgz "oci://$REGISTRY/charts"
+      # This comes last, because a package index never lets a version be replaced.
+      - uses: pypa/gh-action-pypi-publish@release/v1
