@@ -23,7 +23,7 @@ help:
 	echo 'make test-slow        run the slower tests of CI: faults, commands, a NATS cluster, a container, a browser'
 	echo 'make coverage         run the Python tests of "make test" and the slow simulated ones, and list what they do not cover'
 	echo 'make soak             run more seeds, larger sizes and long runs: chaos, the life test and fuzzing (takes hours)'
-	echo 'make rehearse         rehearse a release; PARTS selects from upgrade, hosts, power, restore, kubernetes and platforms'
+	echo 'make rehearse         rehearse a release; PARTS selects from upgrade, hosts, power, restore, kubernetes, fleet and platforms'
 	echo 'make test-deploy      test the handbook for three hosts, the image, containers, Kubernetes and Jaeger'
 	echo 'make test-connectors  test every connector against its real server, and a gateway through 50 kills'
 	echo 'make test-clients     test the HTTP API with generated clients in TypeScript and Go, and with schemathesis'

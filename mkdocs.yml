@@ -28,55 +28,48 @@ nav:
   - Tutorial:
       - tutorial/install.md
       - tutorial/first-steps.md
-  - How-to guides:
+  - Guides:
+      - guide/thirty-sites.md
+      - guide/gateways.md
+      - guide/durable.md
+      - guide/handlers.md
+      - guide/pipelines.md
+      - guide/windows.md
+      - guide/alarms.md
+      - guide/testing.md
+      - guide/apps.md
+      - guide/trace-a-problem.md
+  - More tasks:
       - Send and receive:
-          - guide/durable.md
           - guide/consuming.md
-          - guide/handlers.md
-          - guide/calls.md
-          - guide/queues.md
           - guide/fleets.md
           - guide/history.md
+          - guide/calls.md
+          - guide/control.md
+          - guide/queues.md
           - guide/large-payloads.md
           - guide/share-and-read.md
-      - Process streams:
-          - guide/pipelines.md
-          - guide/windows.md
+      - Scale and upgrade:
           - guide/failover.md
           - guide/elections.md
-      - Build an application:
-          - guide/sensors.md
-          - guide/alarms.md
-          - guide/control.md
-          - guide/web.md
-          - guide/http-api.md
-          - guide/apps.md
-          - guide/testing.md
           - guide/deploy.md
-      - Observe and debug:
-          - guide/console.md
-          - guide/trace-a-problem.md
-          - guide/notebooks.md
       - Connect other systems:
           - guide/connectors.md
-          - guide/gateways.md
           - guide/messages.md
+          - guide/sensors.md
           - recipes/devices.md
           - recipes/connectors.md
-      - Actors:
-          - guide/actors.md
-          - guide/templates.md
-          - guide/library.md
-          - guide/network-files.md
-          - guide/networks-on-nodes.md
-          - guide/byte-streams.md
-          - guide/packs.md
+          - guide/web.md
+          - guide/http-api.md
+      - Explore data:
+          - guide/console.md
+          - guide/notebooks.md
       - Coming from:
           - coming-from/nats-py.md
           - coming-from/faststream.md
           - coming-from/manyfold.md
           - coming-from/reflow.md
-  - How-to guides for operators:
+  - Operations:
       - Set up:
           - operate/joining.md
           - operate/rules.md
@@ -116,10 +109,7 @@ nav:
       - reference/links.md
       - reference/metrics.md
       - reference/state-directory.md
-      - reference/actors.md
       - reference/expressions.md
-      - reference/templates.md
-      - reference/library.md
       - reference/schemas.md
       - reference/registry.md
       - reference/wire.md
@@ -143,18 +133,31 @@ nav:
           - reference/api/testing.md
           - reference/api/returned.md
       - Recipes:
-          - recipes/graph.md
-          - recipes/operators.md
-          - recipes/flow.md
-          - recipes/queries.md
-          - recipes/manifests.md
-          - recipes/writes.md
-          - recipes/sensors.md
-          - recipes/stores.md
-          - recipes/actors.md
           - recipes/mesh.md
           - recipes/errors.md
-  - For contributors:
+  - Toolkit for one process:
+      - recipes/graph.md
+      - recipes/operators.md
+      - recipes/flow.md
+      - recipes/queries.md
+      - recipes/manifests.md
+      - recipes/writes.md
+      - recipes/sensors.md
+      - recipes/stores.md
+  - Actors:
+      - guide/actors.md
+      - guide/templates.md
+      - guide/network-files.md
+      - guide/networks-on-nodes.md
+      - guide/byte-streams.md
+      - guide/packs.md
+      - recipes/actors.md
+      - reference/actors.md
+      - reference/templates.md
+  - Standard library:
+      - guide/library.md
+      - reference/library.md
+  - Contributing:
       - contributing/architecture.md
       - contributing/engine.md
       - contributing/formats.md

@@ -30,13 +30,11 @@ NEEDS_MESH = {
     "devices/dim_a_lamp",
     "storage/latest_values",
     "actors/network_on_two_nodes",
-    "applications/fleet_tracker",
     "storage/analyse_history",
     "applications/web_shop",
 }
 NEEDS_JAEGER = {"mesh/trace_in_jaeger"}
 SLOW = {
-    "applications/fleet_tracker",
     "storage/analyse_history",
     "start/test_two_nodes",
     "failover/work_queue",
@@ -54,8 +52,8 @@ LIBRARY = {"library/sound_alarm", "library/camera_inference"}
 LANGUAGES = {"languages/go", "languages/typescript"}
 EXAMPLES = sorted(path.parent.relative_to(HERE).as_posix() for path in HERE.glob("*/*/output.txt"))
 FILES = [path for path in HERE.glob("*/*/*") if path.is_file() and path.suffix != ".pyc"]
-#: It runs until it is stopped, and has tests of its own.
-PLANT = "applications/plant"
+#: They start many programs, and have tests of their own.
+DEPLOYMENTS = {"applications/plant", "applications/fleet"}
 
 
 @pytest.fixture
@@ -87,7 +85,7 @@ def marked(name: str) -> Any:
 
 
 @pytest.mark.parametrize(
-    "name", [marked(name) for name in EXAMPLES if name not in (*LIBRARY, *LANGUAGES, PLANT)]
+    "name", [marked(name) for name in EXAMPLES if name not in (*LIBRARY, *LANGUAGES, *DEPLOYMENTS)]
 )
 @pytest.mark.covers("M127")
 def test_the_example_prints_what_it_shows(name: str, environment: dict[str, str], tmp_path: Path) -> None:
@@ -148,7 +146,8 @@ def test_the_shop_is_no_longer_than_with_faststream() -> None:
 
 def test_an_example_is_short() -> None:
     for path in FILES:
-        lines_max = 120 if path.parent == HERE / PLANT else 80 if path.suffix == ".go" else 60
+        is_deployment = path.parent.relative_to(HERE).as_posix() in DEPLOYMENTS
+        lines_max = 120 if is_deployment else 80 if path.suffix == ".go" else 60
         assert path.read_text(encoding="utf-8").count("\n") <= lines_max, path
 
 

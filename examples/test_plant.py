@@ -22,12 +22,11 @@ import asyncpg
 import pytest
 from playwright.async_api import async_playwright
 
+from integration.example_copy import copy_with_free_ports
 from integration.jaeger import find_jaeger
 from meshfold_connectors.conformance.harness import WAIT_S, until
-from meshfold_connectors.conformance.peers import ServerProcess
 
 PLANT = Path(__file__).parent / "applications" / "plant"
-PORTS = ("4301", "4302", "4318", "4333", "5020", "5433", "8090", "16685", "16686")
 CHROMIUM = shutil.which("chromium")
 READY = "the plant runs until Ctrl-C\n"
 
@@ -41,11 +40,7 @@ class Plant:
 
     @classmethod
     def copied_to(cls, folder: Path) -> Plant:
-        ports = {port: ServerProcess.free_port() for port in PORTS}
-        shutil.copytree(PLANT, folder, ignore=shutil.ignore_patterns("__pycache__"))
-        for path in filter(Path.is_file, folder.iterdir()):
-            path.write_text(re.sub("|".join(PORTS), lambda port: str(ports[port[0]]), path.read_text()))
-        return cls(folder, ports)
+        return cls(folder, copy_with_free_ports(PLANT, folder))
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:

@@ -10,12 +10,19 @@ import signal
 from collections.abc import Callable, Generator
 from functools import partial
 from pathlib import Path
-from typing import cast
+from typing import NamedTuple, cast
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_mesh.transport.broker.jwt import BrokerAccounts
 from meshfold_mesh.transport.broker.server import EmbeddedServer
 from meshfold_ops.deploy.systemd import CLUSTER_OPTIONS
+
+
+class Speed(NamedTuple):
+    """The bandwidth and the latency of each direction of a connection."""
+
+    bytes_per_s: float
+    delay_s: float
 
 
 class _End(asyncio.Protocol):
@@ -28,12 +35,22 @@ class _End(asyncio.Protocol):
         self._link = link
         self.other = other
         self.full = False
+        #: when a slow link has carried the bytes that this socket has read, by the clock of the event loop
+        self._carried_at = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
         self._link.opened(self)
 
     def data_received(self, data: bytes) -> None:
+        if (speed := self._link.speed) is None:
+            self._forward(data)
+            return
+        loop = asyncio.get_running_loop()
+        self._carried_at = max(self._carried_at, loop.time()) + len(data) / speed.bytes_per_s
+        loop.call_at(self._carried_at + speed.delay_s, self._forward, data)
+
+    def _forward(self, data: bytes) -> None:
         if self.other is not None and not self.other.transport.is_closing():
             self.other.transport.write(data)
 
@@ -52,21 +69,27 @@ class _End(asyncio.Protocol):
 
 
 class Link:
-    """A TCP proxy on loopback.
+    """A TCP proxy.
 
     :param port: returns the port to connect to, or None if nothing listens
+    :param host: the host to connect to
     """
 
-    def __init__(self, port: Callable[[], int | None]) -> None:
+    def __init__(
+        self, port: Callable[[], int | None], host: str = "127.0.0.1", speed: Speed | None = None
+    ) -> None:
+        self._host = host
+        self.speed = speed
         self._port = port
         self._up = True
         self.ends: set[_End] = set()
 
-    async def listen(self) -> None:
+    async def listen(self, host: str = "127.0.0.1") -> None:
         """Accept connections at `url`."""
         self._scope = Scope("link")
-        self._server = await asyncio.get_running_loop().create_server(lambda: _End(self), "127.0.0.1", 0)
-        self.url = f"nats://127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
+        self._server = await asyncio.get_running_loop().create_server(lambda: _End(self), host, 0)
+        self.address = f"{host}:{self._server.sockets[0].getsockname()[1]}"
+        self.url = f"nats://{self.address}"
 
     def opened(self, end: _End) -> None:
         """Take a new socket: one that was accepted, or the one that belongs to it."""
@@ -80,9 +103,7 @@ class Link:
     async def _connect(self, near: _End) -> None:
         with contextlib.suppress(OSError):
             if self._up and (port := self._port()) is not None:
-                await asyncio.get_running_loop().create_connection(
-                    lambda: _End(self, near), "127.0.0.1", port
-                )
+                await asyncio.get_running_loop().create_connection(lambda: _End(self, near), self._host, port)
         if near.other is None:
             near.transport.abort()
 

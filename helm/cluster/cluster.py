@@ -290,3 +290,14 @@ class Cluster(_Machine):
         for node in self.nodes:
             node.stop()
         super().stop()
+
+
+def cluster_for_chart(folder: Path, *more_images: str) -> Cluster:
+    """Start a cluster with the images of tools/cluster_test.sh, and the restricted Pod Security profile."""
+    nats_image = os.environ["MESHFOLD_TEST_NATS_IMAGE"]
+    cluster = Cluster(folder, os.environ["MESHFOLD_TEST_IMAGE"], nats_image, *more_images)
+    # The releases use the default of the chart.
+    if "/" in nats_image:
+        cluster.tag(nats_image, f"docker.io/library/{nats_image.rpartition('/')[2]}")
+    run("kubectl", "label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
+    return cluster

@@ -23,7 +23,7 @@ from typing import Any
 import pytest
 
 from helm.cluster import two_sites
-from helm.cluster.cluster import CONTROL_PLANE, WAIT_S, Cluster, eventually, run
+from helm.cluster.cluster import CONTROL_PLANE, WAIT_S, Cluster, cluster_for_chart, eventually, run
 from integration import ledger
 from meshfold_mesh.transport.broker import find_server
 
@@ -39,7 +39,6 @@ UNLOCK = "demo-meshfold-unlock"
 MESH = "demo-meshfold-mesh"
 TIMEOUT = f"--timeout={WAIT_S}s"
 IMAGE = os.environ["MESHFOLD_TEST_IMAGE"]
-NATS_IMAGE = os.environ["MESHFOLD_TEST_NATS_IMAGE"]
 #: A checkout of the previous version, and its image.
 PREVIOUS = os.environ.get("MESHFOLD_TEST_PREVIOUS")
 PREVIOUS_IMAGE = "meshfold-test/node:previous"
@@ -69,14 +68,7 @@ VALUES: dict[str, Any] = {
 
 @pytest.fixture(scope="module", autouse=True)
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    running = Cluster(
-        tmp_path_factory.mktemp("cluster"), IMAGE, NATS_IMAGE, *([PREVIOUS_IMAGE] if PREVIOUS else [])
-    )
-    # The releases use the default of the chart.
-    if "/" in NATS_IMAGE:
-        official = f"docker.io/library/{NATS_IMAGE.rpartition('/')[2]}"
-        running.tag(NATS_IMAGE, official)
-    run("kubectl", "label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
+    running = cluster_for_chart(tmp_path_factory.mktemp("cluster"), *([PREVIOUS_IMAGE] if PREVIOUS else []))
     run("kubectl", "create", "configmap", "app", f"--from-file={HERE / 'numbers_app.py'},{ledger.__file__}")
     yield running
     running.stop()

@@ -14,18 +14,6 @@ from programs import Programs
 from servers import start_database, start_jaeger
 
 
-def start_site(programs: Programs, site: str, port: int) -> None:
-    """Create a mesh with a NATS server and a voter, and apply its rules."""
-    folder = programs.folder / site
-    url = f"nats://127.0.0.1:{port}"
-    key = programs.folder / f"{site}.key"
-    programs.run("meshfold", "init", "--mesh", site, "--dir", folder, "--nats", url, "--key-file", key)
-    config = folder / "nats-server.conf"
-    programs.start(f"{site}-nats", "nats-server", "-c", config, "-a", "127.0.0.1", "-p", port, port=port)
-    programs.start(f"{site}-hub", "meshfold", "node", "run", "--dir", folder)
-    programs.run("meshfold", "apply", f"{site}-rules.toml", site=site, attempts=10)
-
-
 def start_plant(programs: Programs) -> None:
     """Start the nodes from the directory of their mesh.
     On separate machines, each would join with a token.
@@ -54,8 +42,8 @@ with folder, Programs(Path(folder.name)) as programs, contextlib.suppress(Keyboa
     print("starting; state and logs are in", folder.name, flush=True)
     start_jaeger(programs)
     start_database(programs)
-    start_site(programs, "plant", 4301)
-    start_site(programs, "office", 4302)
+    programs.start_mesh("plant", 4301, "plant-rules.toml")
+    programs.start_mesh("office", 4302, "office-rules.toml")
     start_plant(programs)
     link_the_sites(programs)
     programs.wait_for_port("recorder", 8090)

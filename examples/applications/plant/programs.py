@@ -1,4 +1,4 @@
-"""Starts and stops the processes of the plant. On real machines, systemd or Kubernetes does this."""
+"""Starts and stops the processes of an example. On real machines, systemd or Kubernetes does this."""
 
 import contextlib
 import os
@@ -32,15 +32,15 @@ class Programs(contextlib.ExitStack):
         context = {"MESHFOLD_CONTEXT": str(self.folder / site / "context.json")} if site else {}
         return self.environment | context
 
-    def run(self, *command: object, site: str | None = None, attempts: int = 1, **options: Any) -> None:
-        """Run a command to completion in the mesh of a site. Exit if all attempts fail."""
+    def run(self, *command: object, site: str | None = None, attempts: int = 1, **options: Any) -> str:
+        """Run a command in the mesh of a site, and return its output. Exit if all attempts fail."""
         words = [str(word) for word in command]
         for _ in range(attempts):
             done = subprocess.run(
                 words, env=self._environment(site), capture_output=True, check=False, **options
             )
             if done.returncode == 0:
-                return
+                return done.stdout.decode()
         sys.exit(f"{' '.join(words)} has failed:\n{done.stderr.decode()}")
 
     def start(
@@ -68,6 +68,20 @@ class Programs(contextlib.ExitStack):
         self.callback(stop, process)
         if port is not None:
             self.wait_for_port(name, port)
+
+    def start_mesh(self, site: str, port: int, rules: str) -> None:
+        """Create a mesh with a NATS server and a voter, and apply its rules."""
+        folder = self.folder / site
+        url = f"nats://127.0.0.1:{port}"
+        key = self.folder / f"{site}.key"
+        self.run("meshfold", "init", "--mesh", site, "--dir", folder, "--nats", url, "--key-file", key)
+        config = folder / "nats-server.conf"
+        self.start(f"{site}-nats", "nats-server", "-c", config, "-a", "127.0.0.1", "-p", port, port=port)
+        self.start(f"{site}-hub", "meshfold", "node", "run", "--dir", folder)
+        self.run("meshfold", "apply", rules, site=site, attempts=10)
+
+    def stop(self, name: str) -> None:
+        stop(self._running.pop(name))
 
     def pid(self, name: str) -> int:
         return self._running[name].pid

@@ -1,4 +1,4 @@
-"""The two servers that are not part of Meshfold. The plant also runs without them."""
+"""The two servers that are not part of Meshfold."""
 
 import os
 import shutil
@@ -22,12 +22,13 @@ def start_jaeger(programs: Programs) -> None:
         )
 
 
-def start_database(programs: Programs) -> None:
+def start_database(programs: Programs) -> bool:
+    """Return False if PostgreSQL is not installed."""
     # Debian does not put the programs of the server on the PATH.
     initdb = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
     if initdb is None:
-        print("database: none, which `meshfold status` will report. Install PostgreSQL, and start again")
-        return
+        print("database: none. Install PostgreSQL, and start again")
+        return False
     data = programs.enter_context(tempfile.TemporaryDirectory(prefix="plant-database-"))
     options: dict[str, object] = {"cwd": data}
     if os.geteuid() == 0:
@@ -40,3 +41,4 @@ def start_database(programs: Programs) -> None:
         "database", postgres, "-D", data, "-h", "127.0.0.1", "-p", 5433, "-k", "", port=5433, **options
     )
     print("database: postgresql://plant@127.0.0.1:5433/postgres")
+    return True
