@@ -372,7 +372,10 @@ async def test_each_partition_joins_by_key_and_has_the_value_without_a_key(plant
 
 
 @pytest.mark.slow
-async def test_a_value_for_all_keys_that_cannot_be_broadcast_is_a_dead_letter(plant: Plant) -> None:
+@pytest.mark.parametrize("device", [None, "press"])
+async def test_a_value_for_all_keys_that_cannot_be_broadcast_is_a_dead_letter(
+    plant: Plant, device: str | None
+) -> None:
     by: dict[Route[Any], None] = dict.fromkeys([NUMBERS, PRICES])
     await plant.workers(
         lambda node: (
@@ -381,9 +384,23 @@ async def test_a_value_for_all_keys_that_cannot_be_broadcast_is_a_dead_letter(pl
             .into(RESULTS, name="sums", by=by, partitions=2)
         )
     )
-    await plant.source.publish(NUMBERS, 1, until="broker")
+    await plant.source.publish(NUMBERS, 1, device=device, until="broker")
     await plant.mesh.advance(5)
     assert "leave the route out of by=" in (await plant.mesh.command("consumer show sums --json")).out
+
+
+@pytest.mark.slow
+async def test_a_join_that_is_partitioned_by_device_applies_a_value_to_all_its_keys(plant: Plant) -> None:
+    def build(graph: Graph) -> None:
+        graph.pipe(NUMBERS).join_latest(PRICES, combine=max).into(RESULTS)
+
+    await plant.workers(
+        lambda node: node.pipeline("sums", by={NUMBERS: mf.device, PRICES: mf.device}, partitions=2)(build)
+    )
+    await plant.source.publish(NUMBERS, 0, device="press", until="broker")
+    for number in range(8):
+        await plant.source.publish(PRICES, number, device="press", key=str(number))
+    await plant.mesh.until(lambda: sorted(plant.results) == list(range(8)))
 
 
 @pytest.mark.slow

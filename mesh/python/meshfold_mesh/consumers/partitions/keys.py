@@ -45,7 +45,8 @@ CALLS_MAX: Final = 256
 _NO_KEY: Final = "`by` gives no key for it"
 _FOR_ALL_KEYS: Final = (
     "it applies to all keys or all devices, but its route is partitioned;"
-    " publish it with a key or a device, or leave the route out of by="
+    " give it a key and a device, partition all inputs by the one that it has (mf.key or mf.device),"
+    " or leave the route out of by="
 )
 
 
