@@ -23,6 +23,7 @@ use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, Waiting, Waterm
 use super::window::ITEMS_DEFAULT;
 use super::{BuildError, Item, Lead, Operator, Out, Table, config, load, save};
 use crate::event::EventId;
+use crate::key;
 use crate::origin::{Origin, SHARED};
 use crate::progress::Progress;
 use crate::registry::{DELIVERY_DROPPED, DropReason, STATE_PARTIAL};
@@ -66,21 +67,29 @@ struct Index {
     /// The events among them, by input. Results of an earlier stage may share an id, and are not in here.
     ids: BTreeSet<(usize, EventId)>,
     lengths: [usize; 2],
+    /// How many of them have a device, by input.
+    with_device: [usize; 2],
     items: Usage,
 }
 
 impl Index {
     fn add(&mut self, port: usize, item: &Item) {
         self.lengths[port] += 1;
+        self.with_device[port] += usize::from(has_device(item));
         self.items.add(party_of(&item.id), 1);
         self.ids.extend((item.edge != 0).then_some((port, item.id)));
     }
 
     fn remove(&mut self, port: usize, item: &Item) {
         self.lengths[port] -= 1;
+        self.with_device[port] -= usize::from(has_device(item));
         self.items.remove(party_of(&item.id), 1);
         self.ids.remove(&(port, item.id));
     }
+}
+
+fn has_device(item: &Item) -> bool {
+    key::device(item.key.as_deref()).is_some()
 }
 
 struct Interval {
@@ -169,6 +178,7 @@ impl Interval {
             self.state.duplicates += 1;
             out.drop(DropReason::Coalesced, &item);
         } else if self.has_room(&item, arrival.own_watermark, out) {
+            self.report_missing_device(port, &item, out);
             self.state.order += 1;
             let number = self.keys.touch_or(&key, || self.state.order).state;
             let place = (number, port, time, self.state.order);
@@ -189,6 +199,28 @@ impl Interval {
         // Time continues even if an item is dropped, because that makes room.
         self.watermarks.advance(&arrival, out);
         self.sweep(out);
+    }
+
+    /// Report the producer of an item without a device if the other input has devices, because they never match.
+    fn report_missing_device(&self, port: usize, item: &Item, out: &mut Out) {
+        let other = 1 - port;
+        let stored = self.index.lengths[other];
+        let with_device = self.index.with_device[other];
+        if self.unsafe_cross || stored == 0 {
+            return;
+        }
+        if !has_device(item) {
+            if with_device == stored {
+                out.blame(item, ProducerFault::NoDevice);
+            }
+        } else if with_device == 0
+            && let Some(entry) = self.keys.get(&key::join(None, key::key(&item.key)))
+        {
+            let all = (entry.state, other, i64::MIN, 0)..=(entry.state, other, i64::MAX, u64::MAX);
+            if let Some((_, unpaired)) = self.kept.range(all).next() {
+                out.blame(unpaired, ProducerFault::NoDevice);
+            }
+        }
     }
 
     /// Return how far an item may be behind the watermark, besides `grace`.

@@ -23,6 +23,8 @@ pub enum ProducerFault {
     Keys,
     /// It has more than its share of the buffered items.
     Items,
+    /// Its items have no device, so an interval join cannot pair them with those that have one.
+    NoDevice,
 }
 
 impl ProducerFault {
@@ -34,6 +36,7 @@ impl ProducerFault {
             Self::Ahead => "ahead",
             Self::Keys => "keys",
             Self::Items => "items",
+            Self::NoDevice => "no_device",
         }
     }
 }

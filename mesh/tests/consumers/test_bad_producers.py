@@ -260,3 +260,18 @@ async def test_invented_producers_have_one_share_of_dead_letters_and_their_write
     assert (row["dead"], row["counters"].get("invalid")) == (5, 7)
     assert await named(mesh, "sends invalid values") == {"truck-2"}
     assert "a writer of truck-2/> has exceeded" in str((await mesh.status()).warnings)
+
+
+@pytest.mark.parametrize("devices", [("north", None), (None, "north"), ("north", "south"), (None, None)])
+async def test_status_names_a_producer_whose_events_lack_the_device_for_an_interval_join(
+    simulated_mesh: SimulatedMesh, devices: tuple[str | None, str | None]
+) -> None:
+    mesh = simulated_mesh
+    routes = [mf.route(f"truck-{number}/gps/km", float, retention="1d") for number in (1, 2)]
+    tracker, *trucks = await mesh.start("tracker", "truck-1", "truck-2")
+    tracker.pipe(routes[0]).interval_join(routes[1], "1m", max).into(RESULTS)
+    for truck, route, device in zip(trucks, routes, devices, strict=True):
+        await truck.publish(route, 1.0, device=device, key="trip", until="broker")
+    await mesh.advance(5)
+    expected = [trucks[devices.index(None)].name] if devices.count(None) == 1 else []
+    assert await named(mesh, "sends events without a device") == set(expected)

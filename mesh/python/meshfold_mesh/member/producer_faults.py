@@ -30,6 +30,10 @@ _FAULTS: Final = {
     "ahead": ("dates its events in the future", "correct its clock"),
     "keys": ("exceeds its share of `keys_max`", "check its keys, or increase the limit"),
     "items": ("exceeds its share of the buffered items", "check its rate and clock, or increase the limit"),
+    "no_device": (
+        "sends events without a device, which an interval join cannot pair with events that have one",
+        "set their device, or pass partition_by=(mf.key, mf.key) to join by the key alone",
+    ),
 }
 
 
