@@ -549,6 +549,24 @@ async def test_two_sources_of_one_route_cannot_have_the_same_tag(mesh: LocalMesh
         node.source("second", Press(), into=NUMBERS)
 
 
+async def test_two_sources_that_turn_out_to_have_the_same_key_are_reported(mesh: LocalMesh) -> None:
+    north = Log(Reading(1.0, key="load"), Reading(1.0))
+    south = Log(Reading(2.0, key="speed"), Reading(2.0))
+    async with mesh.node("hub"), mesh.node("gateway") as node:
+        first = node.source("north", north, into=NUMBERS)
+        node.source("south", south, into=NUMBERS)
+        node.source("elsewhere", Log(Reading(3, key="load")), into=COUNTS)
+        await until(lambda: north.acknowledged and south.acknowledged)
+        await asyncio.sleep(2)
+        assert "also publishes" not in await problems(node)
+        south.readings.append(Reading(2.0, key="load"))
+        await asyncio.sleep(2)
+        assert "the source north also publishes the key 'load'" in await problems(node)
+        await first.close()
+        await asyncio.sleep(2)
+        assert "also publishes" not in await problems(node)
+
+
 async def test_what_would_lose_or_repeat_events_is_refused(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("gateway") as node:
         node.sink("taken", Table(), of=NUMBERS)

@@ -13,6 +13,7 @@ from meshfold_core.ports.connectors import Sink, Source
 from meshfold_mesh.connectors.options import SinkOptions, SourceOptions, election_of
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 from meshfold_mesh.connectors.sink_runner import SinkDefinition
+from meshfold_mesh.connectors.source_keys import SourceKeys
 from meshfold_mesh.connectors.source_runner import SourceRunner
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.live import Bridge
@@ -85,6 +86,7 @@ class ConnectorRegistry:
         shares = [self._durable_share(output) for output in (route, *sides)]
         election = self._election(election_of(options.name)) if options.failover else None
         committer = self._routes.committer
+        known_keys = (run.route_keys for run in self._runs.values() if run.route.address == route.address)
         run = SourceRunner(
             me=self._me,
             parent=self._scope,
@@ -93,6 +95,7 @@ class ConnectorRegistry:
             serve=self._serve,
             source=source,
             options=options,
+            route_keys=next(known_keys, SourceKeys()),
             election=election,
         )
         self._runs[run.name] = run

@@ -15,6 +15,7 @@ from meshfold_mesh.connectors.options import SourceOptions
 from meshfold_mesh.connectors.runner import OPEN_S, ConnectorRunner
 from meshfold_mesh.connectors.setpoints import ServeRequests, SetpointWriter
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
+from meshfold_mesh.connectors.source_keys import SourceKeys
 from meshfold_mesh.connectors.source_store import SourceStore
 from meshfold_mesh.log.disk.committer import Committer
 from meshfold_mesh.log.writing.outgoing import DurablePublisher
@@ -47,6 +48,7 @@ class SourceRunner(ConnectorRunner):
         serve: ServeRequests,
         source: Source,
         options: SourceOptions,
+        route_keys: SourceKeys,
         election: Election | None,
     ) -> None:
         super().__init__(parent, options.name, me.name, options.route, election)
@@ -54,6 +56,7 @@ class SourceRunner(ConnectorRunner):
         self._serve = serve
         self._source = source
         self.options = options
+        self.route_keys = route_keys
         self._store = SourceStore(me.graph, committer, shares, options, self._tally)
         self._setup = Setup(self.name, self._client, self.route)
         self._problems = me.graph.problems.part(self._what, self._redact)
@@ -75,6 +78,9 @@ class SourceRunner(ConnectorRunner):
                 self._fail(error)
                 await self._back_off()
             scope.defer(partial(self._problems.clear, "tags", stopped=True))
+            self.route_keys.add(self.name)
+            scope.defer(partial(self.route_keys.remove, self.name))
+            scope.defer(partial(self._problems.clear, "keys", stopped=True))
             if store.read_ns:
                 await self._mark_gap("the source did not run")
             setpoints = None
@@ -132,6 +138,7 @@ class SourceRunner(ConnectorRunner):
             self._listens = False
             began_s = loop.time()
             await self._store.save(readings, is_stamped=is_stamped())
+            self.route_keys.record(self.name, readings.items)
             async with asyncio.timeout(OPEN_S):
                 await self._source.ack()
             self._worked()
@@ -168,6 +175,16 @@ class SourceRunner(ConnectorRunner):
             self._problems.report("tags", text, fix=f"see the route {quality_route(self.route).text}")
         else:
             self._problems.clear("tags")
+        if collision := self.route_keys.collisions.get(self.name):
+            key, other = collision
+            self._problems.report(
+                "keys",
+                f"the source {other} also publishes the key {key!r:.100}, so their values are mixed",
+                fix="give each source its own route, or its own keys",
+                severity="warning",
+            )
+        else:
+            self._problems.clear("keys")
         if refused := self._tally["refused"]:
             self._problems.report(
                 "refused",

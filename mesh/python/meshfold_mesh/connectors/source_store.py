@@ -28,7 +28,7 @@ from meshfold_mesh.connectors.side_routes import Quality, RefusedRecord, quality
 from meshfold_mesh.log.disk.committer import Committer
 from meshfold_mesh.log.writing.outgoing import DurablePublisher
 
-__all__ = ("SourceStore",)
+__all__ = ("KEY_BYTES_MAX", "SourceStore")
 
 #: A value must fit into a frame. A larger one would be dropped after its source has acknowledged it.
 VALUE_BYTES_MAX: Final = 512 * 1024
