@@ -7,9 +7,10 @@ from typing import Any, Literal
 import pytest
 from pydantic import BaseModel, SecretStr, computed_field
 
-from meshfold.core import Schema
+from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import DecodeError, EncodeError, SchemaMismatch
 from meshfold_core.history.layout import Layout
+from meshfold_core.history.table import table_of
 
 
 class Placed(BaseModel):
@@ -76,3 +77,19 @@ def test_a_computed_field_is_a_column() -> None:
         "content",
         "length",
     ]
+
+
+def test_a_table_warns_once_that_it_omits_extra_fields(caplog: pytest.LogCaptureFixture) -> None:
+    class Order(BaseModel, extra="allow"):
+        amount: int
+
+    orders = route("shop/web/orders", Order)
+    with Graph() as graph:
+        plain = graph.publish(orders, Order(amount=1))
+        extended = graph.publish(orders, Order.model_validate({"amount": 2, "coupon": "spring"}))
+    layout = Layout(orders.schema, None)
+    table_of(layout, [plain])
+    assert not caplog.messages
+    table_of(layout, [extended, extended])
+    (message,) = caplog.messages
+    assert "omits the field 'coupon'" in message

@@ -390,7 +390,7 @@ class Postgres:
         has_partial = self._partial_column in self._columns
         rows: list[dict[str, Any]] = []
         for event in events:
-            for place, row in enumerate(layout.rows(event)):
+            for place, row in enumerate(layout.table_rows(event)):
                 for name in () if is_plain else row:
                     row[name] = _plain(row[name])
                 row[layout.time] = times[event.time]

@@ -12,12 +12,15 @@ from typing import Any, Final
 
 import msgspec
 
+from meshfold_core.logs import get_logger
 from meshfold_core.model.event import Event
 from meshfold_core.schema import Schema
 from meshfold_core.schema.json_codec import JsonCodec
 from meshfold_core.schema.json_shape import Shape, alternatives
 
 __all__ = ("Layout", "choices", "record_fields")
+
+_log = get_logger("meshfold")
 
 _NUMBER: Final[Shape] = {"type": "number"}
 _DATETIME: Final[Shape] = {"type": "string", "format": "date-time"}
@@ -71,6 +74,7 @@ class Layout:
         self.root: Shape = {} if schema.codec is None else schema.codec.shape
         fields = self._record_fields()
         self._is_record = bool(fields)
+        self._has_warned = False
         #: the shape of each column of the value, in the normal form of JSON types
         self.fields = fields or {"value": self._value_shape()}
         if sample is not None and schema.kind == "json":
@@ -137,6 +141,20 @@ class Layout:
             case _:
                 plain = event.value
         return [(plain or {}) if self._is_record else {"value": plain}]
+
+    def table_rows(self, event: Event[Any]) -> list[dict[str, Any]]:
+        """Return `rows` for a table with fixed columns. The first field without a column is logged."""
+        rows = self.rows(event)
+        is_object = self.schema.kind == "json" and type(rows[0]) is dict
+        if is_object and not self._has_warned and not rows[0].keys() <= self.fields.keys():
+            self._has_warned = True
+            _log.warning(
+                "the table of %s omits the field %.100r, and any other that its schema does not declare;"
+                " add the field to the schema to give it a column",
+                event.route.text,
+                min(rows[0].keys() - self.fields.keys()),
+            )
+        return rows
 
     def _protobuf_row(self, message: Any) -> dict[str, Any]:
         plain = self.schema.plain(message)

@@ -142,7 +142,7 @@ def table_of(layout: Layout, events: Sequence[Event[Any]]) -> Any:
 
 
 def _plain_fields(layout: Layout, events: Sequence[Event[Any]]) -> dict[str, Any]:
-    rows = [layout.rows(event)[0] for event in events]
+    rows = [layout.table_rows(event)[0] for event in events]
     arrays: dict[str, Any] = {}
     record = _nested(choices(layout.root, layout.root))
     for name, shape in layout.fields.items():

@@ -28,7 +28,7 @@ def _rows(layout: Layout, events: Sequence[Event[Any]]) -> Iterator[dict[str, An
         head = {layout.time: time_text(event.time), layout.device: event.device, layout.key: event.key}
         tail: dict[str, Any] = {} if layout.provisional is None else {layout.provisional: event.provisional}
         tail[layout.id] = event.id
-        for row in layout.rows(event):
+        for row in layout.table_rows(event):
             yield head | {name: finite(row.get(name)) for name in layout.fields} | tail
 
 
