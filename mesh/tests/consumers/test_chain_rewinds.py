@@ -315,6 +315,33 @@ async def test_the_command_names_what_expiry_keeps_it_from_correcting(simulated_
     assert "it forgets the expired rows of its table" in preview
 
 
+async def test_the_command_warns_that_a_refill_has_reordered_a_join(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    litres = mf.route("fleet/fuel/litres", int, retention="2h")
+    prices = mf.route("fleet/fuel/prices", int, retention="2h")
+
+    def declare(node: mf.Node) -> None:
+        node.pipe(litres).into(HOURS, name="hours")
+        node.pipe(litres).lookup_join(prices, max).into(TOTALS, name="totals")
+
+    async def warns(name: str) -> bool:
+        return "in another order" in (await mesh.command(f"consumer seek {name} --to first", check=False)).err
+
+    truck, _ = await mesh.start("w3", ("w2", app(declare)))
+    await truck.publish(prices, 2, until="broker")
+    await truck.publish(litres, 9, until="broker")
+    await mesh.advance(40)
+    assert not await warns("totals")
+    mesh.wipe_broker()
+    await mesh.advance(40)
+    assert await warns("totals")
+    assert not await warns("hours")
+    await mesh.skip("3h")
+    await truck.publish(litres, 9, until="broker")
+    await mesh.advance(70)
+    assert not await warns("totals")
+
+
 async def test_a_rewind_reaches_back_further_than_an_origin_is_waited_for(
     simulated_mesh: SimulatedMesh,
 ) -> None:

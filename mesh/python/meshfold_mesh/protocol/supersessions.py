@@ -79,3 +79,5 @@ class Downstream(Record, frozen=True):
     omitted: Count = 0
     #: the linked sites that receive the results, and keep the earlier ones
     sites: Annotated[list[Name], msgspec.Meta(max_length=DOWNSTREAM_SHOWN_MAX)] = []
+    #: whether a pipeline that is rewound depends on the order of inputs that may have been refilled
+    is_reordered: bool = False

@@ -281,11 +281,16 @@ def _retention_warning(task: ListedTask) -> str:
     return f"events {what}, so {effect}"
 
 
-def _replay_warning(task: ListedTask) -> str:
+def _replay_warning(task: ListedTask, downstream: Downstream) -> str:
     """Return what a replay of this consumer lacks, or an empty string."""
     warnings = [_retention_warning(task)]
     if task.progress.limitation in ("actors", "live_inputs"):
         warnings.append("results that a live input or a timer has caused are superseded, but not recomputed")
+    if downstream.is_reordered:
+        warnings.append(
+            "the store has lost data, and refilled events are in another order,"
+            " so joins and triggers can give other results than before, without a taint"
+        )
     return "; ".join(filter(None, warnings))
 
 
@@ -332,7 +337,7 @@ def _seek(
         effects = [effect]
         if action in ("seek_backward", "reset"):
             downstream = await downstream_of(client, tasks, action)
-            warning = _replay_warning(_whole_consumer(tasks))
+            warning = _replay_warning(_whole_consumer(tasks), downstream)
             effects += ["its new results supersede the earlier ones"] * (tasks[0].kind == "pipeline")
         elif action == "seek_forward" and any(task.progress.is_recomputing for task in tasks):
             warning = "the results that it has not recomputed yet stay missing until you rewind it again"

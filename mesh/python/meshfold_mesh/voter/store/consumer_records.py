@@ -580,7 +580,13 @@ class ConsumerRecords:
             for site, patterns in self._catalog.sent_patterns().items()
             if any(selects(patterns, address) for address in outputs)
         ]
-        return Downstream(shown, len(reached) - len(shown), sites[:DOWNSTREAM_SHOWN_MAX]), commands
+        rewound = (task for consumer in (root, *corrected) for task in topology.tasks.get(consumer, ()))
+        ordered_inputs = {
+            route for task in rewound for route in task.routes if route in task.progress.ordered_inputs
+        }
+        is_reordered = any(self._stored.predates_loss(parse_address(route)) for route in ordered_inputs)
+        omitted = len(reached) - len(shown)
+        return Downstream(shown, omitted, sites[:DOWNSTREAM_SHOWN_MAX], is_reordered), commands
 
     def _resolved(self, query: SubmitCommand, key: str, record: TaskRecord) -> ConsumerCommand:
         whole = self._states([InputCount(route) for route in record.routes])

@@ -113,6 +113,13 @@ class StoredRoutes:
         matches = self._catalog.index.matching(address.pattern) if address.placeholders else [address.text]
         return [self._usage(text) for text in matches if self._catalog.route(text)]
 
+    def predates_loss(self, address: Address) -> bool:
+        """Return whether a route, or any match, retains events from before the broker last lost data."""
+        head = self._catalog.head()
+        if head is None or not head.losses:
+            return False
+        return any(usage.recorded.has_rows_until(head.cleaned_ns) for usage in self._usages(address))
+
     def last_events_ns(self, address: Address) -> int:
         """Return when the last events of a route, or of any match, were stored; 0 if there are none."""
         return max((usage.last_events.time_ns for usage in self._usages(address)), default=0)

@@ -132,6 +132,10 @@ class RecordedRows(msgspec.Struct, array_like=True):
         """Whether rows are lost, even if that has been accepted."""
         return any(group.missing and group.lost_rows for group in self._groups())
 
+    def has_rows_until(self, time_ns: int) -> bool:
+        """Return whether any rows were first stored up to a time, by the broker's clock."""
+        return any(group.first_ns <= time_ns for group in self._groups())
+
     def begin_generation(self) -> None:
         """Mark all rows as missing."""
         for group in self._groups():
