@@ -12,6 +12,7 @@ import os
 import random
 import shutil
 import sys
+import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -83,8 +84,10 @@ class _Fleet:
         self._island = ProcessMesh(folder / "island", processes)
         self._files: dict[Centre, Path] = {centre: folder / "files", self._island: folder / "island-files"}
         self._jaeger = processes.enter_context(JaegerServer(folder))
-        (folder / "database").mkdir()
-        self._database = Database(folder / "database")
+        # PostgreSQL runs as another user, who cannot enter the folder of the test.
+        data = Path(processes.enter_context(tempfile.TemporaryDirectory()))
+        data.chmod(0o755)
+        self._database = Database(data)
         #: each with the connection that can fail, which for the last one is that of the link
         self._stations: dict[NodeProcess, Link] = {}
 
