@@ -37,6 +37,8 @@ class _End(asyncio.Protocol):
         self.full = False
         #: when a slow link has carried the bytes that this socket has read, by the clock of the event loop
         self._carried_at = 0.0
+        #: what arrived before the other socket was connected. Python 3.11.2 cannot pause a new socket
+        self.early = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
@@ -51,7 +53,9 @@ class _End(asyncio.Protocol):
         loop.call_at(self._carried_at + speed.delay_s, self._forward, data)
 
     def _forward(self, data: bytes) -> None:
-        if self.other is not None and not self.other.transport.is_closing():
+        if self.other is None:
+            self.early += data
+        elif not self.other.transport.is_closing():
             self.other.transport.write(data)
 
     def pause_writing(self) -> None:
@@ -98,6 +102,7 @@ class Link:
             self._scope.spawn("connecting", self._connect(end))
         else:
             end.other.other = end
+            end.transport.write(end.other.early)
         self.update()
 
     async def _connect(self, near: _End) -> None:
