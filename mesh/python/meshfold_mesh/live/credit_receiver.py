@@ -183,7 +183,7 @@ class CreditReceiver:
         """Subscribe. `changed` is called when more may be sent."""
         self._changed = changed
         subject = self._connection.subjects.route_any_site("c", self._address)
-        self._subscription = await self._connection.transport.subscribe(subject, self._on_message)
+        self._subscription = await self._connection.subscribe_with_retry(subject, self._on_message)
 
     def _may_read(self, tag: bytes) -> bool:
         actions = (Action.META_READ, Action.PAYLOAD_OPEN)

@@ -142,7 +142,7 @@ class IncomingBridge(Bridge):
     async def _subscribe(self, policy_sync: PolicySync) -> None:
         await policy_sync.wait_until_online()
         subject = self._connection.subjects.route_any_site(self.form, self.route.addr)
-        self._subscription = await self._connection.transport.subscribe(subject, self._on_arrival)
+        self._subscription = await self._connection.subscribe_with_retry(subject, self._on_arrival)
         self._subscribed_ms = self._clock.mono_ms()
         self._catch_up.subscribed()
 

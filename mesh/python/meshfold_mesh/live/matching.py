@@ -152,7 +152,7 @@ class MatchingBridge(Bridge):
         await policy_sync.wait_until_online()
         await self._connection.wait_for_login()
         subject = self._connection.subjects.pattern(self._form, self.route.addr.pattern, own_site=False)
-        subscription = await self._connection.transport.subscribe(subject, self._on_arrival)
+        subscription = await self._connection.subscribe_with_retry(subject, self._on_arrival)
         self._subscription = _SharedSubscription(subscription, self._clock.mono_ms())
         self._on_change()
         await announcer.announced(self.use)

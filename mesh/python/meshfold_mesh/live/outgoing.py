@@ -171,7 +171,7 @@ class OutgoingBridge(Publisher):
         await announcer.announced(self._address)
         if self._on_demand and self._audience.has_reader(self._address):
             self.reader_asked(metadata=False)
-        await self._rule.declare_keys(self.route)
+        await self._rule.declare_keys_with_retry(self.route)
         if self._credit is not None:
             self._scope.defer(self._credit.close)
             await self._credit.start(self._on_credit)

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from typing import Any
 
 from meshfold_core.errors import KeyMissing
 from meshfold_core.model.route import Route
+from meshfold_mesh.member.connection import RETRY_S
 from meshfold_mesh.member.grace import check_grace
 from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.secrecy import SecrecyPolicy
 from meshfold_mesh.protocol.keys import KEY_DECLARE, DeclareShreddable
-from meshfold_mesh.rpc.voter_client import VoterClient
+from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold_security import Keyring
 
 __all__ = ("SealingRule",)
@@ -55,6 +58,13 @@ class SealingRule:
         """
         if self._misses_own_keys(route):
             await self._voter_client.ask(KEY_DECLARE, DeclareShreddable(route.address))
+
+    async def declare_keys_with_retry(self, route: Route[Any]) -> None:
+        """Call `declare_keys`, and retry for as long as no voter responds."""
+        while True:
+            with contextlib.suppress(*TRANSIENT):
+                return await self.declare_keys(route)
+            await asyncio.sleep(RETRY_S)
 
     def is_shreddable(self, route: Route[Any]) -> bool:
         """Return whether a route is shreddable, even if only another node has declared that."""

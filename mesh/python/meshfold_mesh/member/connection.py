@@ -6,15 +6,19 @@ import asyncio
 import contextlib
 from typing import Final
 
+from meshfold_core.errors import TransportTimeout
+from meshfold_core.ports.transport import MessageHandler, Subscribed
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.transport import NatsTransport
 
-__all__ = ("BrokerConnection",)
+__all__ = ("RETRY_S", "BrokerConnection")
 
 #: The maximum seconds to wait for a login that includes a new grant.
 LOGIN_S: Final = 5.0
+#: The seconds before a request that got no response is retried.
+RETRY_S: Final = 0.5
 
 
 class BrokerConnection:
@@ -37,6 +41,17 @@ class BrokerConnection:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LOGIN_S):
                 await self.login_current.wait()
+
+    async def subscribe_with_retry(self, subject: str, handler: MessageHandler) -> Subscribed:
+        """Subscribe, and retry for as long as the broker does not respond.
+
+        It raises the other errors of `NatsTransport.subscribe`.
+        """
+        while True:
+            if self.transport.connected or self.transport.closed:
+                with contextlib.suppress(TransportTimeout):
+                    return await self.transport.subscribe(subject, handler)
+            await asyncio.sleep(RETRY_S)
 
 
 def _create_transport(me: ThisNode, subjects: Subjects, voters: KnownVoters) -> NatsTransport:

@@ -143,7 +143,7 @@ class WriteServer:
             record=Write,
             work=self.take,
         )
-        subscription = await self._connection.transport.subscribe(
+        subscription = await self._connection.subscribe_with_retry(
             subject, partial(self._on_message, listener)
         )
         scope.defer(subscription.close)
