@@ -22,6 +22,8 @@ from mesh.tests.support.waiting import until
 from meshfold.core.errors import ConfigError, GrantDenied, TransportClosed
 from meshfold.core.ports import Message
 from meshfold_connectors.conformance.peers import ServerProcess
+from meshfold_core.concurrency.scope import Scope
+from meshfold_mesh.node.startup import start_in_background
 from meshfold_mesh.transport import Login, NatsTransport, TlsFiles
 from meshfold_mesh.transport.broker import BrokerAccounts, EmbeddedServer, Permissions
 from meshfold_mesh.transport.connection import NatsConnection
@@ -282,6 +284,39 @@ async def test_a_server_that_is_not_nats_is_named_so() -> None:
     with pytest.raises(ConfigError, match="not a NATS server"):
         await NatsTransport(url, name="n", inbox_prefix="_MF.n").connect()
     server.close()
+
+
+@pytest.mark.parametrize("words", [b"", b'INFO {"vers'])
+async def test_a_connection_that_ends_before_the_greeting_is_an_outage(words: bytes) -> None:
+    """A load balancer without a server behind it does this."""
+
+    def hang_up(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(words)
+        writer.close()
+
+    async with await asyncio.start_server(hang_up, "127.0.0.1", 0) as server:
+        url = f"nats://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        with pytest.raises(TransportClosed, match="cannot connect"):
+            await NatsTransport(url, name="n", inbox_prefix="_MF.n").connect()
+
+
+async def test_a_member_starts_offline_behind_a_captive_portal() -> None:
+    server, url = await talker(b"HTTP/1.1 302 Found\r\n\r\n")
+    with pytest.raises(ConfigError) as portal:
+        await NatsTransport(url, name="n", inbox_prefix="_MF.n").connect()
+    server.close()
+    errors = [portal.value]
+    connected = asyncio.Event()
+
+    async def connect() -> None:
+        if errors:
+            raise errors.pop()
+        connected.set()
+
+    scope = Scope("node")
+    await start_in_background("n", scope, [connect])
+    await connected.wait()
+    await scope.close()
 
 
 @pytest.mark.parametrize("version", ["2.9.0", "2.13.4", "2.14.2", "2.12.11", "1.0"])

@@ -124,9 +124,10 @@ async def _repeat(step: StartupStep, on_error: Callable[[MeshfoldError], None]) 
 def _may_pass(error: MeshfoldError) -> bool:
     """Return whether an error may be transient, as opposed to a rejection of the node.
 
-    A wrong clock makes valid certificates, responses and grants look invalid.
+    A wrong clock makes valid certificates, responses and grants look invalid. A captive portal
+    responds in place of the server.
     """
-    is_about_tls = isinstance(error, ConfigError) and error.fields.get("item") == "tls"
+    is_wrong_peer = isinstance(error, ConfigError) and error.fields.get("item") in ("tls", "service")
     # The narrow login allows no subscriptions, and a voter replaces it.
     lacks_login = isinstance(error, GrantDenied) and error.fields.get("action") == "subscribe"
-    return error.retryable or is_about_tls or lacks_login or isinstance(error, FrameRejected | GrantExpired)
+    return error.retryable or is_wrong_peer or lacks_login or isinstance(error, FrameRejected | GrantExpired)

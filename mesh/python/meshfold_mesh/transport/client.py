@@ -124,6 +124,18 @@ class _Socket(TcpTransport):
             register_after_fork(self)
         return reader, writer
 
+    async def readline(self) -> bytes:
+        """Read a line of the handshake.
+
+        nats-py takes the end of the connection for an invalid greeting:
+        `test_a_connection_that_ends_before_the_greeting_is_an_outage` in `test_transport_nats.py`.
+        """
+        assert self._io_reader is not None
+        line = await self._io_reader.readline()
+        if not line.endswith(b"\n"):
+            raise ConnectionResetError("the connection was closed during the handshake")
+        return line
+
     def after_fork_in_child(self) -> None:
         """Close the child's copy of the socket, so that the server notices when the parent exits."""
         # The event loop owns the descriptor, and may close it later. So it is replaced instead of closed,

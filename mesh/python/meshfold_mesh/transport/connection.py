@@ -211,7 +211,7 @@ class NatsConnection:
                 return ConfigError(f"a WebSocket to {where} needs aiohttp", fix=fix, item=where)
             if "INFO message" in text or "json parse" in text:
                 return ConfigError(
-                    f"the service at {where} is not a NATS server", fix="check host and port", item=where
+                    f"the service at {where} is not a NATS server", fix="check host and port", item="service"
                 )
             if "authorization" in text.lower() and "proxy" not in text:
                 return TransportClosed(
