@@ -36,6 +36,8 @@ FAULT_EVERY_S = min(300, DURATION_S / 2)
 OUTAGE_S_MAX = min(120, DURATION_S / 5)
 #: Warnings about recent events stay for ten minutes.
 WAIT_S = 720
+POLL_S = 10
+READING_EVERY_S = 1
 
 
 def log(text: str) -> None:
@@ -49,7 +51,7 @@ async def until_empty(what: str, find: Callable[[], Any]) -> None:
     while found := await asyncio.to_thread(find):
         assert time.monotonic() < deadline, f"{what}: {found}"
         log(f"{what}: {str(found)[:600]}")
-        await asyncio.sleep(10)
+        await asyncio.sleep(POLL_S)
 
 
 async def rehearse(centre: Centre, folder: Path, stations: int) -> None:
@@ -160,7 +162,7 @@ class _Fleet:
     async def log_readings(self) -> None:
         while True:
             self._loggers.write_until_now()
-            await asyncio.sleep(1)
+            await asyncio.sleep(READING_EVERY_S)
 
     async def inject_faults(self) -> None:
         begun = time.monotonic()
