@@ -133,8 +133,9 @@ def test_the_rows_equal_the_batch_answer_after_a_week_of_outages(tmp_path: Path,
     answer = batch_answer(logs)
     assert fleet.rows() == answer
     assert any(is_low for *_, is_low in answer["alarms"])
-    assert not {
-        taint for event in fleet.events("rollup", "linked", "total", "alarm") for taint in event.taints
-    }
+    assert not any(event.taints for event in fleet.events("rollup", "linked", "alarm"))
+    # An event names the parents of at most 64 producers.
+    truncated = {"LINEAGE_TRUNCATED"} if stations > 64 else set()
+    assert {taint for event in fleet.events("total") for taint in event.taints} == truncated
     revised = {event.device for event in fleet.events("rollup", "linked") if event.value.get("highest")}
     assert len(revised) == stations
