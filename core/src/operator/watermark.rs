@@ -268,7 +268,7 @@ impl Watermarks {
         known.map_or(NOTHING, |known| {
             let beat = self.clock.beat.after(known.watermark);
             let told = self.lead.map(|_| self.next_told(known.told));
-            let merged = self.state.merged_told.map(|told| self.next_told(told));
+            let merged = self.merged_told().map(|told| self.next_told(told));
             let steps = [told, merged].into_iter().flatten();
             let steps = steps.filter(|step| *step > known.watermark);
             steps.fold(beat, i64::min).saturating_add(self.clock.behind)

@@ -305,6 +305,30 @@ async def test_all_windows_of_a_retired_truck_close_although_no_other_truck_writ
     assert sums == [1, 2, 3]
 
 
+async def test_a_partition_whose_only_truck_is_retired_delays_no_total(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    sums = mf.route("shared/tank/sums", int, retention="7d")
+    totals = mf.route("shared/tank/totals", int, retention="7d")
+
+    async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
+        node.pipe(FLEET).window(width="2s", aggregate=mf.sum_()).map(int).into(sums, partitions=2)
+        fleet = node.pipe(sums).key_by(lambda _: "fleet")
+        fleet.window(width="2s", aggregate=mf.sum_()).map(int).into(totals)
+
+    async def final_sum() -> int:
+        await mesh.advance("15s")
+        return sum(event.value for event in await office.history(totals) if not event.provisional)
+
+    office, first, second = await mesh.start(office_app, "truck-1", "truck-2")
+    await first.publish(FLEET.of("truck-1"), 1)
+    await second.publish(FLEET.of("truck-2"), 10, until="broker")
+    mesh.kill(second)
+    await mesh.advance("4s")
+    await mesh.command("node retire truck-2")
+    await first.publish(FLEET.of("truck-1"), 100)
+    assert await final_sum() == 111
+
+
 async def test_a_stream_reads_its_routes_in_the_order_of_the_store(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     other = mf.route("edge/tank/other", int, retention="7d")

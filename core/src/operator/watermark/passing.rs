@@ -2,6 +2,9 @@
 //!
 //! An origin that writes a key stays an origin behind the stage, under another name. The **merged** origin has the
 //! minimum of all origins. It is the origin of the results of shared keys, and stands for the origins without results.
+//! It ends when all origins have ended and nothing is due, and begins again with the next origin.
+
+use std::collections::BTreeSet;
 
 use super::{Arrival, Beat, NOTHING, PORTS, UNKNOWN, Watermarks};
 use crate::event::Tag;
@@ -12,6 +15,8 @@ use crate::progress::{MERGED_ROOT, News, Progress};
 
 /// The name of the merged origin before a stage has changed it.
 const MERGED: u64 = u64::MAX - 1;
+/// `State::merged_told` while the merged origin has ended.
+const MERGED_ENDED: i64 = UNKNOWN + 1;
 
 impl Watermarks {
     /// See `Operator::lead`.
@@ -160,12 +165,26 @@ impl Watermarks {
 
     /// Pass the progress of the merged origin on from now on.
     pub(super) fn pass_merged(&mut self, out: &mut Out) {
-        if self.state.merged_told.is_none() && self.lead.is_some() {
+        if self.merged_told().is_none() && self.lead.is_some() {
             self.state.merged_told = Some(UNKNOWN);
             (0..self.clock.ports).for_each(|port| self.use_input(port));
             let news = self.news(UNKNOWN, Tag::default(), true);
             self.tell(self.merged_id(), news, out);
         }
+    }
+
+    /// Return the last time of the merged origin that was passed on, unless that origin has ended.
+    #[inline]
+    pub(super) fn merged_told(&self) -> Option<i64> {
+        self.state.merged_told.filter(|told| *told != MERGED_ENDED)
+    }
+
+    /// Whether it has had origins, none of them counts any more, and no result is due.
+    #[inline]
+    fn is_exhausted(&self) -> bool {
+        self.waiting.is_empty()
+            && self.slowest.iter().all(BTreeSet::is_empty)
+            && self.state.inputs[0].has_begun
     }
 
     /// Say that an origin writes a key.
@@ -195,12 +214,19 @@ impl Watermarks {
         while let Some(number) = self.untold.pop() {
             self.tell_origin(number, out);
         }
-        if let Some(told) = self.state.merged_told {
+        if self.state.merged_told == Some(MERGED_ENDED) && !self.is_exhausted() {
+            self.pass_merged(out);
+        }
+        if let Some(told) = self.merged_told() {
             let inputs = self.state.inputs[..self.clock.ports].iter();
             if inputs.map(|input| input.watermark).min() >= Some(self.next_told(told)) {
                 let (watermark, news) = self.merged();
                 self.state.merged_told = Some(watermark);
                 self.tell(self.merged_id(), news, out);
+            }
+            if self.is_exhausted() {
+                self.state.merged_told = Some(MERGED_ENDED);
+                self.tell(self.merged_id(), News::Ended, out);
             }
         }
         while let Some((_, id)) = self.ended.pop_first() {
@@ -242,7 +268,7 @@ impl Watermarks {
             let news = self.news(known.watermark, known.root, known.is_derived);
             self.tell(self.output_id(known.port, known.id), news, out);
         }
-        if self.state.merged_told.is_some() {
+        if self.merged_told().is_some() {
             self.tell(self.merged_id(), self.merged().1, out);
         }
     }
