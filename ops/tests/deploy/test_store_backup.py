@@ -53,6 +53,8 @@ async def test_a_backup_carries_the_events_of_a_stopped_producer_into_a_cluster(
             await has_counts(hub, stored=0, lost=20)
             assert await store_command(mesh, "restore", str(file), "--yes") == 0, capsys.readouterr().err
             await has_counts(hub, stored=20, lost=0)
+            # Each query reads from a random replica.
+            assert [len(await hub.history(COUNTS)) for _ in range(8)] == [20] * 8
             assert (await api(hub, "INFO"))["config"]["num_replicas"] == 3
             async with mesh.node("edge") as edge:
                 await store(edge, edge.share(COUNTS), [20])

@@ -61,6 +61,7 @@ class _Response(msgspec.Struct):
     state: dict[str, Any] = {}
     cluster: dict[str, Any] = {}
     deliver_subject: str = ""
+    num_pending: int = 0
 
 
 def _failed(why: str, err_code: int = 0) -> StoreUnavailable:
@@ -196,8 +197,34 @@ async def restore_store(context: Context, file: IO[bytes]) -> int:
         while chunk := file.read(CHUNK_BYTES):
             await client.send(upload.deliver_subject, chunk)
         restored = await client.send(upload.deliver_subject, b"", RESTORE_S)
+        messages = int(restored.state["messages"])
+        if replicas > 1:
+            await _wait_for_replicas(client, name, messages)
         await _replace(client, config)
-        return int(restored.state["messages"])
+        return messages
+
+
+async def _wait_for_replicas(client: _Client, name: str, messages: int) -> None:
+    """Wait until each replica of a restored stream has all messages.
+
+    A replica counts as current before it has begun to copy them, and a reader there would find nothing. The
+    cluster places a consumer on a random replica, so the backlog of a consumer shows what that replica has.
+    """
+    complete: set[str] = set()
+    config = {"ack_policy": "none", "num_replicas": 1, "mem_storage": True, "inactive_threshold": 10**9}
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(RESTORE_S), asyncio.timeout(STREAM_S) as silence:
+            while len(complete) < STREAM_REPLICAS:
+                consumer = os.urandom(8).hex()
+                request = msgspec.json.encode({"stream_name": name, "config": config | {"name": consumer}})
+                with contextlib.suppress(StoreUnavailable, TransportTimeout):
+                    probe = await client.send(f"$JS.API.CONSUMER.CREATE.{name}.{consumer}", request, PROBE_S)
+                    silence.reschedule(asyncio.get_running_loop().time() + STREAM_S)
+                    if probe.num_pending >= messages and "leader" in probe.cluster:
+                        complete.add(probe.cluster["leader"])
+                await asyncio.sleep(POLL_S)
+            return
+    raise _failed("not all servers have confirmed their copy of the backup")
 
 
 async def _working_stream(client: _Client) -> str:

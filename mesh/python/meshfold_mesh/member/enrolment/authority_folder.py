@@ -437,7 +437,8 @@ class AuthorityFolder:
     def store_login(self, inbox: str) -> Login:
         """Return a login that may copy and replace the stream of the mesh."""
         key = os.urandom(32)
-        permissions = Permissions(("$JS.API.STREAM.>", "$JS.SNAPSHOT.>"), (f"{inbox}.>",))
+        subjects = ("$JS.API.STREAM.>", "$JS.SNAPSHOT.>", "$JS.API.CONSUMER.CREATE.>")
+        permissions = Permissions(subjects, (f"{inbox}.>",))
         expires_s = int(time.time()) + STORE_LOGIN_S
         jwt = self.mint_login(public_key(key), name="store", permissions=permissions, expires_s=expires_s)
         return _login(key + jwt.encode())
