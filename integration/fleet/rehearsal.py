@@ -119,7 +119,7 @@ class _Fleet:
         await self._database.start()
         database = await self._for_the_centre(self._database.url)
         files.write_recorder(folder, database)
-        relay = Server(self._folder / "relay")
+        relay = Server(self._folder / "relay-server")
         self._processes.callback(relay.kill)
         self._link = await self._proxy(Link(lambda: int(relay.url.rpartition(":")[2]), speed=SLOW))
         relay_url = f"nats://{await self._for_the_centre(relay.url)}"
