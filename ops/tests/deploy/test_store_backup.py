@@ -12,7 +12,7 @@ import pytest
 from benchmarks.cluster import clustered
 from mesh.tests.support.store_faults import MIB, api, confirmed, state_of
 from mesh.tests.support.storing import BLOBS, COUNTS, POLL_S, restart_server, store, values
-from mesh.tests.support.waiting import WAIT_S
+from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.mesh import LocalMesh, Node
 from meshfold_ops.cli.app import run_command
 
@@ -47,6 +47,8 @@ async def test_a_backup_carries_the_events_of_a_stopped_producer_into_a_cluster(
         assert "still has the stream" in capsys.readouterr().err
 
     with clustered(mesh, keeps_folder=True):
+        # The server looks for its old stream only once, and not while it applies a request of a voter.
+        await until(lambda: "orphaned stream" in (mesh.state_dir / "server" / "log").read_text())
         async with mesh.node("hub") as hub:
             (cut_off := tmp_path / "cut-off").write_bytes(file.read_bytes()[:-300])
             assert await store_command(mesh, "restore", str(cut_off), "--yes") != 0

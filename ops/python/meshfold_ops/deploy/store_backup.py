@@ -243,7 +243,7 @@ async def _working_stream(client: _Client) -> str:
                             if not cluster or cluster.get("leader"):
                                 return name
                 await asyncio.sleep(POLL_S)
-    raise _failed("the voters have not created a stream")
+    raise _failed("the voters have not created a stream; if a server still has its old one, restart it")
 
 
 async def _replace(client: _Client, config: dict[str, Any]) -> None:
