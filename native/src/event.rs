@@ -184,10 +184,7 @@ impl Event {
     }
     #[getter]
     fn full_key<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        match key::split(self.inner.key.as_deref()) {
-            (None, key) => key.into_bound_py_any(py),
-            pair => pair.into_bound_py_any(py),
-        }
+        to_full_key(py, self.inner.key.as_deref())
     }
     #[getter]
     fn trace<'py>(&self, py: Python<'py>) -> Bound<'py, PyBytes> {
@@ -286,5 +283,13 @@ impl Event {
                 ""
             }
         )
+    }
+}
+
+/// Return the key, or the device and the key if there is a device.
+pub(crate) fn to_full_key<'py>(py: Python<'py>, full: Option<&str>) -> PyResult<Bound<'py, PyAny>> {
+    match key::split(full) {
+        (None, key) => key.into_bound_py_any(py),
+        pair => pair.into_bound_py_any(py),
     }
 }

@@ -121,6 +121,29 @@ pub(crate) fn keep_origins(graph: &GraphBase, until_ns: i64) {
     graph.state().engine.keep_origins(until_ns);
 }
 
+/// From the next input on, let no watermark that is the minimum of all origins pass a time. None is no limit.
+#[pyfunction]
+pub(crate) fn limit_watermarks(graph: &GraphBase, max_ns: Option<i64>) {
+    graph.state().engine.limit_watermarks(max_ns);
+}
+
+/// Remove that limit, and emit the results that it has held back.
+#[pyfunction]
+pub(crate) fn release_watermarks(py: Python<'_>, graph: &GraphBase) -> PyResult<()> {
+    limit_watermarks(graph, None);
+    for (id, stage) in act(py, graph, Engine::stages_in_order)? {
+        act(py, graph, |engine| engine.refresh_watermarks(id, stage))?;
+    }
+    Ok(())
+}
+
+/// Return the earliest time of the late backlog since the last call, its route tag, and its last time of storage.
+#[pyfunction]
+pub(crate) fn take_late_backlog(graph: &GraphBase) -> Option<(i64, Tag, i64)> {
+    let backlog = graph.state().engine.take_late_backlog()?;
+    Some((backlog.since, backlog.route, backlog.stored))
+}
+
 /// Say when the next events and reports were stored. None: they are live.
 #[pyfunction]
 pub(crate) fn set_storage_time(

@@ -100,9 +100,9 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::event_time::{
         end_input, end_report, events_report, install_announcer, keep_origins, limit_report,
-        oldest_origin_ns, producer_faults, progress_interval, progress_report, push_progress,
-        set_batch_origins, set_storage_time, shed_state, stamps_events, take_progress,
-        waiting_origins, wants_progress,
+        limit_watermarks, oldest_origin_ns, producer_faults, progress_interval, progress_report,
+        push_progress, release_watermarks, set_batch_origins, set_storage_time, shed_state,
+        stamps_events, take_late_backlog, take_progress, waiting_origins, wants_progress,
     };
     #[pymodule_export]
     use crate::failures::{failure_rows, note_failure};

@@ -1,13 +1,19 @@
 //! How the progress of origins moves through the graph, and what the caller can tell the stages on event time besides
 //! events. The caller does so between turns, and then calls `step` until it returns `Idle`.
 
+use std::collections::HashSet;
+
 use super::turn::{Arriving, Load, Work};
 use super::{Engine, Kind};
 use crate::event::EventId;
 use crate::node::{Hop, Sink};
-use crate::operator::watermark::{Beat, Waiting};
+use crate::operator::watermark::{Beat, LateBacklog, Waiting};
 use crate::operator::{Announcer, Operator, Out, ProducerFaults};
-use crate::progress::Progress;
+use crate::origin::OriginId;
+use crate::progress::{News, Progress};
+
+/// The name of an origin that never has items.
+const NO_ORIGIN: u64 = u64::MAX - 2;
 
 impl Engine {
     /// Tell each stage what the later ones need of it, if the graph has changed.
@@ -154,6 +160,26 @@ impl Engine {
         self.out.keeps_origins_until = until;
     }
 
+    /// Limit the minimum of all origins. A stage applies the change with its next input, or in `refresh_watermarks`.
+    pub fn limit_watermarks(&mut self, max: Option<i64>) {
+        self.out.watermark_max = max;
+    }
+
+    /// Have a stage emit what is due under the present limit.
+    pub fn refresh_watermarks(&mut self, id: u32, stage: usize) {
+        let nothing = Progress {
+            origin: OriginId::local(NO_ORIGIN),
+            epoch: 0,
+            news: News::Ended,
+        };
+        self.act_on(id, stage, |it, out| it.on_progress(0, nothing, out));
+    }
+
+    /// Return the late backlog since the last call.
+    pub fn take_late_backlog(&mut self) -> Option<LateBacklog> {
+        self.out.late_backlog.take()
+    }
+
     /// Whether this graph's clock has dated all events that the graph has published on a route.
     pub fn stamps_events(&self, route: usize) -> bool {
         !self.routes[route].has_given_times
@@ -204,16 +230,10 @@ impl Engine {
                 .get_mut(&id)
                 .and_then(|node| node.operator(stage));
             // A later stage waits for the same origins under other names.
-            let earlier = all.len();
-            for found in operator.map(|it| it.waiting_for(now)).unwrap_or_default() {
-                let source = |one: &Waiting| (one.id.route, one.id.producer);
-                if all[..earlier]
-                    .iter()
-                    .all(|one| source(one) != source(&found))
-                {
-                    all.push(found);
-                }
-            }
+            let source = |one: &Waiting| (one.id.route, one.id.producer);
+            let earlier: HashSet<_> = all.iter().map(source).collect();
+            let found = operator.into_iter().flat_map(|it| it.waiting_for(now));
+            all.extend(found.filter(|one| !earlier.contains(&source(one))));
         }
         all
     }

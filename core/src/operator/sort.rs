@@ -70,6 +70,7 @@ impl Sort {
         };
         if time <= arrival.watermark.max(arrival.floor) {
             self.state.late += 1;
+            self.watermarks.record_late(0, &key, &item, &arrival, out);
             out.drop(DropReason::Late, &item);
         } else {
             self.state.order += 1;

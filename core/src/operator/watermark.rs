@@ -10,6 +10,7 @@
 //! - The work for an item does not grow with the number of origins or keys, but for the depth of a few trees.
 //! - A stage takes all keys that are due before it passes progress on, and before it takes the next item.
 
+mod backlog;
 mod clock;
 mod keys;
 mod origins;
@@ -19,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use serde::{Deserialize, Serialize};
 
+pub use self::backlog::LateBacklog;
 pub use self::clock::{Beat, TimeSettings};
 pub(super) use self::clock::{Clock, PASS_STEP_MAX, SECOND};
 use self::keys::{KeyTime, READY};
@@ -63,6 +65,8 @@ pub(super) struct State {
     expires_at: i64,
     /// If the minimum of all origins is passed on: the last time of it that was.
     merged_told: Option<i64>,
+    /// The value of `Out::watermark_max` that applies.
+    watermark_max: Option<i64>,
     day: WallClockMonitor,
 }
 
@@ -79,6 +83,7 @@ impl Default for State {
             next_number: PORTS,
             expires_at: NOTHING,
             merged_told: None,
+            watermark_max: None,
             day: WallClockMonitor::default(),
         }
     }

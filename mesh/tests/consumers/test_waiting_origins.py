@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from meshfold.testing import SimulatedMesh
-from meshfold_mesh.protocol.waiting import SINCE_MS_MAX, WaitingOrigin, waiting_problem
+from meshfold.testing import SimulatedMesh, SimulatedSource
+from meshfold_mesh.protocol.waiting import ORIGINS_SHOWN_MAX, SINCE_MS_MAX, WaitingOrigin, waiting_problem
 
 FUEL = mf.route("{truck}/engine/fuel", float, retention="30d")
 LITRES = mf.route("shared/fuel/litres", float, retention="30d")
@@ -107,6 +107,28 @@ async def test_a_roll_up_of_a_fleet_total_names_that_consumer_and_no_healthy_tru
     await drive(mesh, 20, first)
     warning = "\n".join(await warnings(mesh))
     assert "roll-up are waiting for the consumer total" in warning and "truck-1" not in warning
+
+
+@pytest.mark.slow
+async def test_many_origins_that_may_be_offline_do_not_hide_a_stuck_one(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    await mesh.apply(
+        'roles.office = { reads = ["*/engine/fuel"], publishes = ["shared/>"] }\n'
+        'roles.truck.offline_max = "7d"\nnodes = { office = ["office"], truck = ["truck-*"] }'
+    )
+    _, offline, stuck = await mesh.start(office_app, "truck-1", "truck-2")
+    tags = SimulatedSource()
+    offline.source("tags", tags.connector(replays=True), into=FUEL.of("truck-1"), origin="key")
+    for number in range(ORIGINS_SHOWN_MAX):
+        tags.send(1.0, key=str(number), time=time.time_ns())
+    await mesh.advance(3)
+    mesh.disconnect(offline)
+    await stuck.publish(FUEL.of("truck-2"), 1.0, time=time.time_ns() - 3 * 10**9 + 1)
+    await mesh.advance("150s")
+    (warning,) = await warnings(mesh)
+    assert "truck-2" in warning and "truck-1" not in warning
 
 
 def test_a_warning_names_a_few_origins_and_escapes_their_keys() -> None:

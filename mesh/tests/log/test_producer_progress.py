@@ -305,18 +305,21 @@ async def test_all_windows_of_a_retired_truck_close_although_no_other_truck_writ
     assert sums == [1, 2, 3]
 
 
-async def test_a_partition_whose_only_truck_is_retired_delays_no_total(simulated_mesh: SimulatedMesh) -> None:
+@pytest.mark.parametrize("width_s", [2, 40], ids=["after its window", "inside its window"])
+async def test_a_partition_whose_only_truck_is_retired_delays_no_total(
+    simulated_mesh: SimulatedMesh, width_s: int
+) -> None:
     mesh = simulated_mesh
     sums = mf.route("shared/tank/sums", int, retention="7d")
     totals = mf.route("shared/tank/totals", int, retention="7d")
 
     async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
-        node.pipe(FLEET).window(width="2s", aggregate=mf.sum_()).map(int).into(sums, partitions=2)
+        node.pipe(FLEET).window(width=f"{width_s}s", aggregate=mf.sum_()).map(int).into(sums, partitions=2)
         fleet = node.pipe(sums).key_by(lambda _: "fleet")
         fleet.window(width="2s", aggregate=mf.sum_()).map(int).into(totals)
 
     async def final_sum() -> int:
-        await mesh.advance("15s")
+        await mesh.advance(10 + 3 * width_s)
         return sum(event.value for event in await office.history(totals) if not event.provisional)
 
     office, first, second = await mesh.start(office_app, "truck-1", "truck-2")

@@ -108,6 +108,10 @@ class Mesh:
     def check_name(self, name: str, node_pub: bytes) -> None:
         """Every name is free here."""
 
+    def predecessors(self, name: str) -> tuple[bytes, ...]:
+        """Nobody is retired here."""
+        return ()
+
     def voters(self) -> tuple[tuple[bytes, ...], VoterState]:
         """There are none here."""
         return (), VoterState()

@@ -302,6 +302,21 @@ class SimulatedMesh:
         await self._start([program], SETTLE_S)
         return program.nodes[-1] if isinstance(program, NodeProgram) else None
 
+    async def replace(self, who: Who, app: App | Path | None = None) -> Node:
+        """Kill and retire a node, and start a new member with the same name and an empty state directory.
+
+        Raises the same errors as `start`.
+
+        :param app: a different app to run from now on. A new `GatewayApp` has sources without old readings
+        """
+        program = self._node_program(who)
+        self.kill(who)
+        # It may be retired already. After any other error, the invitation fails.
+        await self._command(["node", "retire", program.name], check=False)
+        program.token = (await self._command(["invite", program.name, "--json"], check=True)).json["token"]
+        program.folder = program.folder.with_name(f"{program.folder.name}+")
+        return await self.restart(who, app)
+
     def node(self, who: Who) -> Node | None:
         """Return the `Node` of the current process, or None if it is not running or is still starting."""
         return self._node_program(who).node

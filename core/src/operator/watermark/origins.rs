@@ -24,7 +24,7 @@ const ORIGINS_MAX: usize = 1 << 16;
 /// The name of the origin that stands for a producer which has not reported its origins yet.
 const UNREPORTED: u64 = u64::MAX;
 /// Maximum number of origins that `waiting_for` returns.
-const NAMED_MAX: usize = 16;
+const NAMED_MAX: usize = 4096;
 
 /// How far an origin has advanced.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -289,7 +289,7 @@ impl Watermarks {
     }
 
     /// Find the slowest origin of an input that counts, and advance the minimum to it.
-    fn refresh(&mut self, port: usize) {
+    pub(super) fn refresh(&mut self, port: usize) {
         let input = self.state.inputs[port];
         while let Some((indexed, number)) = self.slowest[port].first().copied() {
             let Some(known) = self.origins.get(&number) else {
@@ -305,9 +305,10 @@ impl Watermarks {
                 known.watermark
             };
             if !is_stale && time <= indexed {
-                if input.is_used && indexed > input.watermark {
-                    self.state.inputs[port].watermark = indexed;
-                    self.wake(port as u64, indexed);
+                let least = self.limited(indexed);
+                if input.is_used && least > input.watermark {
+                    self.state.inputs[port].watermark = least;
+                    self.wake(port as u64, least);
                 }
                 return;
             }
@@ -333,7 +334,7 @@ impl Watermarks {
     pub(super) fn follow_until(&mut self, arrival: i64) {
         for port in 0..self.clock.ports {
             if self.slowest[port].is_empty() && !self.clock.watermark {
-                let passed = (port as u64, arrival, None);
+                let passed = (port as u64, self.limited(arrival), None);
                 let last = self.waiting.range((port as u64, UNKNOWN, None)..passed);
                 if let Some(due) = last.map(|(_, due, _)| *due).next_back() {
                     let input = &mut self.state.inputs[port];
@@ -350,6 +351,7 @@ impl Watermarks {
     pub(super) fn expire(&mut self, out: &Out) {
         let now = out.storage_time();
         self.keeps_origins = now < out.keeps_origins_until;
+        self.follow_limit(out);
         if now >= self.state.expires_at && !self.keeps_origins {
             let ends_at = |known: &OriginTime| {
                 may_end(known, out).then(|| known.advanced_at.saturating_add(known.wait_max()))

@@ -141,6 +141,7 @@ impl<S: Shape> Windowed<S> {
         match self.shape.fit(&self.slices, number, time, closed) {
             Fit::Late => {
                 self.state.late += u64::from(!item.is_provisional);
+                self.watermarks.record_late(0, &key, &item, &arrival, out);
                 reject(item, DropReason::Late, out);
             }
             Fit::Window if self.has_room(&key, &item, time, &arrival, out) => {

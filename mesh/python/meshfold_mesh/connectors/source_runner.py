@@ -18,6 +18,7 @@ from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 from meshfold_mesh.connectors.source_keys import SourceKeys
 from meshfold_mesh.connectors.source_store import SourceStore
 from meshfold_mesh.log.disk.committer import Committer
+from meshfold_mesh.log.predecessor_progress import PredecessorProgress
 from meshfold_mesh.log.writing.outgoing import DurablePublisher
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.rpc.election import Election
@@ -50,6 +51,7 @@ class SourceRunner(ConnectorRunner):
         options: SourceOptions,
         route_keys: SourceKeys,
         election: Election | None,
+        predecessor: PredecessorProgress | None,
     ) -> None:
         super().__init__(parent, options.name, me.name, options.route, election)
         self._graph = me.graph
@@ -57,7 +59,7 @@ class SourceRunner(ConnectorRunner):
         self._source = source
         self.options = options
         self.route_keys = route_keys
-        self._store = SourceStore(me.graph, committer, shares, options, self._tally)
+        self._store = SourceStore(me.graph, committer, shares, options, self._tally, predecessor)
         self._setup = Setup(self.name, self._client, self.route)
         self._problems = me.graph.problems.part(self._what, self._redact)
         self._scope.defer(self._problems.close)
@@ -137,6 +139,7 @@ class SourceRunner(ConnectorRunner):
             readings = await self._source.read()
             self._listens = False
             began_s = loop.time()
+            await self._store.prepare(readings, self._scope)
             await self._store.save(readings, is_stamped=is_stamped())
             self.route_keys.record(self.name, readings.items)
             async with asyncio.timeout(OPEN_S):

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError, QueueFull, WiringError, WouldBlock
 from meshfold_core.graph import Graph
 from meshfold_core.model.clocks import SystemClock
@@ -26,6 +27,7 @@ from meshfold_mesh.connectors.quality_tracker import QualityChange, QualityTrack
 from meshfold_mesh.connectors.recent_ids import RecentIds
 from meshfold_mesh.connectors.side_routes import Quality, RefusedRecord, quality_route, refused_route
 from meshfold_mesh.log.disk.committer import Committer
+from meshfold_mesh.log.predecessor_progress import PredecessorProgress
 from meshfold_mesh.log.writing.outgoing import DurablePublisher
 
 __all__ = ("KEY_BYTES_MAX", "SourceStore")
@@ -53,6 +55,7 @@ class SourceStore:
 
     :param shares: the publishers of its route and of the two companion routes
     :param tally: counts the readings that were `published`, `repeated`, `refused` or `not_good`
+    :param predecessor: if the source may deliver readings again that a retired node has stored
     """
 
     def __init__(
@@ -62,7 +65,9 @@ class SourceStore:
         shares: Sequence[DurablePublisher],
         options: SourceOptions,
         tally: Counter[str],
+        predecessor: PredecessorProgress | None,
     ) -> None:
+        self._predecessor = predecessor
         self._graph = graph
         self._committer = committer
         # All sources lock the publishers in the same order, to avoid deadlocks.
@@ -107,6 +112,21 @@ class SourceStore:
         good = await store.get(f"{self._key}/good") if follows_good else None
         tags = _GOOD_TAGS.decode(good) if good else []
         self.qualities = QualityTracker(follows_good=follows_good, good=tags)
+        if self._predecessor is not None:
+            await self._predecessor.load()
+
+    async def prepare(self, readings: Readings, scope: Scope) -> None:
+        """Wait until it knows which of the readings a retired node has stored."""
+        if (predecessor := self._predecessor) is None or predecessor.is_known:
+            return
+        now_ns = SystemClock.wall_ns()
+        for reading in readings.items:
+            try:
+                time_ns = self._options.checked_time(reading.time, now_ns)
+            except _INVALID:
+                continue
+            if time_ns is not None and time_ns <= predecessor.until_ns:
+                return await predecessor.fetch(scope)
 
     async def save(self, readings: Readings, *, is_stamped: bool = False) -> None:
         """Publish readings, and wait without a timeout until they are on disk.
@@ -205,6 +225,7 @@ class SourceStore:
         publish = self._graph.try_publish
         published = 0
         timed = 0
+        stored_ns = {} if self._predecessor is None else self._predecessor.times_ns
         # The readings of one response share their time.
         time = time_ns = None
         good_ns = now_ns
@@ -222,6 +243,9 @@ class SourceStore:
                         time = reading.time
                         time_ns = self._options.checked_time(time, now_ns)
                         good_ns = self._good_since(time_ns, now_ns)
+                    if stored_ns and time_ns is not None and time_ns <= stored_ns.get(key, -1):
+                        self._tally["repeated"] += 1
+                        continue
                     if reading.quality == "good":
                         _check_size(route, reading.value)
                         publish(route, reading.value, key=key, time=time_ns)

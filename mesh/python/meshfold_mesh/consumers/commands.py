@@ -6,6 +6,7 @@ This module uses no network and no clock.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
 from typing import Any, Final
 
 import msgspec
@@ -18,7 +19,7 @@ from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.disk.local_rows import outbox_name
 from meshfold_mesh.protocol.consumers import ChangedDeadLetters, CommandResult, ConsumerCommand, InputCount
 
-__all__ = ("AppliedCommands", "input_counts", "moved", "skipped_events")
+__all__ = ("AppliedCommands", "input_counts", "moved", "seek_command", "skipped_events")
 
 _PART: Final = "commands"
 #: Maximum number of seeks to an event time that a task has not caught up with. The oldest is dropped.
@@ -144,3 +145,13 @@ def skipped_events(
             return None
         skipped += max(0, (stored.events or 0) - own.events)
     return skipped if command.stored else None
+
+
+def seek_command(consumer: str, since_ns: int, node: str) -> str:
+    """Return the command line that recomputes the results from an event time on.
+
+    :param node: the node that has the checkpoint, or an empty string with failover
+    """
+    time = datetime.fromtimestamp(max(0, since_ns) // 10**9, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    target = f"{time} --backward" if since_ns > 0 else "first"
+    return f"meshfold consumer seek {consumer} --to {target}" + (f" --node {node}" if node else "")

@@ -9,7 +9,7 @@ from typing import Final
 from meshfold_core.logs import get_logger
 from meshfold_mesh.member.consumer_names import TaskName
 
-__all__ = ("LOSS_TIMES", "recent_losses", "record_losses")
+__all__ = ("LOSS_TIMES", "WARNING_S", "recent_losses", "record_losses")
 
 _log = get_logger("meshfold.mesh")
 

@@ -45,6 +45,7 @@ class ThisNode:
         self.budgets: Final = Budgets(name, self.clock)
         self.reporting: Final = ReportingRate()
         self.keys: Final = enrolment.keys
+        self.predecessors: Final = enrolment.predecessors
         #: where it keeps its enrolment, and what it needs for a restart
         self.store: Final = enrolment.store
         #: renewed by `Credentials`, as are the grants

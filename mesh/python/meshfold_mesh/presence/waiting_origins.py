@@ -25,7 +25,7 @@ REUSED_MS: Final = 1000
 #: Seconds that a report waits for the voters to name a producer.
 LOOKUP_S: Final = 0.5
 #: The maximum names of producers that are remembered. The oldest is evicted first.
-NAMES_MAX: Final = 1024
+NAMES_MAX: Final = 4096
 KEY_CHARS_MAX: Final = 128
 
 #: The route, the producer at the start of the chain, the key, and the time of the last advance in ns.
@@ -51,7 +51,15 @@ class WaitingOrigins:
         times: dict[tuple[str, bytes, str | None], int] = {}
         for route, producer, key, since_ns in (origin for graph in graphs for origin in self._list(graph)):
             times[route, producer, key] = min(since_ns, times.get((route, producer, key), since_ns))
-        slowest = sorted(times.items(), key=lambda item: item[1])[:ORIGINS_SHOWN_MAX]
+        slowest = sorted(times.items(), key=lambda item: item[1])
+        for start in range(0, len(slowest), ORIGINS_SHOWN_MAX):
+            if named := await self._named(slowest[start : start + ORIGINS_SHOWN_MAX], except_of):
+                return named
+        return []
+
+    async def _named(
+        self, slowest: list[tuple[tuple[str, bytes, str | None], int]], except_of: Container[str]
+    ) -> list[WaitingOrigin]:
         producers = dict.fromkeys(producer for (_, producer, _), _ in slowest)
         if unknown := [producer for producer in producers if self._name_of(producer) is None]:
             await all_of(map(self._look_up, unknown))

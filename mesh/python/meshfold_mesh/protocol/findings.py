@@ -48,8 +48,8 @@ WAITING_MAX: Final = 10
 LATE_FIX: Final = "if their producer publishes out of order, correct its clock or increase `out_of_orderness`"
 #: In a consumer, an event can also be late because it was a dead letter upstream.
 _REDRIVEN_FIX: Final = (
-    "if a pipeline has redriven them, rewind it with `meshfold consumer seek NAME --to TIME --backward`;"
-    " a new device is waited for only after its first event has been uploaded"
+    "if they were redriven, or are from a new device, rewind with"
+    " `meshfold consumer seek NAME --to TIME --backward`"
 )
 DAY_MS: Final = 86_400_000
 #: For each kind in `Report.expires_ms`: its display name, how many days before expiry it should have been

@@ -14,7 +14,7 @@ from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.voter.control import Control
 from meshfold_security import GrantStore, Identity
-from meshfold_security.earlier_keys import key_period_of, may_have
+from meshfold_security.earlier_keys import HeldPermission, key_period_of, may_have
 
 __all__ = ("EarlierKeyHandlers",)
 
@@ -82,6 +82,9 @@ class EarlierKeyHandlers:
         member = self._control.members.member_for(sender)
         holders = dict.fromkeys((sender.node_pub, member.node_pub))
         held = [permission for holder in holders for permission in self._control.held_permissions.of(holder)]
+        if self._has_predecessor(sender, address):
+            # It has to know the times and keys of the stored events, so that it does not repeat them.
+            held.append(HeldPermission("m", address.text, 0))
         allowed = self._has_present_values(address) or all(
             may_have(key_class, address, period, capabilities, held) for key_class in wanted
         )
@@ -89,6 +92,15 @@ class EarlierKeyHandlers:
             sender.name, "earlier key", address.short, allowed, "" if allowed else "before its permission"
         )
         return EarlierKey("given", keys) if allowed else EarlierKey("before_permission")
+
+    def _has_predecessor(self, sender: Identity, address: Address) -> bool:
+        """Return whether a node may publish on a route that a retired member with its name has written."""
+        from meshfold_mesh.voter.store.store_catalog import StoreCatalog
+
+        if not self._book.probe(sender.tag, Action.OWN, address).allowed:
+            return False
+        writers = StoreCatalog(self._control.log, self._control.rules).writers(address.text)
+        return any(tag.hex() in writers for tag in self._control.members.predecessors(sender.name))
 
     def _has_present_values(self, address: Address) -> bool:
         """Return whether this is a `latest` route of another site.

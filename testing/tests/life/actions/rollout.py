@@ -1,4 +1,4 @@
-"""An operator rolls out gateway files, valid and invalid, to sites that fail meanwhile."""
+"""An operator rolls out gateway files, valid and invalid, to sites that fail or are replaced."""
 
 from __future__ import annotations
 
@@ -93,17 +93,19 @@ class _Site:
     def has_row_after(self, time_ns: int) -> bool:
         return any(event.time >= time_ns for event in self._erp.events[-1:])
 
-    async def record_rows(self) -> None:
+    async def record_rows(self, *, from_store: bool = False) -> None:
         """Record what the sink has got. The sink of a later revision may not have had the field `max`."""
         written = list(self._erp.events)
         node = await self._mesh.until(lambda: self._mesh.node(self.name))
         rows = await node.history(mf.route(f"{self.name}/line/rows", _Row, retention="7d"))
         stored = {event.id: event for event in rows}
-        for event in written:
-            row = stored[event.id]
+        if from_store:
+            results = [(row, row.value.count, row.value.sum) for row in rows if not row.provisional]
+        else:
+            results = [(stored[event.id], event.value["count"], event.value["sum"]) for event in written]
+        for row, count, total in results:
             taints = tuple(map(str, row.taints))
-            count, total = event.value["count"], event.value["sum"]
-            self.log.rows.append(RolloutRow(event.time + 1, count, total, row.value.max, taints))
+            self.log.rows.append(RolloutRow(row.time + 1, count, total, row.value.max, taints))
         self.log.is_finished = True
 
     def _revision(self) -> int | None:
@@ -137,7 +139,8 @@ class _Site:
 async def _apply(plant: Plant, file: str, factor: int) -> int:
     folder = plant.mesh.root_key.with_name("sites")
     folder.mkdir(exist_ok=True)
-    roles = f'[roles.site]\ngateway = "gateway.toml"\n[variables."site-*"]\nfactor = {factor}'
+    past = 'reads = ["{self}/line/*"]\nreads_since = 2020-01-01'
+    roles = f'[roles.site]\ngateway = "gateway.toml"\n{past}\n[variables."site-*"]\nfactor = {factor}'
     (folder / "rules.toml").write_text(plant.rules(roles=roles, nodes='site = ["site-*"]'))
     (folder / "gateway.toml").write_text(file)
     result = await plant.mesh.command(f"apply {folder / 'rules.toml'} --wait 0 --json", check=False)
@@ -184,3 +187,29 @@ async def revisions_are_rolled_out(plant: Plant, dice: Random) -> None:
         await first_of(_operate(plant, sites, storage, dice), *measuring)
         for site in sites:
             await site.record_rows()
+
+
+async def gateway_is_replaced(plant: Plant, dice: Random) -> None:
+    """Each new machine reads all readings again. The old one may have had rows that it had not uploaded."""
+    mesh = plant.mesh
+    site = _Site(plant, SITES[0], input_expires=False)
+    formula = Formula(1, 6 * SECOND_NS, has_max=False)
+    mesh.allow_failures("of the gateway file cannot run|No space left on device")
+
+    async def replace_twice() -> None:
+        await mesh.until(lambda: site.has_row_after(0), CATCH_UP_S)
+        for _ in range(2):
+            with mesh.disconnect(site.name):
+                await asyncio.sleep(dice.choice((0, dice.uniform(0, 20))))
+                mesh.kill(site.name)
+            await mesh.replace(site.name)
+            await site.fail(dice)
+        closed_ns = START_NS + int(mesh.elapsed_s) * SECOND_NS
+        await mesh.until(lambda: site.has_row_after(closed_ns), 2 * CATCH_UP_S)
+
+    with plant.trouble("a replacement"):
+        revision = await _apply(plant, gateway_file(formula, "sums", ", local = true"), formula.factor)
+        plant.history.formulas[revision] = formula
+        await mesh.start((site.name, site.app))
+        await first_of(replace_twice(), site.measure(Random(dice.random())))
+        await site.record_rows(from_store=True)

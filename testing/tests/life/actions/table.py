@@ -138,6 +138,7 @@ _TABLE: Final = (
     ),
     Action(versions.gateway_file_is_edited, needs=(FILE,)),
     Action(rollout.revisions_are_rolled_out, 6, layout=only(TABLE)),
+    Action(rollout.gateway_is_replaced, 2, layout=only(TABLE)),
     Action(versions.new_input, 0.5, alone=True, needs=(TOTALS,)),
     Action(versions.new_partition_key, 0.5, alone=True, needs=(TOTALS,)),
     Action(versions.new_field, alone=True),

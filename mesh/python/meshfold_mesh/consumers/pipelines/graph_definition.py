@@ -21,6 +21,7 @@ from meshfold_mesh.consumers.pipelines.live_inputs import subscribe
 from meshfold_mesh.consumers.pipelines.output_progress import report_batch
 from meshfold_mesh.consumers.pipelines.partition_inputs import PartitionInputs
 from meshfold_mesh.consumers.pipelines.reader_window import ReaderWindow
+from meshfold_mesh.consumers.pipelines.replacement import Replacement
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
@@ -184,6 +185,7 @@ class GraphDefinition(TaskDefinition):
         for other in old:
             # An interrupted rewind may still owe results, and any of its keys may now belong to this task.
             head.rewind.include(other.rewind)
+            head.backlogs.include(other.backlogs)
             if other.offset and any(route.address not in other.inputs for route in self.inputs):
                 # The old task never read one of the inputs, so the rewind does not replay it. Results that
                 # depend on its past are tainted as partial.
@@ -223,6 +225,7 @@ class GraphDefinition(TaskDefinition):
                 clock,
                 context.diagnostics.problems,
                 shares=producer_shares(context, spec.name, checkpoints),
+                replacement=await Replacement.load(context, spec, checkpoints),
             )
         )
         context.me.apply_format_level(graph.graph)

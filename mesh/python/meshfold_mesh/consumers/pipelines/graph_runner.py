@@ -251,8 +251,12 @@ class GraphRunner(TaskRunner):
     def check_inputs(self, *, will_rewind: bool) -> None:
         """See `TaskRunner.check_inputs`."""
         if self.spec.kind == "pipeline":
-            node = self._context.me.name if self.checkpoints.is_local else ""
-            self.inputs.superseded.check(node, will_rewind=will_rewind)
+            self.inputs.superseded.check(self._node, will_rewind=will_rewind)
+            self._rewinder.check_backlogs(self._node)
+
+    @property
+    def _node(self) -> str:
+        return self._context.me.name if self.checkpoints.is_local else ""
 
     def offset(self) -> ReaderOffset:
         """See `TaskRunner.offset`."""
@@ -395,7 +399,7 @@ class GraphRunner(TaskRunner):
             elif self.inputs.caught_up:
                 # No event is left that could have caused a crash, so probing can end.
                 steps.caught_up()
-            if self.state.rewind or self.state.backfill:
+            if self.state.rewind or self.state.backfill or self.state.omits_stored:
                 # Check without an item, too: the last events to replay may have expired.
                 async with steps.between_steps:
                     self._rewinder.end_if_replayed()
@@ -477,6 +481,8 @@ class GraphRunner(TaskRunner):
 
         # 3. Notify the waiting callers.
         self.counters = counters
+        if self.state.head.backlogs.dropped:
+            self._rewinder.check_backlogs(self._node)
         self.task.committed(outputs)
         for waiter in self._waiting[:waiting]:
             if not waiter.done():

@@ -21,6 +21,7 @@ __all__ = (
     "lookbacks",
     "rebuilt_from",
     "uses_clock",
+    "window_before_ns",
     "window_ns",
 )
 
@@ -98,6 +99,14 @@ def window_ns(graph: Graph) -> int:
     """Return the longest time that the windows and the pacing stages of one operator span together."""
     lengths = ([_of_stage(stage, with_meters=False) for stage in info.stages] for info in graph.operators())
     return max((sum(ns for ns in own if ns < END_OF_TIME_NS) for own in lengths), default=0)
+
+
+def window_before_ns(graph: Dependencies, route: Route[Any]) -> int:
+    """Return the length of the longest time window that leads to a route. 0 if there is none."""
+    stages = (stage for name in graph.upstream([route]).operators for stage in graph.operators[name].stages)
+    return max(
+        (_of_stage(stage, with_meters=False) for stage in stages if stage.kind == "window_time"), default=0
+    )
 
 
 def _sets_time(stage: StageInfo) -> bool:

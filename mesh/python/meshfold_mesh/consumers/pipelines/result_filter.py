@@ -1,4 +1,4 @@
-"""Drops the results of a rewind that are before its event time.
+"""Drops the results of a rewind that are before its event time, and those that a retired node has stored.
 
 Readers count a gap in the sequence numbers as a loss, so the remaining results are renumbered. The graph runs
 under a temporary incarnation, so that a dropped parent never has the id of a published event.
@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from meshfold_core.model.keys import FullKey
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_native import renumber_batch, runs_since
@@ -28,11 +29,17 @@ class ResultFilter:
     :param since_ns: the time of the first published result of each output
     :param incarnation: that of the published results
     :param numbers: the last published sequence number of each route, by address
+    :param stored_ns: see `Replacement.stored_ns`
     """
 
     def __init__(
-        self, since_ns: Mapping[Route[Any], int], incarnation: bytes, numbers: Mapping[str, int]
+        self,
+        since_ns: Mapping[Route[Any], int],
+        incarnation: bytes,
+        numbers: Mapping[str, int],
+        stored_ns: Mapping[str, dict[FullKey, int]],
     ) -> None:
+        self._stored_ns = stored_ns
         self.graph_incarnation = os.urandom(8)
         self.numbers = {route.address: numbers.get(route.address, 0) for route in since_ns}
         self._since_ns = {route.address: ns for route, ns in since_ns.items()}
@@ -54,7 +61,9 @@ class ResultFilter:
         address = output.address
         runs = self._runs[self._tags[address]]
         before = self.numbers[address]
-        for first, last in runs_since(output.meta, self._since_ns[address]):
+        for first, last in runs_since(
+            output.meta, self._since_ns[address], None, self._stored_ns.get(address)
+        ):
             if runs and runs[-1][1] + 1 == first:
                 runs[-1] = runs[-1][0], last, runs[-1][2]
             else:

@@ -10,7 +10,7 @@ from typing import Final
 from msgspec import structs
 
 from meshfold_core.logs import get_logger
-from meshfold_mesh.consumers.commands import moved, skipped_events
+from meshfold_mesh.consumers.commands import moved, seek_command, skipped_events
 from meshfold_mesh.consumers.pipelines.lookback import lookahead_ns, window_ns
 from meshfold_mesh.consumers.pipelines.read_time import is_read_time
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
@@ -19,6 +19,7 @@ from meshfold_mesh.consumers.pipelines.step_attempts import RESULT_PREFIX
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
+from meshfold_mesh.consumers.recent_losses import LOSS_TIMES, WARNING_S
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.log import ReaderOffset
@@ -139,6 +140,24 @@ class Rewinder:
             state.commands.update_skip_rules(command)
         state.commands.seek = CommandResult(command.id, skipped)
 
+    def check_backlogs(self, node: str) -> None:
+        """Warn if the results lack a recent backlog, unless `late=` has kept it.
+
+        :param node: the node that has the checkpoint, or an empty string with failover
+        """
+        state = self._state
+        backlog = state.head.backlogs.earliest(self._now_ns - WARNING_S * 10**9)
+        if backlog is None or not state.counters["late"]:
+            state.graph.problems.clear("backlog")
+            return
+        since_ns = backlog.since_ns - lookahead_ns(state.graph)
+        state.graph.problems.report(
+            "backlog",
+            f"a backlog on {backlog.route} was late, because results did not wait for its producer yet",
+            fix=f"to add it, run `{seek_command(state.spec.name.consumer, since_ns, node)}`",
+            severity="warning",
+        )
+
     def _would_forget_origin(self, command: ConsumerCommand) -> bool:
         advanced_ns = oldest_origin_ns(self._state.graph) if command.expired_ns else None
         before_ns = min(command.expired_ns, self._now_ns - SILENT_NS)
@@ -192,7 +211,11 @@ class Rewinder:
         state.dead.cancel_redrives()
         results = (letter for letter in state.dead.find() if letter.id.startswith(RESULT_PREFIX))
         state.dead.remove(letter for letter in results if letter.at_ms >= (time_ns or 0) // 10**6)
+        has_backlog = bool(state.head.backlogs.dropped)
         self._begin(Rewind(self._passed, self._now_ns, time_ns))
+        if has_backlog:
+            # If a part of it stays late, the replay causes a new warning.
+            del state.counters[LOSS_TIMES["late"]]
 
     @property
     def _start_ns(self) -> int | None:
@@ -215,13 +238,15 @@ class Rewinder:
         self._restart(b"")
 
     def end_if_replayed(self) -> None:
-        """End the rewind or the backfill of this run if nothing is left to replay."""
+        """End the rewind, the backfill or the `omits_stored` of this run if nothing is left to replay."""
         if self._steps.has_stopped:
             return
         if self._state.rewind is not None:
             self._check_rewind(self._state.rewind)
         elif self._state.backfill is not None:
             self._check_backfill(self._state.backfill)
+        elif self._state.replacement is not None and self._state.replacement.is_over(self._state.head.marks):
+            self._restart(self._inputs.encoded_offset())
 
     def _check_backfill(self, backfill: Rewind) -> None:
         """Catching up does not end it, because windows from before its time can still be open."""
@@ -248,6 +273,8 @@ class Rewinder:
                 self._drained_at = now
             if now < self._drained_at + REFILL_S:
                 return
+        if not self._state.release_results():
+            return
         if self._state.task.is_idle() or now >= self._drained_at + ACTORS_S:
             rewind.add_gap(unread_ns)
             self._end(rewind, read if rewind.is_reset else rewind.passed)

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from datetime import UTC, datetime
 from typing import Any, Final
 
 from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
+from meshfold_mesh.consumers.commands import seek_command
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.delivery.batch import Batch
@@ -102,11 +102,8 @@ class SupersededInputs:
             problems.clear("superseded")
             return
         since_ns, address, _ = earliest
-        time = datetime.fromtimestamp(max(0, since_ns) // 10**9, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        options = f"--to {time} --backward" if since_ns > 0 else "--to first"
-        options += f" --node {node}" if node else ""
         problems.report(
             "superseded",
             f"it has read results of {parse_address(address).short} that a rewind has superseded",
-            fix=f"run `meshfold consumer seek {self._graph.spec.name.consumer} {options}`",
+            fix=f"run `{seek_command(self._graph.spec.name.consumer, since_ns, node)}`",
         )

@@ -8,6 +8,7 @@ import math
 import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -29,7 +30,9 @@ from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
+from meshfold_mesh.consumers.pipelines.late_backlogs import LateBacklog, LateBacklogs
 from meshfold_mesh.consumers.pipelines.lookback import lookbacks, rebuilt_from
+from meshfold_mesh.consumers.pipelines.replacement import Replacement
 from meshfold_mesh.consumers.pipelines.result_filter import ResultFilter
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.rewind import Rewind
@@ -41,15 +44,18 @@ from meshfold_mesh.consumers.recent_losses import record_losses
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS, SkipRule
 from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.protocol.store import StreamOffset
-from meshfold_mesh.protocol.supersessions import NEVER, STATE_ID_BYTES
+from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER, STATE_ID_BYTES
 from meshfold_native import (
     declare,
     guard_batch,
     known_routes,
+    limit_watermarks,
     published,
+    release_watermarks,
     restore,
     set_intermediate,
     set_storage_time,
+    take_late_backlog,
 )
 
 __all__ = ("TaskGraph", "TaskHeader")
@@ -99,6 +105,9 @@ class TaskHeader(msgspec.Struct, array_like=True):
     epoch_seed: bytes = b""
     #: See `KEEP_ORIGINS_NS`.
     keeps_origins_until_ns: int = 0
+    backlogs: LateBacklogs = msgspec.field(default_factory=LateBacklogs)
+    #: On a node that replaces a retired one: the time of the first event of each input, by address.
+    first_inputs_ns: dict[str, int] = {}
 
     @classmethod
     def of(cls, spec: TaskSpec, saved: Mapping[str, bytes], wall_ns: int) -> TaskHeader:
@@ -139,6 +148,7 @@ class TaskHeader(msgspec.Struct, array_like=True):
         self.next_state_id = os.urandom(STATE_ID_BYTES)
         self.recomputed_ns = since_ns
         self.is_recomputing = True
+        self.backlogs.add_since(since_ns)
 
     def begin_incarnation(self) -> None:
         """Give the outputs new ids."""
@@ -187,6 +197,7 @@ class TaskGraph:
         problems: Problems | None = None,
         *,
         shares: ProducerShares | None = None,
+        replacement: Replacement | None = None,
     ) -> None:
         saved = checkpoints.state.joined() if has_run(checkpoints.state.parts) else {}
         self.spec = spec
@@ -209,6 +220,11 @@ class TaskGraph:
         #: The backfill of this run.
         self.backfill = head.backfill if rewind is None or rewind.is_reset else None
         replay = self.backfill or rewind
+        self.replacement = replacement
+        #: Whether this run filters its results only because of that.
+        self.omits_stored = replacement is not None and not (replay or replacement.is_over(head.marks))
+        #: the time of storage of the last input of this run, if it is a replay that adds late backlogs
+        self._replayed_ns = 0 if rewind is not None and head.backlogs.added else None
         self._filter = self._result_filter()
         graph = Graph(
             name=spec.name.consumer,
@@ -252,6 +268,7 @@ class TaskGraph:
                 graph, saved, self.counters, self.dead, self._clock, rewind is not None, head.epoch_seed
             )
         )
+        self._prepare_replay()
         self._clock.flows = self.task.has_workers
         if saved:
             for route, number in routes:
@@ -266,8 +283,17 @@ class TaskGraph:
             skipped.add_gap(skips_until_ns)
             head.marks.add_gap(skips_until_ns, self.lookbacks(skipped))
 
+    def _prepare_replay(self) -> None:
+        if self.replacement is not None:
+            self.replacement.attach(self.graph, self.head.first_inputs_ns)
+        if self._replayed_ns is not None:
+            limit_watermarks(self.graph, self.head.backlogs.watermark_max_ns(0))
+
     def _result_filter(self) -> ResultFilter | None:
         times = [own.since_ns for own in (self.backfill, self.rewind) if own and own.since_ns is not None]
+        stored_ns = {} if self.replacement is None else self.replacement.stored_ns
+        if stored_ns and (self.omits_stored or self.rewind):
+            times.append(ALL_TIMES)
         if not times:
             return None
         continued = self.rewind.continued if self.rewind is not None and self.backfill is None else {}
@@ -275,7 +301,7 @@ class TaskGraph:
             route: min(max(times), continued.get(route.address, END_OF_TIME_NS))
             for route in self.spec.outputs
         }
-        return ResultFilter(since_ns, self.head.incarnation, self.head.numbers)
+        return ResultFilter(since_ns, self.head.incarnation, self.head.numbers, stored_ns)
 
     def _apply_since(self, now_ns: int) -> int | None:
         """Start a new task at its event time, if any. Return that time if it skips the earlier events."""
@@ -370,6 +396,7 @@ class TaskGraph:
     def clear(self, clearing: Clearing) -> None:
         """Have the task begin empty after the next commit. It raises the errors of `Task.clear`."""
         self.task.clear(clearing)
+        self.record_backlog()
         if clearing == "all":
             self.dead.remove(self.dead.find(), "read_again")
 
@@ -397,10 +424,25 @@ class TaskGraph:
         """Say when the next events were stored. 0: when the last ones were. None: they are live."""
         if stored_ns:
             self.head.stored_ns = self._stored_ns = stored_ns
+            if self._replayed_ns is not None and stored_ns != self._replayed_ns:
+                # A batch can begin with events that were stored earlier, so the previous one decides.
+                limit_watermarks(self.graph, self.head.backlogs.watermark_max_ns(self._replayed_ns))
+                self._replayed_ns = stored_ns
         elif stored_ns is not None:
             stored_ns = self._stored_ns
         if self.spec.inputs:
             set_storage_time(self.graph, stored_ns)
+
+    def release_results(self) -> bool:
+        """Stop waiting for late backlogs, at the end of a replay. Return False if that has to be retried."""
+        return self._replayed_ns is None or self.task.act(partial(release_watermarks, self.graph))
+
+    def record_backlog(self) -> None:
+        """Add the late backlog of the last steps to the header."""
+        if (backlog := take_late_backlog(self.graph)) is not None:
+            since_ns, tag, stored_ns = backlog
+            routes = (route.text for route in known_routes(self.graph) if route.addr.tag == tag)
+            self.head.backlogs.record(LateBacklog(since_ns, stored_ns, next(routes, "an input")))
 
     @property
     def report_s(self) -> float:
@@ -432,6 +474,7 @@ class TaskGraph:
             outputs = outputs if self._is_silent else with_reports
         head.steady_ns = self._clock.now()[1]
         head.offset = offset
+        self.record_backlog()
         if self.spec.partitioner is not None:
             self.counters[SHARED_LETTERS] = self.dead.shared_events
         if self.rewind is not None and not self.rewind.is_reset:
@@ -474,6 +517,8 @@ class TaskGraph:
         elif self.backfill is not None:
             marks = msgspec.structs.replace(marks, partial=dict(marks.partial))
             marks.add_gap(self.backfill.missing_until_ns, self._lookbacks)
+        if self.replacement is not None:
+            outputs = [self.replacement.marks.tainted(output) for output in outputs]
         return [marks.tainted(output) for output in outputs]
 
     def _drain(self, route: Route[Any], tap: Tap) -> list[OutputBatch]:

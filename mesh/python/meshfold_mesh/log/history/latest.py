@@ -26,14 +26,16 @@ from meshfold_mesh.log.summary import HASH_BYTES, key_hash
 from meshfold_mesh.protocol.supersessions import NEVER
 from meshfold_native import batch_keys, split_key
 
-__all__ = ("LatestSearch",)
+__all__ = ("KEYS_MAX", "Candidate", "LatestSearch")
 
 KEYS_MAX: Final = 1_000_000
 
 _Name = tuple[str, bytes]
 
 
-class _Candidate(NamedTuple):
+class Candidate(NamedTuple):
+    """An event that may be the latest of its key."""
+
     event: Event[Any]
     #: producer + incarnation
     run: bytes
@@ -42,9 +44,11 @@ class _Candidate(NamedTuple):
     window_ns: int | None
 
     def is_older_than(self, run: bytes, seq: int, hlc: int) -> bool:
+        """Return whether it was published before another event."""
         return self.event.seq < seq if run == self.run else self.hlc <= hlc
 
-    def replaces(self, known: _Candidate | None) -> bool:
+    def replaces(self, known: Candidate | None) -> bool:
+        """Return whether it wins against the latest event so far."""
         if known is None:
             return True
         if self.window_ns is None or known.window_ns is None or self.window_ns == known.window_ns:
@@ -64,12 +68,12 @@ class LatestSearch:
         self._selection = selection
         self._stored = selection.stored(scanner.route)
         #: by the address of their route, and the hash of their full key as it is stored there
-        self._latest: dict[_Name, _Candidate] = {}
+        self._latest: dict[_Name, Candidate] = {}
 
     async def run(self) -> dict[FullKey, Event[Any]]:
         """Return the events by full key. It raises the errors of `Node.latest`."""
         await self._scanner.run(self._run)
-        newest: dict[FullKey, _Candidate] = {}
+        newest: dict[FullKey, Candidate] = {}
         for candidate in self._latest.values():
             event = candidate.event
             # A device that a producer states can be the same as the name that fills a placeholder.
@@ -168,7 +172,7 @@ class LatestSearch:
                 if (name := names.get(event.full_key)) is None:
                     continue
                 window_ns = None if event.result_id is None else min(event.time, batch.stored_ns)
-                candidate = _Candidate(event, run, hlc, window_ns)
+                candidate = Candidate(event, run, hlc, window_ns)
                 if candidate.replaces(self._latest.get(name)):
                     self._latest[name] = candidate
         if len(self._latest) > KEYS_MAX:

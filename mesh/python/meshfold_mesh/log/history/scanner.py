@@ -43,6 +43,8 @@ class Scanner:
         self._intake = Intake(route, refusals)
         self._timeout_s = timeout_s
         self._timeout = asyncio.Timeout(None)
+        #: if not, it needs only the keys for metadata
+        self.reads_payloads = True
         #: why events could not be used
         self.refusal: MeshfoldError | None = None
         #: the time of storing from which this node may read the route
@@ -113,6 +115,7 @@ class Scanner:
         entries = self.log.ranges(index.route, plan.ranges, index.generation)
         entries.accepts = accepts
         batches = self.log.batches(entries, [index.route], offset)
+        batches.reads_payloads = self.reads_payloads
         batches.deduplicator.on_unreadable = self._record_unreadable
         try:
             while not batches.caught_up:

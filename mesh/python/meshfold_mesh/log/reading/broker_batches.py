@@ -74,6 +74,8 @@ class BrokerBatches:
     ) -> None:
         #: whether progress reports are returned. Otherwise they are passed without being verified
         self.progress = progress
+        #: whether payloads are decrypted, if this node may read them
+        self.reads_payloads = True
         self._opener = opener
         self._sites = sites
         self._groups = groups
@@ -273,7 +275,9 @@ class BrokerBatches:
         if frame.crossing is not None:
             self._opener.require(action, route)
             return await self._take_original(frame, frame.crossing)
-        opened = await self._opener.open(frame, action, self.deduplicator, may_skip=self._may_skip(route))
+        opened = await self._opener.open(
+            frame, action, self.deduplicator, may_skip=self._may_skip(route), payloads=self.reads_payloads
+        )
         if opened is None:
             return None
         if route.addr.site is not None:

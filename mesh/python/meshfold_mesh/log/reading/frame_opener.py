@@ -150,7 +150,13 @@ class StoredFrameOpener:
         return None if whole is None else deduplicator.add(frame.entry, frame.route, whole, description)
 
     async def open(
-        self, frame: StoredFrame, action: Action, deduplicator: Deduplicator, *, may_skip: bool = False
+        self,
+        frame: StoredFrame,
+        action: Action,
+        deduplicator: Deduplicator,
+        *,
+        may_skip: bool = False,
+        payloads: bool = True,
     ) -> Opened | None:
         """Verify and decrypt a frame, and wait for its key if that may still arrive.
 
@@ -159,6 +165,7 @@ class StoredFrameOpener:
         :param may_skip: whether a reader starts after the events that predate its permission, and counts
             them. Once it has started, it stops at such events, so that nothing is lost if its access is
             revoked and restored
+        :param payloads: False reads only the metadata, whatever the permission
         :raises GrantDenied: if this node does not have the permission, or received it after the frame's key
             was replaced
         :raises FrameRejected: if the frame is invalid, or its writer was not authorized
@@ -166,7 +173,7 @@ class StoredFrameOpener:
         route = frame.route
         self._trust.require(action, route)
         header = Header.parse(frame.data)
-        payloads = action is not Action.META_READ
+        payloads &= action is not Action.META_READ
         if not is_for_reader(header, payloads=payloads):
             return None
         sender = await self._proofs.writer(route.addr, header.sender_tag, header.incarnation, frame.entry)

@@ -3,6 +3,9 @@
 Invariant: the report that ends a producer's origins on a route follows all events that its writer has stored.
 It comes after the first entry that was stored after the retirement, or when the broker has nothing left, so a
 replay gets it at the same place.
+
+The report of a node is repeated at intervals that double. A reader without other input has no other source of
+the time of storage, by which the last windows of that node close.
 """
 
 from __future__ import annotations
@@ -101,7 +104,16 @@ class Retirements:
         address, producer = self._first
         del self._pending[self._first]
         self._first = min(self._pending, key=self._pending.__getitem__, default=None)
+        self._repeat((address, producer), max(time_ns, self._offset.stream_offset.time_ns))
         return self._report(address, producer, time_ns)
+
+    def _repeat(self, producer: _Producer, after_ns: int) -> None:
+        writer = self._offset.writers.get(producer[0], {}).get(producer[1], "")
+        if writer in self._times and not writer.startswith("@"):
+            time_ns, at_s = self._times[writer]
+            delay_s = 1 << (max(0, after_ns - time_ns) // 10**9).bit_length()
+            if delay_s * 10**9 < FORGET_NS:
+                self._add(producer, (time_ns + delay_s * 10**9, at_s + delay_s))
 
     async def _ask(self) -> None:
         self._ask_at = self._now() + POLL_S
@@ -113,7 +125,7 @@ class Retirements:
             except (*TRANSIENT, FrameRejected):
                 return
             times = {
-                writer: (time_ns, self._now() + max(0, time_ns - response.now_ns) / 1e9)
+                writer: (time_ns, self._now() + (time_ns - response.now_ns) / 1e9)
                 for writer, time_ns in response.times_ns.items()
             }
             # A site can be admitted again, so the queries about it continue.

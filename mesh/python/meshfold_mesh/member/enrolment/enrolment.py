@@ -6,12 +6,22 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+import msgspec
+
 from meshfold_mesh.member.enrolment.restart_state import RestartState
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.transport import Login
 from meshfold_security import Grant, Identity, NodeKeys, Trust
 
-__all__ = ("Enrolment", "EnrolmentStore")
+__all__ = ("Enrolment", "EnrolmentStore", "Predecessors")
+
+
+class Predecessors(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The retired members that had the name of a node before it joined."""
+
+    tags: tuple[bytes, ...]
+    #: when it joined, as Unix time
+    replaced_ms: int
 
 
 class EnrolmentStore(Protocol):
@@ -72,3 +82,4 @@ class Enrolment:
     trust: Trust
     voters: tuple[bytes, ...]
     store: EnrolmentStore
+    predecessors: Predecessors | None = None

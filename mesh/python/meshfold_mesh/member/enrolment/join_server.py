@@ -21,6 +21,7 @@ from meshfold_core.model.registry import Action
 from meshfold_core.ports.transport import Message, Transport
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.enrolment.authority_folder import AuthorityFolder
+from meshfold_mesh.member.enrolment.enrolment import Predecessors
 from meshfold_mesh.member.enrolment.invites import Admission, Invite
 from meshfold_mesh.member.enrolment.join_client import JOIN_DOCUMENT, JoinDocument
 from meshfold_mesh.member.enrolment.local_enrolment import (
@@ -72,6 +73,10 @@ class Registry(Protocol):
 
     def check_name(self, name: str, node_pub: bytes) -> None:
         """Raise `ConfigError` if the node may not have the name."""
+        ...
+
+    def predecessors(self, name: str) -> tuple[bytes, ...]:
+        """Return the tags of the retired members that have had the name."""
         ...
 
     def voters(self) -> tuple[tuple[bytes, ...], VoterState]:
@@ -252,8 +257,11 @@ class JoinServer:
         login = sign_login(self._authority, identity, grants, self._subjects, voters, now_ms)
         narrow = narrow_login(self._authority, identity)
         trust = issuer.trust
+        member = MemberFile.of(token.mesh, token.url or self._url, self._subjects.site, trust, voters)
+        if tags := self._registry.predecessors(name):
+            member = msgspec.structs.replace(member, predecessors=Predecessors(tags, now_ms))
         document = JoinDocument(
-            member=MemberFile.of(token.mesh, token.url or self._url, self._subjects.site, trust, voters),
+            member=member,
             identity=identity.raw,
             grants=[grant.raw for grant in grants],
             login_jwt=login,

@@ -27,7 +27,7 @@ from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.files import write_private
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment.authority_folder import AuthorityFolder
-from meshfold_mesh.member.enrolment.enrolment import Enrolment
+from meshfold_mesh.member.enrolment.enrolment import Enrolment, Predecessors
 from meshfold_mesh.member.enrolment.grant_files import (
     disable_grants,
     read_grants,
@@ -56,6 +56,7 @@ class MemberFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     grant_root: bytes
     certificates: tuple[bytes, ...]
     voters: tuple[bytes, ...]
+    predecessors: Predecessors | None = None
 
     @classmethod
     def of(cls, mesh: str, url: str, site: str, trust: Trust, voters: tuple[bytes, ...]) -> MemberFile:
@@ -144,7 +145,9 @@ class MemberFolder:
                 fix="run each node in its own folder, and never copy one node's files into another's",
                 item="identity",
             )
-        return Enrolment(self.keys, identity, grants, self.file.trust(), self.file.voters, self)
+        return Enrolment(
+            self.keys, identity, grants, self.file.trust(), self.file.voters, self, self.file.predecessors
+        )
 
     def login(
         self, subjects: Subjects, now_ms: Callable[[], int], voters: Callable[[], Sequence[bytes]]

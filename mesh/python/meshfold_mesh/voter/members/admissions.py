@@ -149,6 +149,10 @@ class Admissions:
                 item=name,
             )
 
+    def predecessors(self, name: str) -> tuple[bytes, ...]:
+        """Return the tags of the retired members that have had the name."""
+        return self._control.members.predecessors(name)
+
     def voters(self) -> tuple[tuple[bytes, ...], VoterState]:
         """Return the identity records of the voters, and their list."""
         return tuple(voter.raw for voter in self._trust.voters), self._trust.known_voters.state()

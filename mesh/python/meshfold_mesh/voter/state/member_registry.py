@@ -31,6 +31,8 @@ SEEN: Final = "seen/"
 LEVELS: Final = "level/"
 #: The prefix of the state of each member's gateway.
 GATEWAYS: Final = "gateway/"
+#: The prefix of the log keys that mark removed members. It is followed by `NAME/TAG`.
+_REMOVED: Final = "removed-member/"
 
 
 class MemberRegistry:
@@ -87,6 +89,15 @@ class MemberRegistry:
             if member_of(node.name) == member.name != node.name and not self.is_retired(node.node_pub)
         ]
 
+    def predecessors(self, name: str) -> tuple[bytes, ...]:
+        """Return the tags of the retired members with a name, also of those that were removed."""
+        snapshot = self._log.state.snapshot
+        text = name.encode()
+        similar = (Identity.parse(saved.value) for saved in snapshot(PREFIX).values() if text in saved.value)
+        retired = {node.tag for node in similar if node.name == name and self.is_retired(node.node_pub)}
+        removed = {bytes.fromhex(key.rpartition("/")[2]) for key in snapshot(f"{_REMOVED}{name}/")}
+        return tuple(sorted(retired | removed))
+
     def by_tag(self, tag: bytes) -> Identity | None:
         """The member with a tag, as far as this voter has applied the log."""
         saved = self._log.state.values.get(PREFIX + tag.hex())
@@ -116,7 +127,8 @@ class MemberRegistry:
             await self._log.put(key, identity.raw)
 
     async def forget(self, member: Identity) -> None:
-        """Delete what the log has of a retired member. Raises the control log's errors."""
+        """Delete what the log has of a retired member, except its name. Raises the control log's errors."""
+        await self._log.put(f"{_REMOVED}{member.name}/{member.tag.hex()}", b"")
         for prefix in (LIVES, RESTORED, SEEN, LEVELS, GATEWAYS, PREFIX):
             await self._log.delete(prefix + member.tag.hex())
 
