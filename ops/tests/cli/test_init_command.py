@@ -38,17 +38,19 @@ def test_the_brokers_configuration_goes_where_it_is_told_and_holds_nothing_secre
 
 
 @pytest.mark.parametrize(
-    ("url", "port"),
+    ("url", "listen"),
     [
-        ("nats://127.0.0.1:14666", 14666),
-        ("nats://broker.plant", 4222),
-        ("tls://n1:4333,tls://n2:4444", 4333),
+        ("nats://127.0.0.1:14666", "127.0.0.1:14666"),
+        ("nats://localhost", "127.0.0.1:4222"),
+        ("nats://[::1]:14666", "[::1]:14666"),
+        ("nats://broker.plant", "0.0.0.0:4222"),
+        ("tls://n1:4333,tls://n2:4444", "0.0.0.0:4333"),
     ],
 )
-def test_the_server_listens_where_nodes_are_told_to_look(tmp_path: Path, url: str, port: int) -> None:
+def test_the_server_listens_where_nodes_are_told_to_look(tmp_path: Path, url: str, listen: str) -> None:
     answer = CliRunner().invoke(app, init(tmp_path, "--nats", url))
     assert answer.exit_code == 0, answer.output
-    assert f'listen: "0.0.0.0:{port}"\n' in (tmp_path / "mesh" / "nats-server.conf").read_text()
+    assert f'listen: "{listen}"\n' in (tmp_path / "mesh" / "nats-server.conf").read_text()
 
 
 def test_beside_a_joined_node_the_issuer_of_its_mesh_is_found_and_never_anothers(

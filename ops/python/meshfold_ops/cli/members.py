@@ -42,7 +42,12 @@ node_app = typer.Typer(no_args_is_help=True, help="Run a node, and manage the me
 node_app.command("health")(health)
 Folder = Annotated[Path, typer.Option("--dir", help="state directory; created if it does not exist")]
 Server = Annotated[
-    str | None, typer.Option("--nats", help="URL of the NATS server, such as nats://host:4222")
+    str | None,
+    typer.Option(
+        "--nats",
+        help="URL of the NATS server, such as nats://host:4222; it is saved in the state directory"
+        " for later starts",
+    ),
 ]
 PASSPHRASE_BYTES_MAX = 4096
 
@@ -105,7 +110,11 @@ def init(
         typer.Option("--voter", help="name of a voter; pass it 1, 3, 5 or 7 times"),
     ] = None,
     nats: Annotated[
-        str, typer.Option("--nats", help="URL at which nodes reach the NATS server")
+        str,
+        typer.Option(
+            "--nats",
+            help="URL at which nodes reach the NATS server; with a loopback address, it listens only there",
+        ),
     ] = "nats://127.0.0.1:4222",
     passphrase_file: PassphraseFile = None,
     key_file: KeyFile = None,

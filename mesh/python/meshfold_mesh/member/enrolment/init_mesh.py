@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+from meshfold_core.browser_checks import is_loopback
 from meshfold_core.errors import ConfigError
 from meshfold_core.model.address import escape_token
 from meshfold_mesh.base.files import as_config_error, write_private
@@ -123,8 +124,7 @@ def init_mesh(
     conf = (
         "# A nats-server that takes the logins of this mesh: nats-server -c nats-server.conf\n"
         "# Nothing in here is secret.\n"
-        # Listen on every address; `invite --nats` names the one that other machines use.
-        f'listen: "0.0.0.0:{_port_of(context.url)}"\n' + LIMITS_CONFIG + opened.accounts.config()
+        f'listen: "{_listen_address(context.url)}"\n' + LIMITS_CONFIG + opened.accounts.config()
     )
     if server_config is None:
         conf += jetstream_config(folder / "server", sync_interval)
@@ -138,9 +138,14 @@ def init_mesh(
     )
 
 
-def _port_of(url: str) -> int:
-    """The port of the first URL."""
-    return urlsplit(url.partition(",")[0]).port or NATS_PORT
+def _listen_address(url: str) -> str:
+    """Return where the server of the first URL listens: on every interface, unless the URL is on loopback."""
+    parts = urlsplit(url.partition(",")[0])
+    host = "127.0.0.1" if parts.hostname == "localhost" else parts.hostname or ""
+    if not is_loopback(host):
+        host = "0.0.0.0"
+    port = parts.port or NATS_PORT
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _context(
