@@ -135,6 +135,18 @@ async def test_one_file_reaches_every_site_and_rolls_back(mesh: SimulatedMesh, f
 
 
 @pytest.mark.mesh(rules="")
+async def test_apply_says_that_a_gateway_which_has_just_gone_offline_does_not_respond(
+    mesh: SimulatedMesh, fleet: Fleet
+) -> None:
+    await fleet.start("site-1")
+    await fleet.run("apply")
+    await mesh.advance("2m")
+    with mesh.disconnect("site-1"):
+        code, said = await fleet.run("apply --wait 5s", PLUS_ONE)
+    assert (code, "unconfirmed: site-1\n  does not respond" in said) == (1, True), said
+
+
+@pytest.mark.mesh(rules="")
 async def test_plan_predicts_each_rejection_and_the_previous_revision_runs(
     mesh: SimulatedMesh, fleet: Fleet
 ) -> None:

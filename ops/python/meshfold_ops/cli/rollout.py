@@ -13,6 +13,7 @@ from msgspec import field
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.protocol.call import NOTHING, Record
+from meshfold_mesh.protocol.gateway_outline import GATEWAY_OUTLINE
 from meshfold_mesh.protocol.gateways import (
     GATEWAY_CHECK,
     MESSAGES_MAX,
@@ -167,16 +168,29 @@ async def wait_for_rollout(node: Node, wait_s: float) -> list[NodeOutcome]:
         awaited.update(own.id for own in members if own.alive and wait_s)
         if loop.time() >= end_s or not any(own.gateway == "pending" and own.id in awaited for own in members):
             assigned = (member for member in members if member.gateway != "unassigned")
-            return [_outcome_of(member, is_awaited=member.id in awaited) for member in assigned]
+            return await all_of(
+                _outcome_of(node, member, is_awaited=member.id in awaited) for member in assigned
+            )
         await asyncio.sleep(POLL_S)
 
 
-def _outcome_of(member: RecordedMember, *, is_awaited: bool) -> NodeOutcome:
+async def _why_unconfirmed(node: Node, member: RecordedMember) -> str:
+    if not member.alive:
+        return "has gone offline"
+    # A node that reports rarely counts as alive for minutes after it has lost its connection.
+    try:
+        await node.admin.query(GATEWAY_OUTLINE, NOTHING, node=member.name)
+    except MeshfoldError:
+        return "does not respond, and may have gone offline"
+    return "is still starting it"
+
+
+async def _outcome_of(node: Node, member: RecordedMember, *, is_awaited: bool) -> NodeOutcome:
     match member.gateway:
         case "rejected":
             return NodeOutcome(member.name, "rejected", [member.rejected])
         case "pending" if is_awaited:
-            state = "is still starting it" if member.alive else "has gone offline"
+            state = await _why_unconfirmed(node, member)
             return NodeOutcome(member.name, "unconfirmed", [f"{state}; see `meshfold node ls` later"])
         case "pending":
             return NodeOutcome(member.name, "pending", [] if member.alive else ["offline"])
