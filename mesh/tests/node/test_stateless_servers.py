@@ -84,6 +84,78 @@ async def test_a_retry_on_another_node_is_no_second_event(simulated_mesh: Simula
     assert handled == stored == values + (await read(b, cursor))[0] == [1, 2, 3, 4]
 
 
+@pytest.mark.parametrize("second", ["another node", "restarted", "many batches later", "indexed"])
+async def test_reused_numbers_are_rejected_by_a_node_that_does_not_remember_them(
+    simulated_mesh: SimulatedMesh, second: str
+) -> None:
+    a, b = await simulated_mesh.start("a", "b")
+    secret = (await simulated_mesh.command("token create sales --role till")).out.split()[0]
+    ids = [await append(a, number, secret=secret) for number in range(1, 11)]
+    if second == "indexed":
+        await a.append(ORDERS, [(0, {"key": f"{number:0200}"}) for number in range(1000)])
+    node = {"many batches later": a, "another node": b}.get(second) or await simulated_mesh.restart("a")
+    principal = await node.tokens.authenticate(secret)
+    others: list[tuple[int, Any]] = [(-2, {}), (2, {"key": "k"}), (2, {"device": "d"}), (2, {"time": 5})]
+    for record in others:
+        with pytest.raises(Fenced, match="sequence number 2 "):
+            await node.append(ORDERS, [record], producer="till", sequence=2, principal=principal)
+    assert await append(node, 2, secret=secret) == ids[1]
+    await asyncio.gather(*(append(node, number, secret=secret) for number in (11, 12, 13)))
+    assert [value for value in (await read(b))[0] if value] == list(range(1, 14))
+
+
+async def test_a_client_cannot_reuse_the_number_that_it_last_sent_to_another_node(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    a, b = await simulated_mesh.start("a", "b")
+    secret = (await simulated_mesh.command("token create sales --role till")).out.split()[0]
+    await append(a, 1, secret=secret)
+    await append(b, 2, secret=secret)
+    await simulated_mesh.advance("5s")
+    principal = await a.tokens.authenticate(secret)
+    with pytest.raises(Fenced):
+        await a.append(ORDERS, [(-2, {})], producer="till", sequence=2, principal=principal)
+
+
+async def test_a_later_node_with_reads_since_rejects_reused_numbers(simulated_mesh: SimulatedMesh) -> None:
+    since = 'reads = ["shop/>"]\nreads_since = 2020-01-01\n'
+    await simulated_mesh.apply(RULES.replace("[roles.till]", since + "[roles.till]"))
+    a = await simulated_mesh.start("a")
+    secret = (await simulated_mesh.command("token create sales --role till")).out.split()[0]
+    ids = await append(a, 1, secret=secret)
+    await simulated_mesh.stop("a")
+    await simulated_mesh.command("node retire a")
+    await simulated_mesh.advance("1m")
+    b = await simulated_mesh.start("b")
+    principal = await b.tokens.authenticate(secret)
+    with pytest.raises(Fenced):
+        await b.append(ORDERS, [(-1, {})], producer="till", sequence=1, principal=principal)
+    assert await append(b, 1, secret=secret) == ids
+
+
+async def test_a_producer_cannot_restart_at_a_number_that_has_expired(simulated_mesh: SimulatedMesh) -> None:
+    route = mf.route(ORDERS.text, int, retention="1d", retention_events=2)
+    a, b = await simulated_mesh.start("a", "b")
+    for number in range(1, 6):
+        await a.append(route, [(number, {})], producer="till", sequence=number)
+        await simulated_mesh.advance("30s")
+    assert (await b.history(route))[0].value > 1
+    a = await simulated_mesh.restart("a")
+    with pytest.raises(Fenced):
+        await a.append(route, [(-1, {})], producer="till", sequence=1)
+
+
+async def test_a_new_producer_appends_in_order_without_the_voters(
+    simulated_mesh: SimulatedMesh, caplog: pytest.LogCaptureFixture
+) -> None:
+    a, b = await simulated_mesh.start("a", "b")
+    await append(a, 1, producer="first")
+    with simulated_mesh.disconnect("hub"):
+        await asyncio.gather(*(append(a, number) for number in (1, 2, 3)))
+    assert "cannot check the sequence numbers" in caplog.text
+    assert (await read(b))[0] == [1, 1, 2, 3]
+
+
 async def test_a_route_is_shreddable_on_a_node_that_does_not_declare_that(
     simulated_mesh: SimulatedMesh,
 ) -> None:

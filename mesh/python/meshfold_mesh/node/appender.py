@@ -3,15 +3,16 @@
 The name of a producer determines the `ProducerId` of its events, and the caller supplies their sequence
 numbers. A retry therefore has the same event ids, also after a restart, and readers drop it like any other
 duplicate. No writer needs state for this. The producers of a token belong to a producer group, so their
-retries can go to another node.
+retries can go to another node. Readers would also drop other events with the same numbers, so a batch is
+compared with those that the node remembers, and otherwise with the store.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypeVar
 
 from meshfold_core.concurrency.scope import Scope
@@ -23,6 +24,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.checkpoints.outputs import BATCH_BYTES_MAX, Outputs
 from meshfold_mesh.log.entry import EntryHeader, ProducerId, Sealable
+from meshfold_mesh.log.history.used_numbers import UsedNumbers
 from meshfold_mesh.log.options import ShareOptions
 from meshfold_mesh.log.routes import DurableRoutes
 from meshfold_mesh.log.writing.sealing_queue import with_origins
@@ -40,6 +42,8 @@ SEQUENCE_MAX: Final = 2**53
 #: The producers whose batches a node remembers, and the batches of each: the first and the newest ones.
 PRODUCERS_MAX: Final = 4096
 BATCHES_MAX: Final = 8
+#: After this many seconds without a batch, a client may have restarted with numbers that another node has.
+PAUSE_S: Final = 5.0
 #: Seconds that a batch waits for the voters after the rules have changed, and until the next attempt.
 REJOIN_S: Final = 1.0
 RETRY_S: Final = 10.0
@@ -70,9 +74,37 @@ class AppendingToken(NamedTuple):
 
 
 @dataclass(slots=True)
+class _Producer:
+    """What this node remembers of a named producer on one route."""
+
+    #: by the first and last sequence number of a batch
+    digests: dict[tuple[int, int], bytes] = field(default_factory=dict[tuple[int, int], bytes])
+    appended_s: float = 0.0
+    #: keeps its batches in order while one of them waits for the store
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    def add(self, route: Route[Any], batch: Batch, envelopes: Sequence[Envelope], now_s: float) -> None:
+        """Remember a batch. Raises `Fenced` if another one has some of its numbers."""
+        digests = self.digests
+        keys_and_times = [
+            [envelope.get(name) for name in ("device", "key", "time")] for envelope in envelopes
+        ]
+        digest = hashlib.sha256(repr(keys_and_times).encode() + batch.payload).digest()
+        numbers = batch.first_seq, batch.last_seq
+        overlaps = any(first <= batch.last_seq and batch.first_seq <= last for first, last in digests)
+        if overlaps and digests.get(numbers) != digest:
+            raise _reused(route, batch.first_seq)
+        digests[numbers] = digest
+        if len(digests) > BATCHES_MAX:
+            del digests[sorted(digests)[1]]
+        self.appended_s = now_s
+
+
+@dataclass(slots=True)
 class _Output:
     scope: Scope
     writer: RouteWriter
+    used: UsedNumbers
     #: the producer group in which this node writes for tokens, as of an `AppendingToken.version`
     group: bytes = b""
     version: str = ""
@@ -99,8 +131,7 @@ class Appender:
         self._opening = asyncio.Lock()
         #: the next sequence number of the batches without a producer, by their producer id and route
         self._sequences: dict[tuple[ProducerId, str], int] = {}
-        #: by producer and route, then by the first and last sequence number
-        self._digests: dict[tuple[str, str], dict[tuple[int, int], bytes]] = {}
+        self._producers: dict[tuple[ProducerId, str], _Producer] = {}
 
     async def append(
         self,
@@ -121,13 +152,11 @@ class Appender:
                     group = await self._group(route, token.version)
                     producer = None if producer is None else f"{token.name}/{producer}"
                 writer = await self._writer(route, declares=not records)
-                name = "append" if token is None or not _has_times(records) else f"append/{token.name}"
-                producer_id = (
-                    ProducerId.named(name, self._graph.incarnation)
-                    if producer is None
-                    else _id_of(producer, group)
-                )
-                events = self._add(writer, route, records, producer, sequence, producer_id) if records else []
+                events: list[Event[T]] = []
+                if records and producer is not None and sequence is not None:
+                    writer, events = await self._add_named(route, records, _id_of(producer, group), sequence)
+                elif records:
+                    events = self._add_unnamed(writer, route, records, token)
                 await self._wait_until_stored(writer)
         except TimeoutError:
             raise TransportTimeout(
@@ -191,25 +220,72 @@ class Appender:
             except BaseException:
                 await scope.close()
                 raise
-            output = self._outputs[route.address] = _Output(scope, outputs.writers[route.address])
+            used = UsedNumbers(route, self._durable.scanner, scope)
+            output = self._outputs[route.address] = _Output(scope, outputs.writers[route.address], used)
             return output
 
-    def _add(
+    def _add_unnamed(
         self,
         writer: RouteWriter,
         route: Route[T],
         records: Sequence[tuple[T, Envelope]],
-        producer: str | None,
-        sequence: int | None,
-        producer_id: ProducerId,
+        token: AppendingToken | None,
     ) -> list[Event[T]]:
-        events, batch = self._encode(
-            route, records, producer_id, sequence or self._sequences.get((producer_id, route.address), 1)
-        )
-        if producer is None:
-            self._sequences[producer_id, route.address] = batch.last_seq + 1
-        else:
-            self._check_retry(route, producer, batch, [envelope for _, envelope in records])
+        name = "append" if token is None or not _has_times(records) else f"append/{token.name}"
+        producer_id = ProducerId.named(name, self._graph.incarnation)
+        key = producer_id, route.address
+        events, batch = self._encode(route, records, producer_id, self._sequences.get(key, 1))
+        self._sequences[key] = batch.last_seq + 1
+        self._stage(writer, route, records, producer_id, batch)
+        return events
+
+    async def _add_named(
+        self, route: Route[T], records: Sequence[tuple[T, Envelope]], producer_id: ProducerId, sequence: int
+    ) -> tuple[RouteWriter, list[Event[T]]]:
+        key = producer_id, route.address
+        known = self._producers[key] = self._producers.pop(key, None) or _Producer()
+        if len(self._producers) > PRODUCERS_MAX:
+            del self._producers[next(iter(self._producers))]
+        async with known.lock:
+            stored = await self._stored(route, producer_id, known, range(sequence, sequence + len(records)))
+            writer = await self._writer(route)
+            events, batch = self._encode(route, records, producer_id, sequence)
+            envelopes = [envelope for _, envelope in records]
+            for event, envelope in zip(events, envelopes, strict=True) if stored else ():
+                if event.seq in stored and not _is_retry(event, envelope, stored[event.seq]):
+                    raise _reused(route, event.seq)
+            known.add(route, batch, envelopes, self._scope.loop.time())
+            self._stage(writer, route, records, producer_id, batch)
+        return writer, events
+
+    async def _stored(
+        self, route: Route[Any], producer_id: ProducerId, known: _Producer, numbers: range
+    ) -> Mapping[int, Event[Any] | None]:
+        """Return the result of `UsedNumbers.events` for a batch that this node does not remember."""
+        if (numbers[0], numbers[-1]) in known.digests:
+            return {}
+        output = await self._output(route)
+        if not known.digests:
+            # The outbox may have batches from before a restart.
+            await self._wait_until_stored(output.writer)
+            await output.used.update(0)
+        elif producer_id.group and self._scope.loop.time() - known.appended_s >= PAUSE_S:
+            await output.used.update(PAUSE_S)
+        run = producer_id.producer(self._graph.producer) + producer_id.incarnation
+        highest = max([output.used.highest.get(run, 0), *(last for _, last in known.digests)])
+        if highest < numbers[0]:
+            return {}
+        await self._wait_until_stored(output.writer)
+        return await output.used.events(run, numbers, highest)
+
+    def _stage(
+        self,
+        writer: RouteWriter,
+        route: Route[T],
+        records: Sequence[tuple[T, Envelope]],
+        producer_id: ProducerId,
+        batch: Batch,
+    ) -> None:
         sealed: Sealable = batch
         if not _has_times(records):
             # The caller waits for the broker, so the times are those of storing. As an origin, a caller
@@ -217,7 +293,6 @@ class Appender:
             sealed = with_origins(batch, "none")
         writer.staged.append(writer.seal(sealed, EntryHeader(0, producer_id), route.schema.id))
         self._durable.committer.wake()
-        return events
 
     def _encode(
         self, route: Route[T], records: Sequence[tuple[T, Envelope]], producer_id: ProducerId, sequence: int
@@ -242,26 +317,6 @@ class Appender:
             raise TooLarge("the batch has more than 60 MiB", fix="split it", item=route.text)
         return events, batch
 
-    def _check_retry(
-        self, route: Route[Any], producer: str, batch: Batch, envelopes: Sequence[Envelope]
-    ) -> None:
-        """Reject a reused sequence number, because readers would drop its events as duplicates."""
-        key = producer, route.address
-        digests = self._digests[key] = self._digests.pop(key, {})
-        keys_and_times = [
-            [envelope.get(name) for name in ("device", "key", "time")] for envelope in envelopes
-        ]
-        digest = hashlib.sha256(repr(keys_and_times).encode() + batch.payload).digest()
-        numbers = batch.first_seq, batch.last_seq
-        overlaps = any(first <= batch.last_seq and batch.first_seq <= last for first, last in digests)
-        if overlaps and digests.get(numbers) != digest:
-            raise _reused(route, batch.first_seq)
-        digests[numbers] = digest
-        if len(digests) > BATCHES_MAX:
-            del digests[sorted(digests)[1]]
-        if len(self._digests) > PRODUCERS_MAX:
-            del self._digests[next(iter(self._digests))]
-
     async def _wait_until_stored(self, writer: RouteWriter) -> None:
         outbox = writer.outbox
         row = outbox.last
@@ -272,6 +327,17 @@ class Appender:
 
 def _has_times(records: Sequence[tuple[object, Envelope]]) -> bool:
     return any(envelope.get("time") is not None for _, envelope in records)
+
+
+def _is_retry(event: Event[Any], envelope: Envelope, stored: Event[Any] | None) -> bool:
+    if stored is None or event.full_key != stored.full_key:
+        return False
+    if envelope.get("time") is not None and event.time != stored.time:
+        return False
+    # Another process may encode the members of a set or a dictionary in another order.
+    return event.payload == stored.payload or (
+        event.route.schema.kind == "json" and event.value == stored.value
+    )
 
 
 def _id_of(producer: str, group: bytes) -> ProducerId:

@@ -364,12 +364,13 @@ class Node:
         :param timeout: how long to wait for the broker
         :raises EncodeError, TooLarge: if a value does not match the schema, or the batch is too large.
             Nothing is stored
-        :raises Fenced: if this node remembers other values with these sequence numbers. Nothing is stored
+        :raises Fenced: if the producer has used these sequence numbers for other events, or for events that
+            have expired. Nothing is stored
         :raises QueueFull: if the outbox is full. Nothing is stored
         :raises TransportTimeout, StoreUnavailable: if the broker does not respond, or is full. The batch may
             still be stored
         :raises WiringError: if the route has no `retention`, or an argument is invalid
-        :raises MeshfoldError: the same errors as `share`
+        :raises MeshfoldError: the same errors as `share` and, for a retry, as `history`
         """
         return self._routes.append(check_route(r), list(records), producer, sequence, principal, timeout)
 

@@ -66,6 +66,10 @@ class ScanPlan:
         """Return the plan without the entries after a number."""
         return ScanPlan(difference(self.ranges, [(seq + 1, END)]), self.skipped)
 
+    def after(self, seq: int) -> ScanPlan:
+        """Return the plan with only the entries after a number."""
+        return ScanPlan(difference(self.ranges, [(0, seq)]), self.skipped)
+
     def accepts(self, entry: StreamMessage) -> bool:
         """Return whether an entry has to be opened."""
         try:
@@ -100,13 +104,13 @@ class RouteIndex:
         self._is_loaded = False
         self.blocks: list[Block] = []
 
-    async def load(self, on_progress: Callable[[], object]) -> None:
-        """Fetch the summaries, once. It raises the errors of `DurableLog.ranges`."""
+    async def load(self, on_progress: Callable[[], object], after_seq: int = 0) -> None:
+        """Fetch the summaries after a message, once. It raises the errors of `DurableLog.ranges`."""
         if self._is_loaded or sum(state.size_bytes for state in self.states.values()) < BLOCK_BYTES_MIN:
             return
         self._is_loaded = True
         covered = defaultdict[_Writer, list[SeqRange]](list)
-        for block in await self._fetch("summaries", (1, END), on_progress):
+        for block in await self._fetch("summaries", (after_seq + 1, END), on_progress):
             writer = block.route.address, block.writer
             # The first summary wins, so that a writer cannot retract events later.
             if not overlaps(covered[writer], *block.range):
