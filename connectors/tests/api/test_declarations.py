@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 import pytest_asyncio
@@ -25,10 +26,12 @@ async def api(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ApiMesh
         yield running
 
 
-async def until_status(api: ApiMesh, route: mf.Route[str], status: int) -> dict[str, object]:
+async def until_status(
+    api: ApiMesh, route: mf.Route[Any], status: int, events: object = EVENTS
+) -> dict[str, object]:
     async with asyncio.timeout(WAIT_S):
         while True:
-            response = await api.clients[0].post(f"routes/{route.text}/events", json={"events": EVENTS})
+            response = await api.clients[0].post(f"routes/{route.text}/events", json={"events": events})
             if response.status_code == status:
                 return dict(response.json())
 
@@ -71,3 +74,13 @@ async def test_an_event_is_rejected_unless_its_durable_consumer_gets_it(api: Api
     await api.shop.append(live.with_options(retention="7d"), [])
     assert (await until_status(api, live, 200))["stored"] is True
     assert await asyncio.wait_for(received.get(), WAIT_S) == "secret"
+
+
+async def test_a_value_is_not_published_in_a_unit_that_the_route_no_longer_has(api: ApiMesh) -> None:
+    route = mf.route("shop/sales/level", mf.Schema.float(unit="m"))
+    events = [{"value": 1.0}]
+    await api.shop.share(route).ready()
+    await until_status(api, route, 200, events)
+    async with api.mesh.node("api-upgraded") as upgraded:
+        await upgraded.share(mf.route(route.text, mf.Schema.float(unit="mm", version=2))).ready()
+        assert "has changed since" in str((await until_status(api, route, 409, events))["detail"])

@@ -14,6 +14,8 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import ConfigError, MeshfoldError, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.route import Route
+from meshfold_core.schema.changes import compare
+from meshfold_core.schema.codec import one_line
 from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.declarations import FoundDeclaration
 from meshfold_mesh.route_lookup.declarations import look_up, no_declaration
@@ -65,7 +67,7 @@ class DeclarationCache:
         """Return a route with a schema that validates values, and `charge` the work of a lookup.
 
         :raises ConfigError: if it has no declaration
-        :raises WiringError: if this node already uses it with another secrecy
+        :raises WiringError: if this node already uses it with another secrecy, or an incompatible schema
         :raises MeshfoldError: in the same cases as `look_up` and `DeclaredRoute.route`
         """
         if address.text in self.own:
@@ -158,4 +160,17 @@ class DeclarationCache:
                 item=route.text,
                 because="conflict",
             )
-        return known if known.latest == route.latest and known.schema != route.schema else route
+        if known.latest != route.latest or known.schema == route.schema:
+            return route
+        old = known.schema.descriptor()
+        new = route.schema.descriptor()
+        # This node both writes and reads with the old schema.
+        if obstacles := compare(new, old).obstacles or compare(old, new).obstacles:
+            raise WiringError(
+                f"the schema of {route.text} has changed since this node first used it:"
+                f" {one_line(obstacles[0])}",
+                fix="restart this node",
+                item=route.text,
+                because="conflict",
+            )
+        return known
