@@ -92,6 +92,15 @@ def test_a_gap_or_an_unknown_alias_requests_one_rebirth() -> None:
     assert (host.requests(after_s=1), host.requests()) == ([], ["spBv1.0/g/NCMD/n"])
 
 
+def test_a_metric_of_a_device_is_rejected_if_one_of_its_edge_node_has_the_same_key() -> None:
+    def births(host: Host) -> dict[str | None, Any]:
+        host.send("NBIRTH/n", 0, {"name": "d/x", "datatype": DOUBLE, "double_value": 1})
+        return host.send("DBIRTH/n/d", 1, {"name": "x", "datatype": DOUBLE, "double_value": 2})
+
+    assert "refused: the metric d/x of its edge node" in str(births(Host())["g/n/d/x"])
+    assert births(Host(key="name")) == {"x": 2}
+
+
 def test_a_new_birth_replaces_the_aliases() -> None:
     host = Host()
     host.births()

@@ -177,6 +177,7 @@ class SparkplugHost:
 
     def _readings(self, name: str, device_name: str, topic: str, payload: Any) -> Iterator[Reading]:
         device = self._nodes[name].devices.get(device_name) or _Device()
+        node_keys = (self._nodes[name].devices.get("") or _Device()).keys if device_name else {}
         owner = f"{name}/{device_name}".removesuffix("/")
         for metric_name, metric in _flattened(payload.metrics, "", device, with_templates=False):
             if metric_name == "bdSeq" or (metric_name or "").startswith(_CONTROLS):
@@ -186,6 +187,11 @@ class SparkplugHost:
                 self._ask(name)
             try:
                 readings = self._decode(metric_name, metric, device, topic, key, payload.timestamp)
+                other = f"{device_name}/{metric_name}"
+                if node_keys.get(other) == key and any(reading.key == key for reading in readings):
+                    raise ValueError(
+                        f"the metric {other} of its edge node has the same key; rename one, or set `key`"
+                    )
             except ValueError as error:
                 readings = [
                     Reading(key=key, quality="refused", reason=str(error), raw=metric.SerializeToString())
