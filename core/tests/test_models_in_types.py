@@ -93,3 +93,20 @@ def test_a_table_warns_once_that_it_omits_extra_fields(caplog: pytest.LogCapture
     table_of(layout, [extended, extended])
     (message,) = caplog.messages
     assert "omits the field 'coupon'" in message
+
+
+def test_a_table_warns_that_it_omits_the_extra_fields_of_a_nested_record(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    class Line(BaseModel, extra="allow"):
+        amount: int
+
+    class Order(BaseModel):
+        lines: list[Line]
+
+    orders = route("shop/web/orders", Order)
+    with Graph() as graph:
+        event = graph.publish(orders, Order.model_validate({"lines": [{"amount": 2, "coupon": "spring"}]}))
+    table_of(Layout(orders.schema, None), [event, event])
+    (message,) = caplog.messages
+    assert "omits the field 'coupon'" in message

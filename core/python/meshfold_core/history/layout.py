@@ -7,7 +7,7 @@ in `event_time`. The results of windows also have the column `provisional`.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -145,16 +145,20 @@ class Layout:
     def table_rows(self, event: Event[Any]) -> list[dict[str, Any]]:
         """Return `rows` for a table with fixed columns. The first field without a column is logged."""
         rows = self.rows(event)
-        is_object = self.schema.kind == "json" and type(rows[0]) is dict
-        if is_object and not self._has_warned and not rows[0].keys() <= self.fields.keys():
+        if self.schema.kind == "json" and type(rows[0]) is dict:
+            self.log_omitted(event.route.text, rows[0], self.fields)
+        return rows
+
+    def log_omitted(self, route: str, record: Mapping[str, Any], declared: Mapping[str, Any]) -> None:
+        """Log a warning, once, if a record has a field that is not declared."""
+        if not self._has_warned and not record.keys() <= declared.keys():
             self._has_warned = True
             _log.warning(
                 "the table of %s omits the field %.100r, and any other that its schema does not declare;"
                 " add the field to the schema to give it a column",
-                event.route.text,
-                min(rows[0].keys() - self.fields.keys()),
+                route,
+                min(record.keys() - declared.keys()),
             )
-        return rows
 
     def _protobuf_row(self, message: Any) -> dict[str, Any]:
         plain = self.schema.plain(message)

@@ -34,6 +34,9 @@ DEPTH_MAX: Final = 6
 DECIMAL_DIGITS: Final = 38
 DECIMAL_PLACES: Final = 18
 
+#: Called with each nested record and its declared fields.
+_OnRecord = Callable[[dict[str, Any], dict[str, Any]], None]
+
 
 class _Column(NamedTuple):
     """An Arrow type, and what turns plain data into its values. None: Arrow takes the data as it is."""
@@ -73,7 +76,9 @@ def _nested(members: Sequence[Shape]) -> set[int]:
     return {id(member) for member in members if member.keys() & _NESTING}
 
 
-def _column(shape: Shape, root: Shape, depth: int, outer: tuple[set[int], ...]) -> _Column:
+def _column(
+    shape: Shape, root: Shape, depth: int, outer: tuple[set[int], ...], on_record: _OnRecord
+) -> _Column:
     """Return the column of a shape. `outer` has the identities of the types at each enclosing level."""
     members = choices(shape, root)
     nested = _nested(members)
@@ -81,13 +86,16 @@ def _column(shape: Shape, root: Shape, depth: int, outer: tuple[set[int], ...]) 
         return _JSON_TEXT
     outer = (*outer, nested)
     if fields := record_fields(members, root):
-        return _struct({name: _column(field, root, depth + 1, outer) for name, field in fields.items()})
+        return _struct(
+            {name: _column(field, root, depth + 1, outer, on_record) for name, field in fields.items()},
+            on_record,
+        )
     match members:
         case [{"type": "array", "items": items}]:
-            item = _column(items, root, depth + 1, outer)
+            item = _column(items, root, depth + 1, outer, on_record)
             return _Column(pa.list_(item.type), item.convert and (lambda plain: list(map(item.value, plain))))
         case [{"type": "object", "additionalProperties": values}]:
-            item = _column(values, root, depth + 1, outer)
+            item = _column(values, root, depth + 1, outer, on_record)
             return _Column(
                 pa.map_(pa.string(), item.type),
                 lambda plain: [(name, item.value(value)) for name, value in plain.items()],
@@ -98,11 +106,12 @@ def _column(shape: Shape, root: Shape, depth: int, outer: tuple[set[int], ...]) 
             return _scalar(members)
 
 
-def _struct(fields: dict[str, _Column]) -> _Column:
-    return _Column(
-        pa.struct([(name, column.type) for name, column in fields.items()]),
-        lambda plain: {name: column.value(plain.get(name)) for name, column in fields.items()},
-    )
+def _struct(fields: dict[str, _Column], on_record: _OnRecord) -> _Column:
+    def convert(plain: dict[str, Any]) -> dict[str, Any]:
+        on_record(plain, fields)
+        return {name: column.value(plain.get(name)) for name, column in fields.items()}
+
+    return _Column(pa.struct([(name, column.type) for name, column in fields.items()]), convert)
 
 
 def _scalar(members: Sequence[Shape]) -> _Column:
@@ -144,10 +153,11 @@ def table_of(layout: Layout, events: Sequence[Event[Any]]) -> Any:
 def _plain_fields(layout: Layout, events: Sequence[Event[Any]]) -> dict[str, Any]:
     rows = [layout.table_rows(event)[0] for event in events]
     arrays: dict[str, Any] = {}
+    on_record = partial(layout.log_omitted, events[0].route.text if events else "")
     record = _nested(choices(layout.root, layout.root))
     for name, shape in layout.fields.items():
         try:
-            column = _column(shape, layout.root, 0, () if shape is layout.root else (record,))
+            column = _column(shape, layout.root, 0, () if shape is layout.root else (record,), on_record)
             arrays[name] = pa.array([column.value(row.get(name)) for row in rows], column.type)
         except CODEC_ERRORS as error:
             raise DecodeError(
