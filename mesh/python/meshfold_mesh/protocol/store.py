@@ -433,6 +433,9 @@ class FollowResponse(Record, frozen=True):
     supersessions: Supersessions = {}
     #: True if no consumer was created, because the reader has all entries. See `DURABLE_WRITER_ADDED`
     is_bypassed: bool = False
+    #: The last message that the stream's leader had for it, or 0. A cluster may have placed it on a replica
+    #: that lags, so the reader has not caught up before this message.
+    end_seq: Count = 0
 
 
 class ProofQuery(Record, frozen=True):

@@ -149,6 +149,7 @@ class _Consumer:
         self.delivered = 0
         #: the last message that has arrived
         self.last = after
+        self._is_before_end = following.end_seq > 0
         self.broken = False
         self.needs_successor = False
         self.successor: _Consumer | None = None
@@ -177,6 +178,8 @@ class _Consumer:
         # header.
         if match := _REPLY.fullmatch(message.reply):
             seq, number, time_ns, left = map(int, match.groups())
+            self._is_before_end = seq < self.following.end_seq
+            left = max(left, int(self._is_before_end))
             if self.last_seq is not None:
                 left = max(0, min(left, self.last_seq - seq))
             self.broken |= number != self.delivered + 1
@@ -216,6 +219,8 @@ class _Consumer:
         last = message.headers.get("Nats-Last-Consumer", str(self.delivered))
         self.broken = message.headers.get("Status") != "100" or last != str(self.delivered)
         item = flow if flow.startswith("$JS.FC.") else None
+        # Its replica lags, or the last message has been removed.
+        self.broken |= item is None and self._is_before_end
         if self.broken:
             return
         if item is not None and self.is_late:
@@ -459,6 +464,9 @@ class EntryReader:
         """
         last = consumer.last
         try:
+            if consumer.puller is not None and not consumer.delivered and consumer.following.end_seq:
+                # Its replica lags, and the next one may be the same.
+                await asyncio.sleep(RETRY_S)
             consumer.successor = await self._new_consumer(last)
         except MeshfoldError:
             consumer.needs_successor = consumer.is_late = False

@@ -47,6 +47,8 @@ class RangeReader(EntryReader):
         self._ranges = deque(ranges)
         #: An upper bound of the messages left in this range, because a writer may be faster than the reader.
         self._left: int | None = None
+        #: That bound applies only from this message on. See `FollowResponse.end_seq`.
+        self._end_seq = 0
         #: `poll` skips the messages for which this returns False.
         self.accepts: Callable[[StreamMessage], bool] = lambda _: True
         self.caught_up = not ranges
@@ -61,6 +63,7 @@ class RangeReader(EntryReader):
         following = await self._follow(inbox, first)
         if self._left is None:
             self._left = following.backlog
+            self._end_seq = following.end_seq
         return structs.replace(following, backlog=max(0, min(following.backlog, self.last_seq - first + 1)))
 
     async def poll(self) -> StreamMessage | None:
@@ -73,7 +76,7 @@ class RangeReader(EntryReader):
         if message is not None and self._left:
             self._left -= 1
         is_wanted = any(first <= seq <= last for first, last in ranges)
-        if self.caught_up or self._left == 0:
+        if self.caught_up or (self._left == 0 and seq >= self._end_seq):
             await self.close()
             ranges.popleft()
             while ranges and self.last_seq <= seq:

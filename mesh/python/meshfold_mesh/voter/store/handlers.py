@@ -381,15 +381,13 @@ class StoreHandlers:
             return FollowResponse(0, since_ns, states, supersessions=supersessions, is_bypassed=True)
         subjects = self._subjects_of(query, sorted(addresses, key=str))
         await self._request_work.throttle(sender, len(subjects))
-        backlog, is_pulled = await self._consume(name, sender, query, subjects, since_ns)
+        created = await self._consume(name, sender, query, subjects, since_ns)
         writers = [writer for address in states for writer in self._catalog.writers(address).values()]
-        return FollowResponse(
-            backlog,
-            since_ns,
-            states,
-            writers[-WRITERS_TOLD_MAX:],
-            name if is_pulled else "",
-            self._supersessions.of(addresses),
+        return msgspec.structs.replace(
+            created,
+            routes=states,
+            writers=writers[-WRITERS_TOLD_MAX:],
+            supersessions=self._supersessions.of(addresses),
         )
 
     def _is_only_writer(self, node: Identity, address: Address) -> bool:
@@ -412,27 +410,30 @@ class StoreHandlers:
 
     async def _consume(
         self, name: str, sender: Identity, query: FollowRoutes, subjects: list[str], since_ns: int
-    ) -> tuple[int, bool]:
-        """Create the consumer of a query. Return its backlog, and whether it is a pull consumer."""
+    ) -> FollowResponse:
+        """Create the consumer of a query. Return the part of the response that describes it."""
         stream = self._stream
         if query.first_seq:
             seq = await stream.start_at(name, query.first_seq, since_ns)
             from_ns = since_ns
         else:
             seq, from_ns = await stream.start_after(name, query.after, since_ns)
+        end_seq = await stream.end_seq(name, subjects, seq, from_ns)
 
-        async def create(token: str, *, pulled: bool) -> int:
+        async def create(token: str, *, pulled: bool) -> FollowResponse:
             await self._consumers.admit(name, sender, token)
-            return await stream.consume(
+            backlog = await stream.consume(
                 name, sender.tag, token, subjects, seq=seq, since_ns=from_ns, pulled=pulled
             )
+            backlog = max(backlog, 1) if end_seq else backlog
+            return FollowResponse(backlog, since_ns, pull_from=name if pulled else "", end_seq=end_seq)
 
         if not (query.first_seq and stream.can_pull):
-            backlog = await create(query.inbox, pulled=False)
-            if query.pushed_max is None or backlog <= query.pushed_max or not stream.can_pull:
-                return backlog, False
+            pushed = await create(query.inbox, pulled=False)
+            if query.pushed_max is None or pushed.backlog <= query.pushed_max or not stream.can_pull:
+                return pushed
             # Nobody subscribes to the push consumer, so the server removes it.
-        return await create(stream.pull_token(query.inbox), pulled=True), True
+        return await create(stream.pull_token(query.inbox), pulled=True)
 
     async def release(self, sender: Identity, query: ReleaseConsumer) -> Empty:
         """Handle `durable_release`. As with `pull`, a node reaches only its own consumers."""

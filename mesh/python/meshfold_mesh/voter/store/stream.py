@@ -190,6 +190,10 @@ class StoreStream:
         return self._loop.time() < self._degraded_until
 
     @property
+    def _is_clustered(self) -> bool:
+        return bool(self._connection.transport.server.get("cluster"))
+
+    @property
     def _subjects(self) -> list[str]:
         return [self._connection.subjects.every(kind) for kind in ("s", "sc", "sp")]
 
@@ -204,7 +208,7 @@ class StoreStream:
 
     async def _promptly(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Make a call that a reader waits for. It must be idempotent."""
-        if not self._connection.transport.server.get("cluster"):
+        if not self._is_clustered:
             return await call()
 
         async def later(seconds: float) -> T:
@@ -247,6 +251,14 @@ class StoreStream:
         first = await self._promptly(lambda: self.message(name, seq=seq, next_by_subj=">"))
         return seq if first is None or first.time_ns >= since_ns else 0
 
+    async def end_seq(self, name: str, subjects: Sequence[str], seq: int, since_ns: int) -> int:
+        """Return `FollowResponse.end_seq` for a consumer with these arguments of `consume`."""
+        # A direct consumer is at the leader. Several subjects would each need a call.
+        if not self._is_clustered or self._degraded or len(subjects) != 1:
+            return 0
+        last = await self._promptly(lambda: self.message(name, last_by_subj=subjects[0]))
+        return last.seq if last is not None and (last.seq >= seq if seq else last.time_ns >= since_ns) else 0
+
     async def find(self) -> str | None:
         """Return the name of the stream, or None if there is none."""
         answer = await self._call("STREAM.NAMES", _ApiResponse, subject=self._connection.subjects.every("s"))
@@ -261,7 +273,7 @@ class StoreStream:
             "subjects": self._subjects,
             "storage": "file",
             "discard": "new",
-            "num_replicas": STREAM_REPLICAS if self._connection.transport.server.get("cluster") else 1,
+            "num_replicas": STREAM_REPLICAS if self._is_clustered else 1,
         }
         try:
             await self._call(
