@@ -372,11 +372,11 @@ async def test_each_partition_joins_by_key_and_has_the_value_without_a_key(plant
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("device", [None, "press"])
+@pytest.mark.parametrize(("device", "partitioned"), [(None, 2), ("press", 2), ("press", 1)])
 async def test_a_value_for_all_keys_that_cannot_be_broadcast_is_a_dead_letter(
-    plant: Plant, device: str | None
+    plant: Plant, device: str | None, partitioned: int
 ) -> None:
-    by: dict[Route[Any], None] = dict.fromkeys([NUMBERS, PRICES])
+    by: dict[Route[Any], None] = dict.fromkeys([NUMBERS, PRICES][:partitioned])
     await plant.workers(
         lambda node: (
             node.pipe(NUMBERS)

@@ -49,9 +49,7 @@ def key_parts(policies: Mapping[Route[Any], Keyless]) -> dict[Route[Any], KeyPar
     elif any(route.placeholders for route in policies):
         parts = {"first": DEVICE_FIRST, "broadcast": ("device",), "reject": ("device",)}
     else:
-        # An event with only a device would miss the keys of that device, if another input is split by key.
-        for_all: KeyParts = ("key",) if len(policies) > 1 else ("key", "device")
-        parts = {"first": ("key", "device"), "broadcast": ("key",), "reject": for_all}
+        parts = {"first": ("key", "device"), "broadcast": ("key",), "reject": ("key",)}
     return {route: parts[policy] for route, policy in policies.items()}
 
 
