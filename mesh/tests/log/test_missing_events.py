@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.store_faults import disk_of
 from mesh.tests.support.storing import COUNTS, consume, store, values
 from meshfold.core import Event
 from meshfold.mesh import Publisher
@@ -121,3 +122,44 @@ async def test_a_offset_forgets_earlier_runs_and_still_knows_their_events(
     mesh.wipe_broker()
     await mesh.until(lambda: handler.counters["duplicates"] == runs)
     assert values(events) == list(range(runs))
+
+
+async def test_a_lost_run_is_delivered_if_it_returns_after_many_later_runs(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures()
+    _, office = await mesh.start("edge", "office")
+    runs = RUNS_MAX + 3
+    ends: list[int] = []
+    for number in range(runs):
+        await run_producer(mesh, [number])
+        await mesh.stop("edge")
+        ends += [stream.last_seq for stream in disk_of(mesh).streams.values()]
+    (stream,) = disk_of(mesh).streams.values()
+    for seq in range(ends[0], ends[1]):
+        stream.remove(seq + 1)
+    await mesh.advance(40)
+    events: list[Event[Any]] = []
+    consume(office, events)
+    await mesh.until(lambda: len(events) == runs - 1)
+    await run_producer(mesh, [runs])
+    await mesh.until(lambda: runs in values(events))
+    assert values(events) == [0, *range(2, runs), 1, runs]
+
+
+async def test_a_refilled_run_that_expires_unread_is_counted(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures()
+    _, office = await mesh.start("edge", "office")
+    shared = await run_producer(mesh, range(2), retention="1m")
+    consume(office, [])
+    await shared.reached("processed")
+    await mesh.stop("office")
+    await run_producer(mesh, range(7), retention="1m")
+    mesh.wipe_broker()
+    await mesh.advance(90)
+    for dropped in ({"expired": 7}, {}):
+        handler = consume(await mesh.restart("office"), [])
+        await mesh.advance(5)
+        assert handler.counters["dropped"] == dropped

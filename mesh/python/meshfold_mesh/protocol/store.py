@@ -304,6 +304,8 @@ class RouteState(Record, frozen=True):
     lost_events: Count = 0
     #: whether there are such events, even if their loss has been accepted
     is_incomplete: bool = False
+    #: when the newest of the expired events had been stored, at the latest
+    expired_ns: Count = 0
 
     def declare(self, route: Route[Any]) -> Route[Any]:
         """Return a route with the options that a reader needs. A reader does not use the retention."""

@@ -83,6 +83,7 @@ class BrokerBatches:
         self.deduplicator = Deduplicator(offset, refusals.reject, lasting=lasting)
         self.deduplicator.records_writers = progress
         self.missing = MissingEvents(offset, routes, reads_outboxes=reads_outboxes)
+        self.deduplicator.awaits_refill = self.missing.awaits_refill
         self._lasting = lasting
         self._given = routes
         self._routes = RouteFinder(routes)

@@ -64,6 +64,9 @@ class Deduplicator:
         self.own_tag = b""
         #: whether it fills `ReaderOffset.writers`
         self.records_writers = False
+        #: Returns whether the store has lost events of a route. The time that evicted runs cover could
+        #: include those, so none are evicted then.
+        self.awaits_refill: Callable[[Route[Any]], bool] = lambda _: False
         self._chunks = Reassembler()
         self._entries_since_chunk = 0
         #: events that were skipped because the reader had them, and because it gets no key for them
@@ -187,7 +190,7 @@ class Deduplicator:
         if self.offset.is_of_earlier_run(source, header.hlc):
             self.duplicates += header.n_events
             return None
-        seen = self._touch(source, first, header.hlc)
+        seen = self._touch(route, source, first, header.hlc)
         known = seen.leading(first, last)
         highest = 0 if seen.is_skipped else seen.last
         # Events that came from an outbox have no entry.
@@ -230,13 +233,13 @@ class Deduplicator:
         """Return whether the broker has delivered a report of this node, by route tag + producer and time."""
         return hlc <= self._broker_reports.get(name, -1)
 
-    def _touch(self, source: bytes, first: int, hlc: int) -> SequenceRanges:
+    def _touch(self, route: Route[Any], source: bytes, first: int, hlc: int) -> SequenceRanges:
         is_new = source not in self.offset.sources
         seen = self.offset.touch(source)
         if seen.snapshot_ms:
             seen.correct_snapshot(first, hlc)
         seen.first_hlc = min(seen.first_hlc or hlc, hlc)
         seen.last_hlc = max(seen.last_hlc, hlc)
-        if is_new and self._lasting:
+        if is_new and self._lasting and not self.awaits_refill(route):
             self.offset.compact_earlier_runs(source)
         return seen

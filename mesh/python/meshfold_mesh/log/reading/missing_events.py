@@ -5,8 +5,8 @@ whole run, can expire without leaving a gap. The voters therefore count all even
 counts those that it has passed. The difference is what the reader has missed.
 
 Invariant: `ReaderOffset.missed` counts each missing event once, regardless of which method detected it. If
-the broker loses data, the voters restart their count, and only gaps count until the reader has caught up. An
-event that was stored twice can be missed twice.
+the broker loses data, the voters restart their count, and it is a lower bound until the reader has caught up.
+An event that was stored twice can be missed twice.
 """
 
 from __future__ import annotations
@@ -68,6 +68,11 @@ class MissingEvents:
             return self._unseen[route.address]
         return sum(count for text, count in self._unseen.items() if route.addr.covers(parse_address(text)))
 
+    def awaits_refill(self, route: Route[Any]) -> bool:
+        """Return whether the voters have last reported lost events of a route."""
+        state = self._states.get(route.address)
+        return state is not None and state.lost_events > 0
+
     def routes_in(self, following: FollowResponse) -> list[Route[Any]]:
         """Return the routes of the reader.
 
@@ -96,7 +101,21 @@ class MissingEvents:
                 elif offset.since_ns > state.newest.time_ns:
                     self._pass_all(route.address, state)
             if state is not None:
+                self._count_expired_after_loss(route.address, state)
                 self.learn(route, state)
+
+    def _count_expired_after_loss(self, address: str, state: RouteState) -> None:
+        """Count what has expired unread in a new generation of the stream.
+
+        The number is a lower bound, because all events that the reader had passed may be among them.
+        """
+        offset = self._offset
+        passed = offset.passed.get(address)
+        if passed is None or passed.generation in ("", state.generation) or address in offset.ahead:
+            return
+        if state.expired_events and state.expired_ns > max(offset.furthest[0], offset.since_ns or 0):
+            offset.passed[address] = PassedCount(state.generation, state.expired_seq, state.expired_events)
+            self._add_unseen(address, max(1, state.expired_events - passed.events))
 
     def _discard_purged(self) -> None:
         """Remove purged routes, because the offset would otherwise grow with every route that has ever

@@ -42,6 +42,7 @@ def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
         expired_run=usage.expired_run,
         lost_events=usage.lost_events,
         is_incomplete=usage.recorded.is_incomplete,
+        expired_ns=usage.expired_ns,
     )
 
 
