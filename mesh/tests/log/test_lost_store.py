@@ -191,3 +191,42 @@ async def test_the_confirmation_says_how_a_loss_affects_a_rewind(simulated_mesh:
     await mesh.advance("10s")
     seek = await mesh.command("consumer seek totals --to first", check=False)
     assert f"were lost (20 of {ENERGY.text})" in seek.err and "STATE_PARTIAL" in seek.err
+
+
+@pytest.mark.parametrize("case", ["confirmed", "unconfirmed", "killed", "partitioned"])
+async def test_a_join_of_refilled_events_is_tainted_and_reported(
+    simulated_mesh: SimulatedMesh, case: str
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures()
+    prices = mf.route("meter/power/prices", int, retention="7d")
+    early, bills, copies = (mf.route(f"office/power/{name}", int, retention="7d") for name in "abc")
+    meter, office = await mesh.start("meter", "office")
+    office.pipe(ENERGY).join_latest(prices, combine=max).into(early, name="early")
+    meter.share(prices)
+    meter.share(ENERGY)
+    await mesh.advance("15s")
+    for number in range(5):
+        await publish(meter, [number], prices)
+        await publish(meter, [number])
+    await mesh.advance(0.5 if case in ("unconfirmed", "killed") else 20)
+    if case == "killed":
+        mesh.kill(meter)
+    mesh.wipe_broker()
+    if case == "killed":
+        meter = await mesh.start("meter")
+    await mesh.advance("15s")
+    await publish(meter, [9], prices)
+    await publish(meter, [10])
+
+    options: dict[str, Any] = {"by": {ENERGY: int}, "partitions": 1} if case == "partitioned" else {}
+    office.pipe(ENERGY).join_latest(prices, combine=max).into(bills, name="bills", **options)
+    office.pipe(ENERGY).into(copies, name="copies")
+    await mesh.advance("10s")
+    *refilled, new = await office.history(bills)
+    assert refilled and all("ORDER_POSSIBLY_OUT_OF_ORDER" in event.taints for event in refilled)
+    assert not any(
+        event.taints for event in [new, *await office.history(early), *await office.history(copies)]
+    )
+    (warning,) = (line for line in (await mesh.status()).warnings if "refill" in line)
+    assert "bills" in warning and "10 events" in warning

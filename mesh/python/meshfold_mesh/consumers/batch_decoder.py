@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from meshfold_core.errors import DecodeError, SchemaMismatch, WiringError
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
@@ -33,13 +35,23 @@ class DecodedBatch(NamedTuple):
 
 
 class BatchDecoder:
-    """Decodes the batches of a set of inputs."""
+    """Decodes the batches of a set of inputs.
+
+    :param needs_order: whether results depend on the order between the inputs. Refilled events are then tainted
+    """
 
     def __init__(
-        self, log: DurableLog, inputs: Sequence[Route[Any]], refusals: Refusals, *, cache_values: bool
+        self,
+        log: DurableLog,
+        inputs: Sequence[Route[Any]],
+        refusals: Refusals,
+        *,
+        cache_values: bool,
+        needs_order: bool,
     ) -> None:
         self._log = log
         self._cache_values = cache_values
+        self._needs_order = needs_order
         self._reject = refusals.reject
         self._routes = RouteFinder(inputs)
         self._intakes = {route: Intake(route, refusals) for route in inputs}
@@ -68,6 +80,8 @@ class BatchDecoder:
 
     async def _converted(self, batch: Batch, intake: Intake) -> list[WorkItem]:
         route = batch.route
+        if batch.is_refilled and self._needs_order:
+            batch = replace(batch, late=True)
         try:
             events, invalid = intake.events(batch, cache_values=self._cache_values)
         except SchemaMismatch as error:

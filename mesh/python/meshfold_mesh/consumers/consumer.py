@@ -53,7 +53,7 @@ class Consumer(ABC):
         A pipeline counts the events that it has `read` and `published`. The following counters appear once
         they are not zero: attempts that `failed`; events that were `missed` in the store, `recovered` later,
         `refused` by their route, `invalid` beyond their producer's share of dead letters, `late` for their
-        window, or `skipped` by an operator; dead
+        window, `reordered` by a refill of the store, or `skipped` by an operator; dead
         letters that were `redriven` or `discarded`; `lost_commits`; and `states_dropped` by `reset_state`.
         """
 

@@ -37,6 +37,7 @@ COUNTERS: Final = (
     "lost_commits",
     "skipped",
     "invalid",
+    "reordered",
 )
 
 

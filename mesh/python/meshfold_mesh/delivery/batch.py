@@ -56,6 +56,8 @@ class Batch(msgspec.Struct, frozen=True):
     #: When the entry was stored, by the broker's clock, or 0 for a live batch. For a batch from an outbox, it
     #: is when the row was written, and for one from another site, when this site stored it.
     stored_ns: int = 0
+    #: Whether it was stored again, and so has lost its place among the batches of other routes and producers.
+    is_refilled: bool = False
 
     @property
     def is_progress(self) -> bool:

@@ -371,10 +371,12 @@ class DurableLog:
         subject: str = "",
         *,
         rows: EntryRows | None = None,
+        is_refill: bool = False,
     ) -> tuple[int, bytes]:
         """Try once to store an entry with the given number of events. Return its number and digest.
 
         :param rows: the rows of the outbox that are complete with this entry
+        :param is_refill: see `Batch.is_refilled`
         :raises GrantDenied: if this node no longer owns the route
         :raises MeshfoldError: the same as for `JetStream.request` and `QuotaTracker.require`
         """
@@ -387,7 +389,10 @@ class DurableLog:
         quota_tracker.begin(size_bytes)
         try:
             seq, digest = await self.jetstream.uplink.send(
-                len(data), partial(self.jetstream.store, subject, data, events, declared, rows=rows)
+                len(data),
+                partial(
+                    self.jetstream.store, subject, data, events, declared, rows=rows, is_refill=is_refill
+                ),
             )
         finally:
             quota_tracker.end(size_bytes, seq)

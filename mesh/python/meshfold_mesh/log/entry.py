@@ -29,6 +29,7 @@ __all__ = (
     "ENTRY_BYTES_MAX",
     "LABEL_HEADER",
     "PROGRESS_SCHEMA",
+    "REFILL_HEADER",
     "SNAPSHOT_SCHEMA",
     "EntryHeader",
     "EntryLabel",
@@ -52,6 +53,8 @@ __all__ = (
 #: The broker's API returns a message in base64, and this much still fits into 1 MiB.
 ENTRY_BYTES_MAX: Final = 700 * 1024
 LABEL_HEADER: Final = "Mf-Label"
+#: Marks an entry that is stored again. It is not authenticated, because the broker decides the order anyway.
+REFILL_HEADER: Final = "Mf-Refill"
 #: The schema id of frames that hold a snapshot instead of events.
 SNAPSHOT_SCHEMA: Final = b"snapshot"
 MAC_BYTES: Final = 16

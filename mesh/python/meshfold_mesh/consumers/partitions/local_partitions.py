@@ -54,7 +54,9 @@ class LocalPartitions:
             ReaderPool, scope, log, inputs, self._split, progress=partitioner.reads_progress
         )
         self._shared_pool = self._new_pool()
-        self._decoder = BatchDecoder(log, inputs, refusals, cache_values=True)
+        self._decoder = BatchDecoder(
+            log, inputs, refusals, cache_values=True, needs_order=partitioner.needs_order
+        )
         self._open: dict[int, PartitionReader] = {}
         #: the last saved offset of each partition that runs here
         self._offsets: dict[int, ReaderOffset] = {}

@@ -482,6 +482,8 @@ class TaskInputs(ABC):
         account.drop(batch.loss_reason, batch.missed)
         account.drop("epoch_unknown", self.reader.unreadable - self._unreadable)
         self._unreadable = self.reader.unreadable
+        if batch.is_refilled and usable and self._graph.spec.ordered_inputs:
+            self._graph.counters["reordered"] += usable
         if batch.resent:
             self._graph.counters["recovered"] += batch.resent
         if batch.is_recovered:

@@ -39,7 +39,11 @@ class UnpartitionedInputs(TaskInputs):
         self._seeker = seeker
         # A graph reads payloads, so cached values would only add work for the garbage collector.
         self._decoder = BatchDecoder(
-            context.log, graph.spec.inputs, context.diagnostics.refusals, cache_values=False
+            context.log,
+            graph.spec.inputs,
+            context.diagnostics.refusals,
+            cache_values=False,
+            needs_order=bool(graph.spec.ordered_inputs),
         )
         self._saved_mark = self._mark()
         #: with live inputs: set while the background task is to poll,

@@ -29,7 +29,7 @@ from meshfold_core.model.problems import Problems
 from meshfold_core.ports.transport import Message, Subscribed
 from meshfold_mesh.log.client.jetstream import JetStream
 from meshfold_mesh.log.client.puller import Downlink, Puller
-from meshfold_mesh.log.entry import unpack
+from meshfold_mesh.log.entry import REFILL_HEADER, unpack
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import FollowResponse, StreamOffset
@@ -100,6 +100,11 @@ class StreamMessage(NamedTuple):
     def stream_offset(self) -> StreamOffset:
         """The position of the message in the stream."""
         return StreamOffset(self.seq, self.time_ns)
+
+    @property
+    def is_refilled(self) -> bool:
+        """See `Batch.is_refilled`."""
+        return REFILL_HEADER in self.headers
 
     def written_ms(self, frame: int) -> int:
         """Return when the writer created the frame at an index, in milliseconds since the Unix epoch.

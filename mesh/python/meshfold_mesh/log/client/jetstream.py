@@ -21,7 +21,7 @@ import msgspec
 from meshfold_core.errors import ConfigError, MeshfoldError, StoreDamaged, StoreUnavailable, TransportTimeout
 from meshfold_core.ports.transport import Message, TransportEvent
 from meshfold_mesh.log.client.uplink import Uplink
-from meshfold_mesh.log.entry import LABEL_HEADER, EntryLabel, EntryRows, schema_tag_of
+from meshfold_mesh.log.entry import LABEL_HEADER, REFILL_HEADER, EntryLabel, EntryRows, schema_tag_of
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import DeclareResponse
@@ -234,6 +234,7 @@ class JetStream:
         timeout_s: float,
         *,
         rows: EntryRows | None = None,
+        is_refill: bool = False,
     ) -> tuple[int, bytes]:
         """Store a message with a label.
 
@@ -265,5 +266,7 @@ class JetStream:
             "Nats-Expected-Stream": declared.stream,
             LABEL_HEADER: label.encode(declared.ticket, subject, len(data)),
         }
+        if is_refill:
+            headers[REFILL_HEADER] = "1"
         stored = await self.request(subject, data, _Acknowledgement, timeout_s, headers, patient=True)
         return stored.seq, digest

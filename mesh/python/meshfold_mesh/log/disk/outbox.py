@@ -96,6 +96,8 @@ class Outbox:
         self.is_open = False
         #: the last row that was added, and that was confirmed
         self.last = self.confirmed = 0
+        #: the last row of the earlier runs
+        self.last_at_start = 0
         #: the last row that is not a progress report. Nobody waits for later ones
         self.last_batch = 0
         self.receipts: deque[BrokerReceipt] = deque()
@@ -143,6 +145,7 @@ class Outbox:
         if newest and is_report(newest[0]) and last >= self.sent:
             self.last_batch, _ = await self.rows.store.last_events(self.rows.name)
         self.last = max(last, self.sent)
+        self.last_at_start = self.last
         self.rows.reopen(self.last, is_empty=not self.size_bytes)
         self.is_open = True
         self.notify()

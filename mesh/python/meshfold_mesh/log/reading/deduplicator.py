@@ -173,6 +173,7 @@ class Deduplicator:
             hlc=header.hlc,
             description=description or inline,
             stored_ns=entry.time_ns,
+            is_refilled=entry.is_refilled,
         )
         if header.schema_id == SNAPSHOT_SCHEMA:
             return replace(batch, hlc=0)

@@ -142,7 +142,7 @@ class StoredFrames:
     def _upcoming(self, last: StoredFrame) -> Iterator[StoredFrame]:
         with contextlib.suppress(FrameRejected):
             for entry in self.entries.upcoming():
-                if entry.subject != last.entry.subject:
+                if entry.subject != last.entry.subject or entry.is_refilled != last.entry.is_refilled:
                     return
                 for data in unpack(entry.data):
                     yield StoredFrame(entry, last.route, data)

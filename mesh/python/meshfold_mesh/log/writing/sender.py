@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
 from meshfold_core.errors import (
@@ -102,6 +103,8 @@ class OutboxSender:
         self.entries = 0
         #: the last row that the broker has ever acknowledged, as far as that is known
         self._stored = 0
+        #: the last row that the broker may have had, and lost
+        self._refill_until = 0
         #: the key epochs that the voters have named in this run
         self._key_epochs: tuple[int, ...] = ()
         #: the policy epoch that they have named, which decides whether plaintext may be sent
@@ -201,11 +204,14 @@ class OutboxSender:
                 raise
             declared = None
         self._unconfirmed |= may_lack_entries
+        self._refill_until = max(self._refill_until, self._stored)
         if declared is not None:
             self._key_epochs = declared.key_epochs
             self._policy_epoch = declared.policy_epoch
         if declared and outbox.declared and declared.generation != outbox.declared.generation:
             self._damaged = self._unconfirmed = True
+            # A run that has crashed may not have saved how far it had sent.
+            self._refill_until = max(self._refill_until, outbox.last_at_start)
             await self._refill(declared)
         # Do this even without a response, so that no new row overtakes one that was lost or rejected.
         if self._unconfirmed:
@@ -241,7 +247,7 @@ class OutboxSender:
         self._log.require_only_copy()
         self._require_current_key()
         sent = outbox.sent
-        last = outbox.sendable
+        last = min(outbox.sendable, self._refill_until) if sent < self._refill_until else outbox.sendable
         rows = await outbox.read(sent, last, self._log.jetstream.uplink.entry_bytes)
         if not rows:
             # An earlier run sent them, and ended before they were on disk.
@@ -262,8 +268,9 @@ class OutboxSender:
             await self._log.require_room(self._route, [len(data) for data, _ in entries])
 
         async def store() -> list[tuple[int, bytes]]:
-            parts = [await self._log.store(self._route, *entry, declared) for entry in entries[:-1]]
-            return [*parts, await self._log.store(self._route, *entries[-1], declared, rows=_range_of(rows))]
+            send = partial(self._log.store, self._route, is_refill=rows[-1].number <= self._refill_until)
+            parts = [await send(*entry, declared) for entry in entries[:-1]]
+            return [*parts, await send(*entries[-1], declared, rows=_range_of(rows))]
 
         stored = await (store() if self._indexer is None else self._indexer.send(rows, declared, store))
         self.entries += len(stored)

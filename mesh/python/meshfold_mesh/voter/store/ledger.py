@@ -16,7 +16,7 @@ from msgspec import structs
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.address import Address
 from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.entry import LABEL_HEADER, EntryLabel, ticket_for
+from meshfold_mesh.log.entry import LABEL_HEADER, REFILL_HEADER, EntryLabel, ticket_for
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -41,7 +41,7 @@ __all__ = ("Ledger",)
 #: Bytes that the server stores with each message, besides subject, headers and data.
 MESSAGE_BYTES: Final = 34
 #: The headers of a labelled message: the label, the size and the expected stream.
-HEADERS: Final = frozenset((LABEL_HEADER, "Nats-Msg-Size", "Nats-Expected-Stream"))
+HEADERS: Final = frozenset((LABEL_HEADER, REFILL_HEADER, "Nats-Msg-Size", "Nats-Expected-Stream"))
 #: Routes that are checked at once.
 AT_ONCE: Final = 64
 #: Routes whose entries one check of the stream compares. Each takes a call.
