@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_testing.broker.errors import ApiError
 
 pytestmark = pytest.mark.slow
 
@@ -230,3 +233,21 @@ async def test_a_join_of_refilled_events_is_tainted_and_reported(
     )
     (warning,) = (line for line in (await mesh.status()).warnings if "refill" in line)
     assert "bills" in warning and "10 events" in warning
+
+
+async def test_the_voters_do_not_disturb_a_cluster_that_has_to_delete_an_old_stream(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures()
+    meter = await mesh.start("meter")
+    await publish(meter, [1])
+    refuse = Mock(side_effect=ApiError(400, 10065, "subjects overlap with an existing stream"))
+    with monkeypatch.context() as patch:
+        patch.setattr(StoreStream, "_is_clustered", True)
+        patch.setattr("meshfold_testing.broker.jetstream.JetStreamApi._read_config", refuse)
+        mesh.wipe_broker()
+        await mesh.advance("30s")
+        assert refuse.call_count == 1
+        assert any("restart that server" in line for line in (await mesh.status()).problems)
+    await publish(meter, [2])

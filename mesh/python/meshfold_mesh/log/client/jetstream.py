@@ -32,6 +32,7 @@ __all__ = (
     "NO_MESSAGE",
     "NO_PLACEMENT",
     "NO_STREAM",
+    "SUBJECTS_OVERLAP",
     "TOO_MANY_CONSUMERS",
     "JetStream",
     "not_enabled",
@@ -45,6 +46,7 @@ NO_CONSUMER: Final = 10014
 NO_STREAM: Final = 10059
 NO_PLACEMENT: Final = 10005
 TOO_MANY_CONSUMERS: Final = 10026
+SUBJECTS_OVERLAP: Final = 10065
 OTHER_STREAM: Final = 10060
 RUN_MAX: Final = 2**64 - 1
 

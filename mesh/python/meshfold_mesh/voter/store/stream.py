@@ -27,6 +27,7 @@ from meshfold_mesh.log.client.jetstream import (
     NO_CONSUMER,
     NO_MESSAGE,
     NO_STREAM,
+    SUBJECTS_OVERLAP,
     TOO_MANY_CONSUMERS,
     JetStream,
     not_enabled,
@@ -59,6 +60,9 @@ RESEND_S: Final = 0.15
 #: If a reader's offset cannot be looked up, it starts this much earlier. The servers' clocks must agree
 #: within this margin.
 SLACK_NS: Final = 10 * 10**9
+#: A server that joins a cluster deletes its old stream 30 s after its start, but never if it is applying a
+#: request at that moment. So no other stream is requested for this many seconds after it has rejected one.
+ORPHAN_CHECK_S: Final = 35.0
 
 
 def _malformed(what: object) -> StoreUnavailable:
@@ -182,6 +186,7 @@ class StoreStream:
         self._loop = asyncio.get_running_loop()
         self.jetstream = JetStream(me, connection)
         self._degraded_until = 0.0
+        self._create_at = 0.0
         #: the server does not list them
         self._direct: set[str] = set()
 
@@ -266,6 +271,13 @@ class StoreStream:
 
     async def create(self) -> str:
         """Create the stream, and return its name. It reserves no space."""
+        if self._loop.time() < self._create_at:
+            raise StoreUnavailable(
+                "a NATS server still has its stream from before it joined the cluster",
+                fix="if this lasts longer than two minutes, restart that server",
+                path="jetstream",
+                because="unsure",
+            )
         name = f"MF_{os.urandom(4).hex().upper()}"
         config = {
             "name": name,
@@ -280,6 +292,8 @@ class StoreStream:
                 f"STREAM.CREATE.{name}", _ApiResponse, **config, max_consumers=STREAM_CONSUMERS_MAX
             )
         except StoreUnavailable as error:
+            if error.fields.get("err_code") == SUBJECTS_OVERLAP and self._is_clustered:
+                self._create_at = self._loop.time() + ORPHAN_CHECK_S
             if error.fields.get("err_code") != TOO_MANY_CONSUMERS:
                 raise
             # The account has a lower limit, which then applies.
