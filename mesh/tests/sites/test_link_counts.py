@@ -179,3 +179,24 @@ async def test_both_ends_show_the_shorter_time_that_the_space_allows(simulated_m
     for site in (mesh, centre):
         assert await verdict_of(site) == (1, "shortened", 30, len(events))
         assert 3 * len(events) - 10 < (await row_of(site))["kept_s"] < 3 * len(events) + 25
+
+
+@pytest.mark.slow
+async def test_the_history_of_a_lost_mirror_has_a_gap_until_its_link_returns(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    centre = await linked(mesh)
+    office = await centre.start("office")
+    await run_producer(mesh, range(3), "7d")
+    await mesh.advance(20)
+    mirror = COUNTS.with_options(retention="7d").at_site("local")
+    await centre.stop("link-1")
+    for _ in range(2):
+        centre.wipe_broker()
+        await mesh.advance(10)
+        assert [(gap.reason, gap.events) for gap in (await office.history(mirror)).gaps] == [("lost", None)]
+    await centre.start("link-1")
+    await mesh.advance(20)
+    past = await office.history(mirror)
+    assert (values(past), past.gaps) == ([0, 1, 2], ())

@@ -23,6 +23,7 @@ from meshfold_mesh.log.history.index import Block
 from meshfold_mesh.log.offset import ReaderOffset, SequenceRanges
 from meshfold_mesh.log.ranges import union
 from meshfold_mesh.protocol.field_types import Int64
+from meshfold_mesh.protocol.site_names import is_mirror
 from meshfold_mesh.protocol.store import RouteState
 from meshfold_native import batch_times
 from meshfold_security import Header
@@ -129,6 +130,8 @@ class HistoryGaps(msgspec.Struct, array_like=True):
             if state.expired_events:
                 _, until_ns = self.oldest.get(route, (0, state.newest.time_ns or None))
                 yield Gap(route, "expired", state.expired_events, None, until_ns)
+            if state.is_incomplete and is_mirror(text):
+                yield Gap(route, "lost", None, None, None)
             if since_ns:
                 yield Gap(route, "no_key", None, None, since_ns)
         for route, unusable in self.unusable.items():

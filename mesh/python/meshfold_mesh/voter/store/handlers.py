@@ -319,6 +319,7 @@ class StoreHandlers:
                 ledger.routes[text] = record
                 earlier = list(self._catalog.writers(text))
                 await self._catalog.put_writer(text, sender.tag, writer)
+            ledger.begin_refill(text)
             if len(earlier) == 1 and earlier != [sender.tag.hex()]:
                 self._notify(bytes.fromhex(earlier[0]))
             return msgspec.structs.replace(
@@ -486,7 +487,7 @@ class StoreHandlers:
         await self._stored.charge(sender, address)
         await self._catalog.lead()
         state = self._stored.state(address.text, layout=query.layout)
-        if query.layout and state is not None and state.lost_events:
+        if query.layout and state is not None and state.is_incomplete:
             # A history should not report a gap for entries that have only not been counted again yet.
             await self._monitor.wait_until_counted()
             state = self._stored.state(address.text, layout=True)

@@ -318,6 +318,12 @@ class Ledger:
         """See `RouteUsages.accept_losses`."""
         return await self._usages.accept_losses(addresses)
 
+    def begin_refill(self, address: str) -> None:
+        """Record that a writer knows this generation. A link then counts what it cannot refill."""
+        if (usage := self.usage(address)).expected_events:
+            usage.expected_events = 0
+            self._usages.unsaved.add(address)
+
     async def save_usages(self) -> None:
         """Save the usages, so that the next generation knows all rows that this one has counted."""
         await self._usages.save()

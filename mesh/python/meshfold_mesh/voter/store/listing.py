@@ -12,6 +12,7 @@ from meshfold_core.model.address import Address
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold_mesh.protocol.partition import Partition
+from meshfold_mesh.protocol.site_names import is_mirror
 from meshfold_mesh.protocol.store import ListedRoute, ListRoutes, RouteLayout, RoutePage, RouteState
 from meshfold_mesh.rpc.request_work import RequestWork
 from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog
@@ -143,7 +144,10 @@ class StoredRoutes:
         if record is None:
             return None
         usage = self._usage(address)
-        return structs.replace(_state(record, usage), layout=self._layout(usage) if layout else None)
+        state = _state(record, usage)
+        if is_mirror(address):
+            state = structs.replace(state, is_incomplete=usage.lacks_expected)
+        return structs.replace(state, layout=self._layout(usage) if layout else None)
 
     def _layout(self, usage: RouteUsage) -> RouteLayout:
         head = self._catalog.head()

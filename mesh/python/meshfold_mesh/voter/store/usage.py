@@ -80,6 +80,14 @@ class RouteUsage(msgspec.Struct):
     pause: tuple[int, StreamOffset] = (0, StreamOffset())
     #: when the newest events that were removed had been stored, at the latest
     expired_ns: int = 0
+    #: `events` before the broker lost data, until the route is declared again. Only used for a mirror, which
+    #: has no `recorded` rows
+    expected_events: int = 0
+
+    @property
+    def lacks_expected(self) -> bool:
+        """Whether this generation has had fewer events than `expected_events`."""
+        return self.expected_events > 0 and self.expired_events + self.events < self.expected_events
 
     def continued_in(self, generation: str) -> RouteUsage:
         """Return the usage with which a later generation begins. This one must not be used afterwards."""
@@ -87,7 +95,12 @@ class RouteUsage(msgspec.Struct):
         # The writers store their events again, with the schemas that those have.
         schemas = {tag: 1 for tag, seq in self.schemas.items() if seq >= self.floor_seq}
         return RouteUsage(
-            generation, mark=self.mark, schemas=schemas, recorded=self.recorded, expired_ns=self.expired_ns
+            generation,
+            mark=self.mark,
+            schemas=schemas,
+            recorded=self.recorded,
+            expired_ns=self.expired_ns,
+            expected_events=max(self.events, self.expected_events - self.expired_events),
         )
 
     def add_schema(self, tag: bytes, seq: int) -> None:
