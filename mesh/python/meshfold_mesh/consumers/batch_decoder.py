@@ -37,7 +37,7 @@ class DecodedBatch(NamedTuple):
 class BatchDecoder:
     """Decodes the batches of a set of inputs.
 
-    :param needs_order: whether results depend on the order between the inputs. Refilled events are then tainted
+    :param needs_order: whether results depend on the order of the inputs. Refilled events are then tainted
     """
 
     def __init__(

@@ -302,7 +302,7 @@ class RouteState(Record, frozen=True):
     #: the events that were stored and have not expired, but that the stream no longer has. They count until
     #: they are stored again, or an administrator accepts their loss
     lost_events: Count = 0
-    #: whether there are such events, even if their loss has been accepted. For a mirror, whose lost events are
+    #: whether there are such events, even if their loss has been accepted. For a mirror, whose losses are
     #: not counted: whether it lacks any, and its link has not begun to refill it
     is_incomplete: bool = False
     #: when the newest of the expired events had been stored, at the latest
