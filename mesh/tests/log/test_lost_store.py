@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_testing.broker.errors import ApiError
 
 pytestmark = pytest.mark.slow
 
@@ -191,3 +194,60 @@ async def test_the_confirmation_says_how_a_loss_affects_a_rewind(simulated_mesh:
     await mesh.advance("10s")
     seek = await mesh.command("consumer seek totals --to first", check=False)
     assert f"were lost (20 of {ENERGY.text})" in seek.err and "STATE_PARTIAL" in seek.err
+
+
+@pytest.mark.parametrize("case", ["confirmed", "unconfirmed", "killed", "partitioned"])
+async def test_a_join_of_refilled_events_is_tainted_and_reported(
+    simulated_mesh: SimulatedMesh, case: str
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures()
+    prices = mf.route("meter/power/prices", int, retention="7d")
+    early, bills, copies = (mf.route(f"office/power/{name}", int, retention="7d") for name in "abc")
+    meter, office = await mesh.start("meter", "office")
+    office.pipe(ENERGY).join_latest(prices, combine=max).into(early, name="early")
+    meter.share(prices)
+    meter.share(ENERGY)
+    await mesh.advance("15s")
+    for number in range(5):
+        await publish(meter, [number], prices)
+        await publish(meter, [number])
+    await mesh.advance(0.5 if case in ("unconfirmed", "killed") else 20)
+    if case == "killed":
+        mesh.kill(meter)
+    mesh.wipe_broker()
+    if case == "killed":
+        meter = await mesh.start("meter")
+    await mesh.advance("15s")
+    await publish(meter, [9], prices)
+    await publish(meter, [10])
+
+    options: dict[str, Any] = {"by": {ENERGY: int}, "partitions": 1} if case == "partitioned" else {}
+    office.pipe(ENERGY).join_latest(prices, combine=max).into(bills, name="bills", **options)
+    office.pipe(ENERGY).into(copies, name="copies")
+    await mesh.advance("10s")
+    *refilled, new = await office.history(bills)
+    assert refilled and all("ORDER_POSSIBLY_OUT_OF_ORDER" in event.taints for event in refilled)
+    assert not any(
+        event.taints for event in [new, *await office.history(early), *await office.history(copies)]
+    )
+    (warning,) = (line for line in (await mesh.status()).warnings if "refill" in line)
+    assert "bills" in warning and "10 events" in warning
+
+
+async def test_the_voters_do_not_disturb_a_cluster_that_has_to_delete_an_old_stream(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh = simulated_mesh
+    mesh.allow_failures()
+    meter = await mesh.start("meter")
+    await publish(meter, [1])
+    refuse = Mock(side_effect=ApiError(400, 10065, "subjects overlap with an existing stream"))
+    with monkeypatch.context() as patch:
+        patch.setattr(StoreStream, "_is_clustered", True)
+        patch.setattr("meshfold_testing.broker.jetstream.JetStreamApi._read_config", refuse)
+        mesh.wipe_broker()
+        await mesh.advance("30s")
+        assert refuse.call_count == 1
+        assert any("restart that server" in line for line in (await mesh.status()).problems)
+    await publish(meter, [2])

@@ -302,8 +302,11 @@ class RouteState(Record, frozen=True):
     #: the events that were stored and have not expired, but that the stream no longer has. They count until
     #: they are stored again, or an administrator accepts their loss
     lost_events: Count = 0
-    #: whether there are such events, even if their loss has been accepted
+    #: whether there are such events, even if their loss has been accepted. For a mirror, whose losses are
+    #: not counted: whether it lacks any, and its link has not begun to refill it
     is_incomplete: bool = False
+    #: when the newest of the expired events had been stored, at the latest
+    expired_ns: Count = 0
 
     def declare(self, route: Route[Any]) -> Route[Any]:
         """Return a route with the options that a reader needs. A reader does not use the retention."""
@@ -433,6 +436,9 @@ class FollowResponse(Record, frozen=True):
     supersessions: Supersessions = {}
     #: True if no consumer was created, because the reader has all entries. See `DURABLE_WRITER_ADDED`
     is_bypassed: bool = False
+    #: The last message that the stream's leader had for it, or 0. A cluster may have placed it on a replica
+    #: that lags, so the reader has not caught up before this message.
+    end_seq: Count = 0
 
 
 class ProofQuery(Record, frozen=True):

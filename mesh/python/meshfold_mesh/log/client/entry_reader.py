@@ -29,7 +29,7 @@ from meshfold_core.model.problems import Problems
 from meshfold_core.ports.transport import Message, Subscribed
 from meshfold_mesh.log.client.jetstream import JetStream
 from meshfold_mesh.log.client.puller import Downlink, Puller
-from meshfold_mesh.log.entry import unpack
+from meshfold_mesh.log.entry import REFILL_HEADER, unpack
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import FollowResponse, StreamOffset
@@ -101,6 +101,11 @@ class StreamMessage(NamedTuple):
         """The position of the message in the stream."""
         return StreamOffset(self.seq, self.time_ns)
 
+    @property
+    def is_refilled(self) -> bool:
+        """See `Batch.is_refilled`."""
+        return REFILL_HEADER in self.headers
+
     def written_ms(self, frame: int) -> int:
         """Return when the writer created the frame at an index, in milliseconds since the Unix epoch.
 
@@ -149,6 +154,7 @@ class _Consumer:
         self.delivered = 0
         #: the last message that has arrived
         self.last = after
+        self._is_before_end = following.end_seq > 0
         self.broken = False
         self.needs_successor = False
         self.successor: _Consumer | None = None
@@ -177,6 +183,8 @@ class _Consumer:
         # header.
         if match := _REPLY.fullmatch(message.reply):
             seq, number, time_ns, left = map(int, match.groups())
+            self._is_before_end = seq < self.following.end_seq
+            left = max(left, int(self._is_before_end))
             if self.last_seq is not None:
                 left = max(0, min(left, self.last_seq - seq))
             self.broken |= number != self.delivered + 1
@@ -216,6 +224,8 @@ class _Consumer:
         last = message.headers.get("Nats-Last-Consumer", str(self.delivered))
         self.broken = message.headers.get("Status") != "100" or last != str(self.delivered)
         item = flow if flow.startswith("$JS.FC.") else None
+        # Its replica lags, or the last message has been removed.
+        self.broken |= item is None and self._is_before_end
         if self.broken:
             return
         if item is not None and self.is_late:
@@ -459,6 +469,9 @@ class EntryReader:
         """
         last = consumer.last
         try:
+            if consumer.puller is not None and not consumer.delivered and consumer.following.end_seq:
+                # Its replica lags, and the next one may be the same.
+                await asyncio.sleep(RETRY_S)
             consumer.successor = await self._new_consumer(last)
         except MeshfoldError:
             consumer.needs_successor = consumer.is_late = False

@@ -21,7 +21,7 @@ import msgspec
 from meshfold_core.errors import ConfigError, MeshfoldError, StoreDamaged, StoreUnavailable, TransportTimeout
 from meshfold_core.ports.transport import Message, TransportEvent
 from meshfold_mesh.log.client.uplink import Uplink
-from meshfold_mesh.log.entry import LABEL_HEADER, EntryLabel, EntryRows, schema_tag_of
+from meshfold_mesh.log.entry import LABEL_HEADER, REFILL_HEADER, EntryLabel, EntryRows, schema_tag_of
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import DeclareResponse
@@ -32,6 +32,7 @@ __all__ = (
     "NO_MESSAGE",
     "NO_PLACEMENT",
     "NO_STREAM",
+    "SUBJECTS_OVERLAP",
     "TOO_MANY_CONSUMERS",
     "JetStream",
     "not_enabled",
@@ -45,6 +46,7 @@ NO_CONSUMER: Final = 10014
 NO_STREAM: Final = 10059
 NO_PLACEMENT: Final = 10005
 TOO_MANY_CONSUMERS: Final = 10026
+SUBJECTS_OVERLAP: Final = 10065
 OTHER_STREAM: Final = 10060
 RUN_MAX: Final = 2**64 - 1
 
@@ -234,6 +236,7 @@ class JetStream:
         timeout_s: float,
         *,
         rows: EntryRows | None = None,
+        is_refill: bool = False,
     ) -> tuple[int, bytes]:
         """Store a message with a label.
 
@@ -265,5 +268,7 @@ class JetStream:
             "Nats-Expected-Stream": declared.stream,
             LABEL_HEADER: label.encode(declared.ticket, subject, len(data)),
         }
+        if is_refill:
+            headers[REFILL_HEADER] = "1"
         stored = await self.request(subject, data, _Acknowledgement, timeout_s, headers, patient=True)
         return stored.seq, digest

@@ -27,6 +27,7 @@ from meshfold_mesh.log.client.jetstream import (
     NO_CONSUMER,
     NO_MESSAGE,
     NO_STREAM,
+    SUBJECTS_OVERLAP,
     TOO_MANY_CONSUMERS,
     JetStream,
     not_enabled,
@@ -59,6 +60,9 @@ RESEND_S: Final = 0.15
 #: If a reader's offset cannot be looked up, it starts this much earlier. The servers' clocks must agree
 #: within this margin.
 SLACK_NS: Final = 10 * 10**9
+#: A server that joins a cluster deletes its old stream 30 s after its start, but never if it is applying a
+#: request at that moment. So no other stream is requested for this many seconds after it has rejected one.
+ORPHAN_CHECK_S: Final = 35.0
 
 
 def _malformed(what: object) -> StoreUnavailable:
@@ -182,12 +186,17 @@ class StoreStream:
         self._loop = asyncio.get_running_loop()
         self.jetstream = JetStream(me, connection)
         self._degraded_until = 0.0
+        self._create_at = 0.0
         #: the server does not list them
         self._direct: set[str] = set()
 
     @property
     def _degraded(self) -> bool:
         return self._loop.time() < self._degraded_until
+
+    @property
+    def _is_clustered(self) -> bool:
+        return bool(self._connection.transport.server.get("cluster"))
 
     @property
     def _subjects(self) -> list[str]:
@@ -204,7 +213,7 @@ class StoreStream:
 
     async def _promptly(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Make a call that a reader waits for. It must be idempotent."""
-        if not self._connection.transport.server.get("cluster"):
+        if not self._is_clustered:
             return await call()
 
         async def later(seconds: float) -> T:
@@ -247,6 +256,14 @@ class StoreStream:
         first = await self._promptly(lambda: self.message(name, seq=seq, next_by_subj=">"))
         return seq if first is None or first.time_ns >= since_ns else 0
 
+    async def end_seq(self, name: str, subjects: Sequence[str], seq: int, since_ns: int) -> int:
+        """Return `FollowResponse.end_seq` for a consumer with these arguments of `consume`."""
+        # A direct consumer is at the leader. Several subjects would each need a call.
+        if not self._is_clustered or self._degraded or len(subjects) != 1:
+            return 0
+        last = await self._promptly(lambda: self.message(name, last_by_subj=subjects[0]))
+        return last.seq if last is not None and (last.seq >= seq if seq else last.time_ns >= since_ns) else 0
+
     async def find(self) -> str | None:
         """Return the name of the stream, or None if there is none."""
         answer = await self._call("STREAM.NAMES", _ApiResponse, subject=self._connection.subjects.every("s"))
@@ -254,6 +271,13 @@ class StoreStream:
 
     async def create(self) -> str:
         """Create the stream, and return its name. It reserves no space."""
+        if self._loop.time() < self._create_at:
+            raise StoreUnavailable(
+                "a NATS server still has its stream from before it joined the cluster",
+                fix="if this lasts longer than two minutes, restart that server",
+                path="jetstream",
+                because="unsure",
+            )
         name = f"MF_{os.urandom(4).hex().upper()}"
         config = {
             "name": name,
@@ -261,13 +285,15 @@ class StoreStream:
             "subjects": self._subjects,
             "storage": "file",
             "discard": "new",
-            "num_replicas": STREAM_REPLICAS if self._connection.transport.server.get("cluster") else 1,
+            "num_replicas": STREAM_REPLICAS if self._is_clustered else 1,
         }
         try:
             await self._call(
                 f"STREAM.CREATE.{name}", _ApiResponse, **config, max_consumers=STREAM_CONSUMERS_MAX
             )
         except StoreUnavailable as error:
+            if error.fields.get("err_code") == SUBJECTS_OVERLAP and self._is_clustered:
+                self._create_at = self._loop.time() + ORPHAN_CHECK_S
             if error.fields.get("err_code") != TOO_MANY_CONSUMERS:
                 raise
             # The account has a lower limit, which then applies.
