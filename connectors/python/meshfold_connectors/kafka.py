@@ -36,7 +36,20 @@ METADATA_REFRESH_S: Final = 10.0
 DELIVERY_S: Final = 20.0
 POLL_S: Final = 0.2
 _PERMANENT_ERRORS: Final = ("MSG_SIZE_TOO_LARGE", "INVALID_RECORD", "INVALID_TIMESTAMP")
+_COORDINATOR_ERRORS: Final = ("COORDINATOR_LOAD_IN_PROGRESS", "COORDINATOR_NOT_AVAILABLE", "NOT_COORDINATOR")
 _OFFSETS: Final = Codec("kafka.offsets", dict[str, dict[int, int]], "json")
+
+
+def _committed(consumer: Any, partitions: list[TopicPartition]) -> list[TopicPartition]:
+    """Return the offsets of the consumer group. Its coordinator may be starting or moving."""
+    end_s = time.monotonic() + TIMEOUT_S
+    while True:
+        try:
+            return list(consumer.committed(partitions, timeout=TIMEOUT_S))
+        except KafkaException as error:
+            if error.args[0].name() not in _COORDINATOR_ERRORS or time.monotonic() > end_s:
+                raise
+        time.sleep(POLL_S)
 
 
 @dataclass(slots=True)
@@ -194,11 +207,7 @@ class KafkaSource:
             for number in self._cluster.partitions(consumer, topic)
             if (topic, number) not in self._assigned
         ]
-        starts = (
-            [self._start_of(consumer, own) for own in consumer.committed(new, timeout=TIMEOUT_S)]
-            if new
-            else []
-        )
+        starts = [self._start_of(consumer, own) for own in _committed(consumer, new)] if new else []
         if starts:
             consumer.incremental_assign(starts)
             self._assigned.update((start.topic, start.partition) for start in starts)
