@@ -243,7 +243,7 @@ class Appender:
         self, route: Route[T], records: Sequence[tuple[T, Envelope]], producer_id: ProducerId, sequence: int
     ) -> tuple[RouteWriter, list[Event[T]]]:
         key = producer_id, route.address
-        known = self._producers[key] = self._producers.pop(key, None) or _Producer()
+        known = self._producers[key] = self._producers.pop(key, _Producer())
         if len(self._producers) > PRODUCERS_MAX:
             del self._producers[next(iter(self._producers))]
         async with known.lock:

@@ -16,7 +16,6 @@ import msgspec
 
 from meshfold_core.errors import ConfigError, StoreUnavailable, TransportTimeout
 from meshfold_core.ports.transport import Message
-from meshfold_mesh.log.client.jetstream import SUBJECTS_OVERLAP
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.protocol.store import STREAM_REPLICAS
@@ -37,6 +36,8 @@ CHUNK_BYTES: Final = 128 * 1024
 HEAD_BYTES_MAX: Final = 1024 * 1024
 #: Attempts to replace the current stream, which the voters create again as soon as they miss it.
 REPLACE_ATTEMPTS: Final = 20
+#: JetStream's `err_code` if another stream has the subjects.
+SUBJECTS_OVERLAP: Final = 10065
 
 
 class _Head(msgspec.Struct):

@@ -56,7 +56,7 @@ class _LocalRouteIndex(RouteIndex):
         )
         super().__init__(log, route, {route.address: state})
 
-    async def load(self, on_progress: Callable[[], object]) -> None:
+    async def load(self, on_progress: Callable[[], object], after_seq: int = 0) -> None:
         if self._is_loaded:
             return
         self._is_loaded = True
