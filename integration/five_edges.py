@@ -17,6 +17,7 @@ import random
 import subprocess
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -56,10 +57,15 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 def summary(values: list[bytes], folder: sites.LinkFolder) -> dict[str, Any]:
-    """Return the digest of events in their order, and that of the link's journal."""
+    """Return the digest of events in their order, and how many the link's journal has."""
     (row,) = sites.verify(folder).routes
     digest = hashlib.sha256(b"".join(hashlib.sha256(value).digest() for value in values)).hexdigest()
-    return {"events": len(values), "digest": digest, "journal": row.ours.digest, "readable": row.readable}
+    return {"events": len(values), "digest": digest, "readable": row.readable}
+
+
+def have_equal_journals(*ends: sites.LinkFolder) -> bool:
+    """Compare them at one time, because progress reports follow the last event."""
+    return len({row.ours.digest for end in ends for row in sites.verify(end).routes}) == 1
 
 
 async def run_edge(seconds: int, folder: Path, name: str) -> None:
@@ -170,6 +176,8 @@ async def run_centre(processes: Processes, seconds: int, folder: Path) -> dict[s
             ends = {name: sites.LinkFolder(mesh.state_dir, name) for name in SHAPES}
             await until(lambda: all(sites.verify(end).equal for end in ends.values()))
             await until(lambda: all(len(values) >= seconds for values in read.values()))
+            for name, end in ends.items():
+                await until(partial(have_equal_journals, end, sites.LinkFolder(folder / name, "centre")))
             (folder / "done").touch()
             await until(lambda: all(edge.poll() is not None for edge in edges.values()))
             return {

@@ -150,3 +150,23 @@ async def test_only_old_readings_wait_for_a_connection(simulated_mesh: Simulated
         await mesh.advance("1m")
     await mesh.advance("1m")
     assert [end for end, *_ in await store.rows("east")] == [5, 10, 15, 20]
+
+
+async def test_files_in_the_wrong_order_are_reported(simulated_mesh: SimulatedMesh, tmp_path: Path) -> None:
+    store = Store(simulated_mesh, tmp_path)
+    await store.start()
+    await store.measure(range(10, 16))
+    await store.measure(range(3))
+    await simulated_mesh.advance("15s")
+    (warning,) = (await simulated_mesh.status()).warnings
+    assert "dropped as late since the consumer was first declared: 6" in warning
+
+
+async def test_commands_reach_the_new_node_at_once(simulated_mesh: SimulatedMesh, tmp_path: Path) -> None:
+    mesh = simulated_mesh
+    await mesh.apply('roles.store.offline_max = "7d"\nnodes.store = ["store"]')
+    await mesh.start(("store", GatewayApp(Store(mesh, tmp_path).file)))
+    await mesh.advance("15s")
+    await mesh.replace("store")
+    await mesh.advance("5s")
+    assert [row["running"] for row in (await mesh.command("consumer ls --json")).json["consumers"]] == [True]

@@ -201,11 +201,12 @@ def _referred(operator: OperatorInfo) -> list[Route[Any]]:
     return [port.route for port in operator.inputs if port.stage in joins and port.port != "left"]
 
 
-def _discards_late(operator: OperatorInfo) -> bool:
-    """Return whether an operator has had late events, and `late=` does not keep all of them."""
+def _discards_late(graph: Graph, operator: OperatorInfo) -> bool:
+    """Return whether an operator has had late events, and no reader of `late=` gets all of them."""
     if not operator.dropped.get("late"):
         return False
-    keeping = {side.stage for side in operator.sides if side.name == "late"}
+    read = {edge.route for edge in graph.flow.edges()}
+    keeping = {side.stage for side in operator.sides if side.name == "late" and side.route in read}
     timed = {number for number, stage in enumerate(operator.stages) if "clock" in stage.config}
     return not keeping or not timed <= keeping
 
@@ -525,7 +526,9 @@ class OperatorsTask(Task):
                 _log.warning("%s, failure %d: %s", self._graph.name, count, ": ".join(filter(None, last[-1])))
             self._counters["failed"] += count - self._failures
             self._failures = count
-        late = sum(info.dropped["late"] for info in self._graph.operators() if _discards_late(info))
+        late = sum(
+            info.dropped["late"] for info in self._graph.operators() if _discards_late(self._graph, info)
+        )
         if late > self._late:
             self._counters["late"] += late - self._late
             self._late = late

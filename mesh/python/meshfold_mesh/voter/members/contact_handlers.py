@@ -270,7 +270,9 @@ class ContactHandlers:
 
     def _find(self, request: FindMember) -> Identity | None:
         for member in self._living():
-            if member.name == request.name or member.tag.hex() == request.id:
+            # A retired member counts as alive until its next heartbeat is overdue.
+            has_name = member.name == request.name and not self._trust.is_retired(member)
+            if has_name or member.tag.hex() == request.id:
                 return member
         if request.include_offline and _MEMBER_ID.fullmatch(request.id):
             return self._members.by_tag(bytes.fromhex(request.id))
