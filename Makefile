@@ -111,7 +111,7 @@ test-clients: bootstrap
 
 test-library: $(UV)
 	$(UV) sync --inexact --group library
-	$(UV) pip install --editable 'library/media[audio,draw,model,scene]' --group library/media/pyproject.toml:test
+	$(UV) pip install --python $(BIN)/python --editable 'library/media[audio,draw,model,scene]' --group library/media/pyproject.toml:test
 	tools/library_test.sh $(ARGS)
 
 INSTALL_PROFILE ?= release
