@@ -162,6 +162,31 @@ async def test_files_in_the_wrong_order_are_reported(simulated_mesh: SimulatedMe
     assert "dropped as late since the consumer was first declared: 6" in warning
 
 
+@pytest.mark.parametrize("local", [True, False], ids=["local readings", "stored readings"])
+async def test_a_log_that_is_read_again_under_another_key_is_reported(
+    simulated_mesh: SimulatedMesh, tmp_path: Path, local: bool
+) -> None:
+    mesh = simulated_mesh
+    store = Store(mesh, tmp_path, local=local)
+    await store.start(reads_its_past=not local)
+    await store.measure(range(12))
+    await mesh.replace("store", GatewayApp(store.file))
+
+    async def reported_routes() -> set[str]:
+        await mesh.advance("15s")
+        warnings = [text for text in (await mesh.status()).warnings if "duplicates" in text]
+        return {route.text for route in (RAW, ROWS) if any(route.text in text for text in warnings)}
+
+    await store.measure(range(21), "east")
+    await store.measure(range(12, 21), "added")
+    assert await reported_routes() == set()
+    await store.measure(range(21), "renamed")
+    assert await reported_routes() == ({ROWS.text} if local else {RAW.text, ROWS.text})
+    await mesh.restart("store")
+    await store.measure(range(21, 31), "renamed")
+    assert await reported_routes() == set()
+
+
 async def test_commands_reach_the_new_node_at_once(simulated_mesh: SimulatedMesh, tmp_path: Path) -> None:
     mesh = simulated_mesh
     await mesh.apply('roles.store.offline_max = "7d"\nnodes.store = ["store"]')

@@ -141,6 +141,7 @@ class SourceRunner(ConnectorRunner):
             began_s = loop.time()
             await self._store.prepare(readings, self._scope)
             await self._store.save(readings, is_stamped=is_stamped())
+            self._store.report_unknown_keys(self._problems)
             self.route_keys.record(self.name, readings.items)
             async with asyncio.timeout(OPEN_S):
                 await self._source.ack()

@@ -18,6 +18,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError, QueueFull, WiringError, WouldBlock
 from meshfold_core.graph import Graph
 from meshfold_core.model.clocks import SystemClock
+from meshfold_core.model.problems import Problems
 from meshfold_core.model.route import Route
 from meshfold_core.ports.connectors import REASON_CHARS_MAX, Reading, Readings
 from meshfold_core.record_codec import Codec
@@ -83,6 +84,8 @@ class SourceStore:
         self._ids = RecentIds("", options.ids_max, ())
         self.qualities = QualityTracker(follows_good=False)
         self.last_rejection = ""
+        #: see `PredecessorProgress.report_unknown_key`
+        self._has_unknown_key = False
         self._is_stamped = False
 
     @property
@@ -139,6 +142,12 @@ class SourceStore:
             lambda: all(share.state == "closed" or share.writer.can_seal for share in self._shares)
         )
         await (await self._submit(readings, ())).wait()
+
+    def report_unknown_keys(self, problems: Problems) -> None:
+        """Warn if a retired node may have stored the last readings under other keys."""
+        if self._has_unknown_key and self._predecessor is not None:
+            self._has_unknown_key = False
+            self._predecessor.report_unknown_key(problems)
 
     async def save_changes(self, changes: Sequence[QualityChange]) -> None:
         """Publish quality changes. They are saved with the next transaction."""
@@ -226,6 +235,7 @@ class SourceStore:
         published = 0
         timed = 0
         stored_ns = {} if self._predecessor is None else self._predecessor.times_ns
+        newest_ns = -1 if self._predecessor is None else self._predecessor.newest_ns
         # The readings of one response share their time.
         time = time_ns = None
         good_ns = now_ns
@@ -243,9 +253,11 @@ class SourceStore:
                         time = reading.time
                         time_ns = self._options.checked_time(time, now_ns)
                         good_ns = self._good_since(time_ns, now_ns)
-                    if stored_ns and time_ns is not None and time_ns <= stored_ns.get(key, -1):
-                        self._tally["repeated"] += 1
-                        continue
+                    if stored_ns and time_ns is not None and time_ns <= newest_ns:
+                        if time_ns <= stored_ns.get(key, -1):
+                            self._tally["repeated"] += 1
+                            continue
+                        self._has_unknown_key |= key not in stored_ns and reading.quality == "good"
                     if reading.quality == "good":
                         _check_size(route, reading.value)
                         publish(route, reading.value, key=key, time=time_ns)

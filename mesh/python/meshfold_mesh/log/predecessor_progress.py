@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.model.keys import FullKey
+from meshfold_core.model.problems import Problems
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.entry import ProducerId
@@ -45,6 +46,8 @@ class PredecessorProgress:
         self.until_ns = predecessors.replaced_ms * 10**6
         #: By key: the time of their last event. It is empty until `is_known`.
         self.times_ns: dict[FullKey, int] = {}
+        #: The latest of these times, or -1.
+        self.newest_ns = -1
         self.is_known = route.local or not route.has_history
         self._producers = {
             tag: tag if producer_id is None else producer_id.producer(tag) for tag in predecessors.tags
@@ -56,8 +59,7 @@ class PredecessorProgress:
     async def load(self) -> None:
         """Load the times if they are saved. It raises the errors of `LocalStore`."""
         if saved := await self._routes.committer.store.get(self._key):
-            self.times_ns.update(_TIMES.decode(saved))
-            self.is_known = True
+            self._set_times(_TIMES.decode(saved))
 
     async def fetch(self, scope: Scope) -> None:
         """Wait until the times are known. Failures are retried, and are a problem of the scope meanwhile."""
@@ -72,5 +74,20 @@ class PredecessorProgress:
         last_ns = await LastTimeSearch(self._routes.scanner(self._route, QUERY_S), self._producers).times()
         times = [(key, min(time_ns, self.until_ns)) for key, time_ns in last_ns.items()]
         await self._routes.committer.write((), {self._key: _TIMES.encode(times)}).wait()
+        self._set_times(times)
+
+    def _set_times(self, times: list[tuple[FullKey, int]]) -> None:
         self.times_ns.update(times)
+        self.newest_ns = max(self.times_ns.values(), default=-1)
         self.is_known = True
+
+    def report_unknown_key(self, problems: Problems) -> None:
+        """Warn that an event up to `newest_ns` is published with a key that is not in `times_ns`."""
+        problems.report(
+            f"duplicates on {self._route.text}",
+            f"it may have published duplicates on {self._route.text}: events from a period that the retired"
+            " node had uploaded, but with a different key (this is shown until it restarts)",
+            fix="if a key was renamed, do not rewind the totals of that period, and check those that were"
+            " still provisional",
+            severity="warning",
+        )

@@ -13,8 +13,10 @@ from typing import Any, Final
 from meshfold_core.graph import Graph
 from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
+from meshfold_core.model.problems import Problems
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.lookback import lookahead_ns, window_before_ns
 from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
@@ -22,6 +24,7 @@ from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.log.predecessor_progress import PredecessorProgress
+from meshfold_native import runs_since
 
 __all__ = ("Replacement",)
 
@@ -86,6 +89,16 @@ class Replacement:
         self.marks.add_gap(
             max(-END_OF_TIME_NS, self._first_ns[address] - 1), self._windows_ns.get(address, {})
         )
+
+    def report_unknown_keys(self, outputs: Sequence[OutputBatch], problems: Problems) -> None:
+        """Warn if the retired nodes may have stored some of these results under other keys."""
+        for output in outputs:
+            progress = self._progress[output.address]
+            until_ns = progress.newest_ns + 1
+            if runs_since(output.meta, 0, until_ns):
+                known = dict.fromkeys(progress.times_ns, END_OF_TIME_NS)
+                if runs_since(output.meta, 0, until_ns, known):
+                    progress.report_unknown_key(problems)
 
     async def prepare(self, events: Sequence[Event[Any]]) -> None:
         """Wait until the task may take these events. Only old ones need the broker, once."""

@@ -506,6 +506,8 @@ class TaskGraph:
         outputs = [batch for route, tap in self._taps.items() for batch in self._drain(route, tap)]
         if self._filter is not None:
             outputs = self._filter.apply(outputs)
+            if self.replacement is not None:
+                self.replacement.report_unknown_keys(outputs, self.graph.problems)
         if not outputs:
             return outputs
         self.counters["published"] += sum(output.count for output in outputs)
