@@ -15,6 +15,10 @@ from meshfold_mesh.voter.backup_schedule import DAYS_KEPT
 
 #: It keeps events until their retention ends, so it grows as long as there are new ones.
 OUTBOX: Final = "outbox"
+#: An outbox keeps the key of each epoch in which it got a row, so its metadata grows until rows are evicted.
+FILTERS: Final = {
+    "key_values": "WHERE key NOT IN (SELECT 'outbox rows/' || route FROM outbox WHERE number = 1)"
+}
 #: A voter keeps the 96 bytes of each weekly rotation, because they open what was stored then.
 ROOT_KEYS: Final = "keys/root-*.key"
 #: Backups come and go. A week touches eight days, the one before the newest is kept too, and a new one is
@@ -65,7 +69,7 @@ def _tables(path: Path) -> dict[str, int]:
             return {
                 table: sum(
                     len(cell) if isinstance(cell, bytes | str) else 8
-                    for row in database.execute(f"SELECT * FROM {table}")
+                    for row in database.execute(f"SELECT * FROM {table} {FILTERS.get(table, '')}")
                     for cell in row
                 )
                 for table in tables
