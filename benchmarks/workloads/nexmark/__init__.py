@@ -107,7 +107,10 @@ class Site(Member):
         query = QUERIES[number]
         work = self.node.pipeline(query.name, failover=True, lease="30s", state_bytes=60 << 20)(query.install)
         await until(lambda: events_read(work) >= events)
-        await work.close()
+        self.pipeline = work
+
+    async def stop(self) -> None:
+        await self.pipeline.close()
 
     async def results(self, number: int, count: int) -> None:
         self.seen: list[object] = []
@@ -136,6 +139,7 @@ def measure_failover(*, quick: bool) -> list[Comparison]:
                 site.call("publish")
                 worker.call("work", number, read)
                 office.call("results", number, len(results))
+                worker.call("stop")
             if not office.call("has", results):
                 raise AssertionError(f"{query.name} has other results with failover")
         case = f"Nexmark {query.name} with failover"

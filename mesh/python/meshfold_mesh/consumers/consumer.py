@@ -83,5 +83,6 @@ class Consumer(ABC):
     def close(self) -> Reply[None]:
         """Take a final checkpoint, and stop the consumer on this node.
 
-        With failover, another node takes over immediately. Idempotent.
+        With failover, another node takes over immediately. A pipeline waits up to two seconds for the
+        checkpoint and its outputs to be stored, and leaves the rest to its next run. Idempotent.
         """

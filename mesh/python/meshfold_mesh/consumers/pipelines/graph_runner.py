@@ -82,6 +82,8 @@ class GraphRunner(TaskRunner):
         #: set when the next checkpoint cannot wait for that interval
         self._is_urgent = asyncio.Event()
         self._waiting: list[asyncio.Future[None]] = []
+        #: held until a checkpoint is stored and its outputs are released
+        self._checkpointing = asyncio.Lock()
         self._ended = False
         #: when the next checkpoint is due, by the clock of the event loop; None if nothing has changed
         self._commit_at: float | None = 0.0
@@ -315,6 +317,10 @@ class GraphRunner(TaskRunner):
                 await self.inputs.drain()
         if self._commit_at is not None or self.state.has_outputs or self.inputs.has_moved:
             await self.commit()
+        if not self.checkpoints.is_local:
+            # No outbox has the outputs yet, so only the next run would send them.
+            async with self._checkpointing:
+                pass
 
     def check_room(self) -> None:
         """Continue to read if the task has room again."""
@@ -440,7 +446,8 @@ class GraphRunner(TaskRunner):
                 began = loop.time()
                 hurries = self._is_full() or self._steps.is_probing
                 self._is_urgent.clear()
-                await self._checkpoint()
+                async with self._checkpointing:
+                    await self._checkpoint()
                 if is_last:
                     return
                 await (asyncio.sleep(0) if hurries else self._wait_for_interval(began))
