@@ -116,6 +116,8 @@ class Puller:
         self._entry_bytes = 0
         #: whether the next entry has turned out to be larger than a batch
         self._is_oversized = False
+        #: Whether the last batch was empty. Further ones would be, too, so those in flight have to end first.
+        self._is_draining = False
         self._is_waiting = False
         self._is_stopped = False
         self._pulled_at = self._loop.time()
@@ -147,7 +149,7 @@ class Puller:
             ahead_bytes = self._prefetched.size_bytes + in_flight * self._entry_bytes
             if not self._left or ahead_bytes >= self._readahead_bytes():
                 return False
-        return not self._batches or self._unrequested() > 0
+        return not self._batches or (self._unrequested() > 0 and not self._is_draining)
 
     def _readahead_bytes(self) -> int:
         if self._total_bytes is None:
@@ -234,6 +236,7 @@ class Puller:
         self.resume()
 
     def _end_batch(self, batch: _Batch, status: str) -> None:
+        self._is_draining = not self._arrived
         if self._arrived:
             mean_bytes = self._arrived_bytes // self._arrived
             self._entry_bytes = max(mean_bytes, (self._entry_bytes + mean_bytes) // 2)
