@@ -17,7 +17,7 @@ import sys
 import tempfile
 from collections.abc import AsyncGenerator
 from pathlib import Path
-from time import monotonic
+from time import monotonic, time_ns
 from typing import NamedTuple
 
 import meshfold as mf
@@ -154,15 +154,18 @@ async def _trickle(edge: Edge, r: mf.Route[float], wanted: int, count: int) -> l
     ]
 
 
-async def _idle(edge: Edge, seconds: float) -> list[Result]:
-    await edge.sensor.publish(LEVELS, 0.0, until="replicated", timeout=WAIT_S)
+async def _idle(edge: Edge, seconds: float, *, reports_progress: bool) -> list[Result]:
+    # A route has no progress reports if its events bring their own time.
+    time = None if reports_progress else time_ns()
+    case, wanted = ("link with a quiet route", 2) if reports_progress else ("idle link", 1)
+    await edge.sensor.publish(LEVELS, 0.0, time=time, until="replicated", timeout=WAIT_S)
     await asyncio.sleep(seconds)
     before = edge.line.counts()
     await asyncio.sleep(seconds)
     payload_mb, ip_mb = (count * DAY_S / seconds / 1e6 for count in edge.line.since(before))
     return [
-        Result.at_most("idle link: TCP payload", "MB/day", [payload_mb], 1),
-        Result.at_most("idle link: IP bytes", "MB/day", [ip_mb], 1),
+        Result.at_most(f"{case}: TCP payload", "MB/day", [payload_mb], wanted),
+        Result.at_most(f"{case}: IP bytes", "MB/day", [ip_mb], wanted),
     ]
 
 
@@ -172,7 +175,7 @@ async def _measure(folder: Path, *, quick: bool) -> list[Result]:
         rules = f'[links.edges]\nsites = ["edge-*"]\nrelay = "nats://127.0.0.1:{PORT}"\n'
         centre = await stack.enter_async_context(_site(folder, "centre", rules))
         edges: list[Edge] = []
-        for number, shape in enumerate((SLOW, CLEAN, CLEAN, CLEAN)):
+        for number, shape in enumerate((SLOW, CLEAN, CLEAN, CLEAN, CLEAN)):
             line = Line(number, shape)
             name = f"edge-{number}"
             rules = (
@@ -184,7 +187,8 @@ async def _measure(folder: Path, *, quick: bool) -> list[Result]:
                 _backlog(edges[0], centre, quick=quick),
                 _trickle(edges[1], LEVELS, 400, seconds),
                 _trickle(edges[2], LINGERING_LEVELS, 100, 2 * seconds),
-                _idle(edges[3], seconds),
+                _idle(edges[3], seconds, reports_progress=False),
+                _idle(edges[4], seconds, reports_progress=True),
             )
     return [result for part in results for result in part]
 
