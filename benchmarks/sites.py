@@ -92,7 +92,7 @@ async def _site(folder: Path, name: str, rules: str) -> AsyncGenerator[Node]:
                 if token.exists():
                     await operator.admin.query(LINK_JOIN, JoinSite(token.read_text(), name))
                 else:
-                    made = await operator.admin.query(LINK_INVITE, InviteSites("edges", name, 4))
+                    made = await operator.admin.query(LINK_INVITE, InviteSites("edges", name, 5))
                     token.write_text(made.token)
             running = tasks.create_task(link.admin.run_links())
             async with mesh.node("sensor") as sensor:
