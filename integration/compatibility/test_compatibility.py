@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
 RELEASES = sorted(path.parent for path in HERE.glob(f"*/{ARCHIVE}"))
-UNSUPPORTED = HERE / "0.2.0-disks.tar.xz"
+UNSUPPORTED = HERE / "level-2-disks.tar.xz"
 
 
 @pytest.fixture(scope="module", params=[None, *RELEASES], ids=["this", *(path.name for path in RELEASES)])
@@ -48,7 +48,7 @@ def test_a_released_version_has_its_files_recorded() -> None:
         assert HERE / mf.__version__ in RELEASES, "run `python -m integration.compatibility.write`"
 
 
-def test_the_files_of_version_0_2_are_refused_and_left_untouched(tmp_path: Path) -> None:
+def test_the_files_of_level_2_are_refused_and_left_untouched(tmp_path: Path) -> None:
     def contents() -> dict[Path, bytes]:
         return {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
 
@@ -67,7 +67,7 @@ def test_the_files_of_version_0_2_are_refused_and_left_untouched(tmp_path: Path)
         *(partial(command_tree(), line.split(), standalone_mode=False) for line in commands),
         partial(mf.History.load, site / "weights.arrow", plant.weights),
     ):
-        with pytest.raises(UnsupportedFormat, match=r"Meshfold 0\.2 has written .* was not changed"):
+        with pytest.raises(UnsupportedFormat, match=r"earlier Meshfold has written .* was not changed"):
             opener()
     assert contents() == before
 

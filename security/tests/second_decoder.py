@@ -427,7 +427,7 @@ def policy(case: dict[str, Any]) -> dict[str, Any]:
     cursor = Cursor(raw)
     magic, version, suite, cluster, voters, index, epoch, digest = cursor.numbers(">2sBB16s32sQI32s")
     need(magic == b"PR", "magic")
-    need(version >= 2, "version")
+    need(version >= 3, "version")
     need(suite in SUITES, "suite")
     body = cursor.take(cursor.numbers(">I")[0])
     count = cursor.take(1)[0]

@@ -107,15 +107,15 @@ def test_a_released_shape_changes_only_with_a_new_level(tmp_path: Path, changed:
         return "".join(formats.differences(tmp_path, {"a": codec}, {}, newest))
 
     original = nested(("hops", int, 0))
-    assert not recorded(Codec("a", changed), 2)
-    assert not recorded(Codec("a", original), 2)
+    assert not recorded(Codec("a", changed), 3)
+    assert not recorded(Codec("a", original), 3)
     (tmp_path / "1.0.0").mkdir()
-    (tmp_path / "1.0.0" / formats.LEVEL_FILE).write_text("2\n")
-    assert "needs a new level" in recorded(Codec("a", changed), 2)
-    assert "differs from format level 2" in recorded(VersionedCodec("a", changed, since=3), 3)
-    versioned = VersionedCodec[Any]("a", changed, since=3, earlier=[EarlierShape(2, original)])
-    assert "raise NEWEST_LEVEL" in recorded(versioned, 2)
-    assert not recorded(versioned, 3)
+    (tmp_path / "1.0.0" / formats.LEVEL_FILE).write_text("3\n")
+    assert "needs a new level" in recorded(Codec("a", changed), 3)
+    assert "differs from format level 3" in recorded(VersionedCodec("a", changed, since=4), 4)
+    versioned = VersionedCodec[Any]("a", changed, since=4, earlier=[EarlierShape(3, original)])
+    assert "raise NEWEST_LEVEL" in recorded(versioned, 3)
+    assert not recorded(versioned, 4)
 
 
 def test_equal_bounds_of_a_float_give_the_same_shape() -> None:

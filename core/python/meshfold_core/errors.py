@@ -218,7 +218,7 @@ class StoreDamaged(CoreError):
 
 
 class UnsupportedFormat(CoreError):
-    """A file, a folder or a record was written by a newer version of Meshfold, or by one before 0.3.
+    """A file, a folder or a record was written by a newer version of Meshfold, or before format level 3.
 
     The data was left unchanged. Fields: `path`, `version`, `supported`.
     """

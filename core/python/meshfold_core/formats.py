@@ -5,7 +5,7 @@ before anything is modified or repaired.
 
 A folder's version is stored in its `format-version` file and applies to all contents that have no version of
 their own. A folder without that file is new. Increment a version whenever the current code would misread what
-the new code writes. `check` must then also accept the versions of earlier releases, from 0.3 on.
+the new code writes. `check` must then also accept the versions of earlier releases, from format level 3 on.
 """
 
 from __future__ import annotations
@@ -35,26 +35,26 @@ class Format(Enum):
 
     #: context, keys, identity, grants, logins, policy, replay windows, schemas and audit logs,
     #: also below `nodes/`
-    STATE_FOLDER = ("state folder", 2)
+    STATE_FOLDER = ("state folder", 3)
     #: the encrypted root, the issuer, and join tokens
-    AUTHORITY_FOLDER = ("authority folder", 2)
+    AUTHORITY_FOLDER = ("authority folder", 3)
     #: the log, its snapshots and votes, and the keys of routes
-    CONTROL_LOG = ("control log", 2)
+    CONTROL_LOG = ("control log", 3)
     #: outboxes with their write-ahead log, consumer offsets, and local copies of changelogs
-    LOCAL_STORE = ("local store", 2)
-    LINK_FOLDER = ("folder of a link", 2)
-    LINK_JOURNAL = ("journal of a link", 2)
-    BACKUP = ("backup", 3)
-    HISTORY = ("history", 2)
+    LOCAL_STORE = ("local store", 3)
+    LINK_FOLDER = ("folder of a link", 3)
+    LINK_JOURNAL = ("journal of a link", 3)
+    BACKUP = ("backup", 4)
+    HISTORY = ("history", 3)
     #: the engine writes this version, in `core/stores/src/segment.rs`
     EVENT_LOG = ("event log", 1)
     FENCE = ("fence", 1)
     PACKS_FOLDER = ("folder of packs", 1)
     #: also the file of a `Memory` or a `SnapshotStore`
     KEYSPACE = ("keyspace", 1)
-    CHECKPOINT = ("checkpoint", 2)
+    CHECKPOINT = ("checkpoint", 3)
     GUARDED_WRITE = ("guarded write", 1)
-    NETWORK_STORE = ("store of a network", 2)
+    NETWORK_STORE = ("store of a network", 3)
     #: the last version that a gateway accepted, with the files that it references
     GATEWAY_FILE = ("saved gateway file", 1)
 
@@ -79,7 +79,7 @@ class Format(Enum):
         writer = "a newer Meshfold"
         fix = "upgrade Meshfold"
         if version < self.version:
-            writer = "Meshfold 0.2"
+            writer = "an earlier Meshfold"
             fix = "open it with that version, or move it away and start again"
         raise UnsupportedFormat(
             f"{writer} has written the {self.title} in {path}:"

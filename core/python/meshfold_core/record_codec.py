@@ -35,10 +35,10 @@ T = TypeVar("T")
 #: `trimmed` is MessagePack for an array-like struct, without the empty fields at its end.
 Encoding = Literal["msgpack", "json", "trimmed"]
 
-#: The oldest format level that this release can read. Level 1 was that of Meshfold 0.2.
-FIRST_LEVEL: Final = 2
+#: The oldest format level that this release can read. No published version has an earlier one.
+FIRST_LEVEL: Final = 3
 #: The newest format level that this release can read and write.
-NEWEST_LEVEL: Final[int] = 2
+NEWEST_LEVEL: Final[int] = 3
 
 #: Neither MessagePack nor UTF-8 ever starts with the byte 0xC1.
 _PREFIX: Final = b"\xc1L"

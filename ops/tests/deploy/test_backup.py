@@ -58,7 +58,7 @@ def test_the_public_key_is_not_enough_to_forge_a_backup(tmp_path: Path) -> None:
         content = msgspec.msgpack.encode(Backup(0, {name: b""}))
         fields = (sealed_root, certificate, wrap(content, key_path.read_bytes()[:32], DOMAIN + certificate))
         signature = signer.issuer.sign(DOMAIN, msgspec.msgpack.encode(fields))
-        return b"meshfold-backup/3\n" + SealedBackup(*fields, signature).encode()
+        return b"meshfold-backup/4\n" + SealedBackup(*fields, signature).encode()
 
     assert open_backup(signed_by(ours, ours), LOCK, "file").files == {"file": b""}
     for named in (ours, theirs):

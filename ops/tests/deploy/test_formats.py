@@ -197,7 +197,7 @@ def test_another_format_is_refused_and_left_untouched(form: Format, step: int, t
         openers = WRITERS[form](tmp_path)
     before = contents(tmp_path)
     for opener in openers:
-        message = f"{form.title}.*upgrade Meshfold" if step > 0 else f"0.2 has written the {form.title}"
+        message = f"{form.title}.*upgrade Meshfold" if step > 0 else f"an earlier .* the {form.title}"
         with pytest.raises(UnsupportedFormat, match=message) as caught:
             opener()
         assert (caught.value.version, caught.value.supported) == (form.version + step, form.version)

@@ -169,9 +169,7 @@ class PolicyRecord:
         if magic != b"PR":
             raise FrameRejected("magic", "not a policy record")
         if level < FIRST_LEVEL:
-            raise FrameRejected(
-                "version", "the policy is that of a mesh of Meshfold 0.2, which is not supported"
-            )
+            raise FrameRejected("version", f"the mesh has format level {level}, which is no longer supported")
         if suite not in SUITES:
             raise FrameRejected("suite", f"unknown cipher suite {suite}")
         (size,) = reader.unpack(">I")
