@@ -17,6 +17,7 @@ use crate::counters::Ledger;
 use crate::event::{Event, EventId, ParentRange, Tag};
 use crate::format_level::FormatLevel;
 use crate::ids::IdMap;
+use crate::inheritance::Inherited;
 use crate::inlet::Track;
 use crate::lightweight_event::LightweightEvent;
 use crate::node::Node;
@@ -124,6 +125,8 @@ pub struct Input {
     pub parents: Vec<EventId>,
     /// What the event records as its parents instead. `parents` still determines its trace and its taints.
     pub parent_ranges: Option<Vec<ParentRange>>,
+    /// The taints and labels of the parents that the caller has, which the graph may not retain.
+    pub inherited: Inherited,
     /// Taints of the event itself. Those of its parents are added.
     pub taints: u64,
     /// Clock domain of `time`.

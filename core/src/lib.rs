@@ -14,6 +14,7 @@ pub mod event;
 pub mod expr;
 pub mod format_level;
 pub mod ids;
+pub mod inheritance;
 mod inlet;
 pub mod json;
 pub mod key;

@@ -10,6 +10,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyInt, PyString};
 
 use crate::convert::{id, taint_bits, texts};
+use crate::event::Event;
 use crate::keys::full_key;
 use crate::values::instant;
 
@@ -46,13 +47,11 @@ pub(crate) fn input(py: Python<'_>, given: Given<'_, '_>, now: Moment) -> PyResu
             }
             "key" => input.key = Some(text(&name, &value)?),
             "device" => device = Some(of(&name, &value)?),
-            "parents" => {
-                let parents = value.try_iter()?.map(|parent| id(&parent?));
-                input.parents = parents.collect::<PyResult<_>>()?;
-            }
+            "parents" => set_parents(&mut input, &value)?,
             // These are not public: only consumers pass them.
             "_result" => input.result = of(&name, &value)?,
             "_parent_ranges" => set_parent_ranges(&mut input, &value)?,
+            "_inherited" => add_inherited(&mut input, &value)?,
             "correlation" => input.correlation = Some(text(&name, &value)?),
             "taints" => input.taints = taint_bits(py, &value)?,
             "labels" => input.labels = texts(py, &value, &name)?,
@@ -75,6 +74,26 @@ pub(crate) fn input(py: Python<'_>, given: Given<'_, '_>, now: Moment) -> PyResu
         input.context_ignored = input.outside.is_none();
     }
     Ok(input)
+}
+
+/// Read parents, which are events or their ids.
+fn set_parents(input: &mut Input, parents: &Bound<'_, PyAny>) -> PyResult<()> {
+    for parent in parents.try_iter()? {
+        let parent = parent?;
+        input.parents.push(id(&parent)?);
+        if let Ok(event) = parent.cast::<Event>() {
+            input.inherited.add_parent(&event.get().inner);
+        }
+    }
+    Ok(())
+}
+
+/// Read a result of `inherited_from`.
+fn add_inherited(input: &mut Input, pair: &Bound<'_, PyAny>) -> PyResult<()> {
+    let taints = taint_bits(pair.py(), &pair.get_item(0)?)?;
+    let labels = texts(pair.py(), &pair.get_item(1)?, "labels")?;
+    input.inherited.add(taints, &labels);
+    Ok(())
 }
 
 /// Read ranges in the form of `Event.parent_ranges`.

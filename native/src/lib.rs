@@ -123,7 +123,7 @@ mod meshfold_native {
     #[pymodule_export]
     const HASH_SLOTS: usize = crate::keys::HASH_SLOTS;
     #[pymodule_export]
-    use crate::lineage::{parent_ranges, set_intermediate};
+    use crate::lineage::{inherited_from, parent_ranges, set_intermediate};
     #[pymodule_export]
     use crate::mailbox::{MailboxBase, attach_mailbox, credit_rows, mailbox_of};
     #[pymodule_export]

@@ -1,4 +1,4 @@
-//! The parents that the outputs of a consumer get.
+//! The parents that the outputs of a consumer get, and what they inherit.
 
 #![allow(
     clippy::needless_pass_by_value,
@@ -6,6 +6,8 @@
 )]
 
 use meshfold_core::event::{Tag, add_spaced_range};
+use meshfold_core::inheritance::Inherited;
+use meshfold_core::registry::TAINTS;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
@@ -33,4 +35,18 @@ pub(crate) fn parent_ranges<'py>(
     }
     let rows = ranges.iter().map(|parents| range(py, parents));
     Ok((rows.collect::<PyResult<_>>()?, whole))
+}
+
+/// Return the taints and the labels that an event inherits from these parents. An id adds none.
+#[pyfunction]
+pub(crate) fn inherited_from(parents: Vec<Bound<'_, PyAny>>) -> (Vec<&'static str>, Vec<String>) {
+    let mut all = Inherited::default();
+    for parent in &parents {
+        if let Ok(event) = parent.cast::<Event>() {
+            all.add_parent(&event.get().inner);
+        }
+    }
+    let bits = (0..TAINTS.len()).filter(|bit| all.taints & (1 << bit) != 0);
+    let labels = all.labels.iter().map(ToString::to_string);
+    (bits.map(|bit| TAINTS[bit]).collect(), labels.collect())
 }

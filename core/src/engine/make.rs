@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use super::{Engine, Input, Moment};
+use crate::batch::TEXTS_MAX;
 use crate::event::{Event, EventId, Extra, ParentRange, Parents, add_parent, root_trace};
+use crate::inheritance::Inherited;
 use crate::operator::Item;
 use crate::origin::Origin;
 use crate::payload::Payload;
@@ -26,10 +28,10 @@ impl Engine {
     pub(super) fn make(&mut self, route: usize, input: &mut Input) -> Arc<Event> {
         let own = self.next_id(route);
         let (trace, causality, sampled) = self.chain(own, input);
-        let (parents, inherited) = self.inherit(&std::mem::take(&mut input.parents));
+        let (parents, inherited) = self.inherit(input);
         let parents = input.parent_ranges.take().unwrap_or(parents);
         let (parents, truncated) = self.without_intermediate(parents.into());
-        let taints = input.taints | self.routes[route].marks | inherited | truncated;
+        let taints = inherited.taints | self.routes[route].marks | truncated;
         self.routes[route].next_seq += 1;
         self.routes[route].has_given_times |= input.is_dated;
         Arc::new(Event {
@@ -55,7 +57,7 @@ impl Engine {
                 operator: None,
                 payload_ref: input.payload_ref.take(),
                 guards: std::mem::take(&mut input.guards),
-                labels: std::mem::take(&mut input.labels),
+                labels: inherited.labels,
                 parents,
                 is_intermediate: self.routes[route].is_intermediate,
                 origin: Origin::LOCAL,
@@ -118,6 +120,10 @@ impl Engine {
             parents => parents.into(),
         };
         let (parents, truncated) = self.without_intermediate(parents);
+        if item.labels.len() > TEXTS_MAX {
+            item.labels.truncate(TEXTS_MAX);
+            item.mark(LINEAGE_TRUNCATED);
+        }
         let (payload, payload_ref) = match &item.value {
             Value::Forwarded(source) => (None, Some(self.routes[route].forwarded.add(own, source))),
             _ => (payload, None),
@@ -165,21 +171,26 @@ impl Engine {
 
     /// Return the taints that an event would get if it were published with this input.
     pub(super) fn marks_of(&mut self, input: &Input) -> u64 {
-        taint::join(input.taints, self.inherit(&input.parents).1)
+        taint::normalize(self.inherit(input).1.taints)
     }
 
-    /// Return the parents in the form that an event stores, and their taints.
-    fn inherit(&mut self, parents: &[EventId]) -> (Vec<ParentRange>, u64) {
-        let (mut ranges, mut taints) = (Vec::new(), 0);
-        for id in parents {
+    /// Return the parents in the form that an event stores, and their taints and labels together with its own.
+    fn inherit(&mut self, input: &Input) -> (Vec<ParentRange>, Inherited) {
+        let mut ranges = Vec::new();
+        let mut all = Inherited {
+            taints: input.taints,
+            labels: input.labels.clone(),
+        };
+        all.add(input.inherited.taints, &input.inherited.labels);
+        for id in &input.parents {
             if !add_parent(&mut ranges, *id) {
-                taints |= LINEAGE_TRUNCATED;
+                all.taints |= LINEAGE_TRUNCATED;
             }
             if let Some(parent) = self.known(*id) {
-                taints |= parent.taints;
+                all.add_parent(&parent);
             }
         }
-        (ranges, taints)
+        (ranges, all)
     }
 
     /// Return the trace (None: the default trace of the causality), the causality, and whether the trace is recorded.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::progress_tracker::Mark;
 use super::{Emitted, Item, Lineage, Record};
+use crate::batch::TEXTS_MAX;
 use crate::event::{self, Event, EventId, Extra, ParentRange, add_range, root_trace};
 use crate::origin::OriginId;
 use crate::payload::Payload;
@@ -575,10 +576,11 @@ impl Chunk {
     }
 
     /// Add `other` to the causes of all rows. Returns false, and changes nothing, if the result would differ between
-    /// rows.
+    /// rows, or might have too many labels.
     pub(crate) fn also(&mut self, other: &Item) -> bool {
         let lineage = &other.lineage;
-        if !matches!(self.parents, Parents::Own) {
+        let labels = self.common.labels.len() + other.labels.len();
+        if !matches!(self.parents, Parents::Own) || labels > TEXTS_MAX {
             return false;
         }
         let own = self.source(0).range();

@@ -1,5 +1,6 @@
 //! The base class of `Tick`: the methods that an actor calls for every event.
 
+use meshfold_core::inheritance::Inherited;
 use meshfold_core::operator::inbox::{Cause, Emit, Further};
 use meshfold_core::operator::inputs::Inputs;
 use pyo3::exceptions::PyValueError;
@@ -59,23 +60,28 @@ fn further(
     parents: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<Option<Box<Further>>> {
     let mut further = Further::default();
+    let mut all = Inherited::default();
     if let Some(taints) = taints {
-        further.taints = taint_bits(taints.py(), taints)?;
+        all.taints = taint_bits(taints.py(), taints)?;
     }
     if let Some(labels) = labels {
-        further.labels = texts(labels.py(), labels, "labels")?;
+        all.labels = texts(labels.py(), labels, "labels")?;
     }
     if let Some(parents) = parents {
         for parent in parents.try_iter()? {
             let parent = parent?;
             let event = parent.cast::<Event>().ok().map(|event| &event.get().inner);
-            further.taints |= event.map_or(0, |event| event.taints);
+            if let Some(event) = event {
+                all.add_parent(event);
+            }
             match event.filter(|event| event.is_intermediate) {
                 Some(event) => further.parents.extend_from_slice(&event.parents),
                 None => further.parents.push(id(&parent)?.range()),
             }
         }
     }
+    further.taints = all.taints;
+    further.labels = all.labels;
     let any = further.taints != 0 || !further.labels.is_empty() || !further.parents.is_empty();
     Ok(any.then(|| Box::new(further)))
 }
@@ -298,8 +304,9 @@ impl TickBase {
     /// :param key: replaces the key of the tick. The `full_key` of an event with a device also replaces the device
     /// :param taints: taints besides those of the inputs, such as those of earlier events in the state
     /// :param labels: labels besides those of the inputs
-    /// :param parents: earlier events, or their ids, that the value also depends on. An event adds its taints. In a
-    ///     pipeline, prefer events: an id leads to the stored inputs only while the port retains its event
+    /// :param parents: earlier events, or their ids, that the value also depends on. An event adds its taints and
+    ///     labels. In a pipeline, prefer events: an id leads to the stored inputs only while the port retains its
+    ///     event
     /// :raises `EncodeError`: if the value does not fit the type of the output
     /// :raises `TaintExceeded`: if the taints of the inputs exceed the declared bound of the output
     /// :raises `QueueFull`: if the tick has emitted 1,048,576 values

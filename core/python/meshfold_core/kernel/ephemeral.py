@@ -77,7 +77,7 @@ class Ephemeral(Closing, Generic[T]):
             )
         if to.addr.layer == "ephemeral":
             raise WiringError(f"{to.text} is ephemeral, too", fix="promote to a normal route", item=to.text)
-        return self._graph.publish(to, last.value, parents=[last], taints=last.taints)
+        return self._graph.publish(to, last.value, parents=[last])
 
     def close(self) -> None:
         """End the lifetime now: detach everything and drop the last event. Idempotent."""

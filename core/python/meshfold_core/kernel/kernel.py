@@ -127,6 +127,9 @@ class Kernel(GraphBase, Closing):
             too
         """
         since = time.monotonic()
+        if (parents := envelope.get("parents")) is not None:
+            # An iterator would be empty at the second attempt.
+            envelope["parents"] = list(parents)
         while True:
             try:
                 return self.try_publish(r, value, **envelope)

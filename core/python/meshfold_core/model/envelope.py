@@ -25,6 +25,7 @@ class Envelope(TypedDict, total=False):
     #: the device that the event is about, such as `event.device` of its cause
     device: str | None
     #: events that caused this one, or their ids; the event continues their trace and inherits their taints
+    #: and labels. An id passes them on only if the graph retains its event, or a handler is processing it
     parents: Iterable[Event[Any] | str] | None
     #: an application id that is shared by related events
     correlation: str | None

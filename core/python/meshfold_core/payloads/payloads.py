@@ -130,8 +130,6 @@ class Payloads:
             "device": event.device,
             "key": event.key,
             "correlation": event.correlation,
-            "taints": event.taints,
-            "labels": event.labels,
         }
         if event.payload is not None:
             return self._graph.publish(sink, event.value, **envelope)

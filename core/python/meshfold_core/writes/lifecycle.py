@@ -112,7 +112,7 @@ class Lifecycle(Generic[I, O]):
         self._step = seen
         self._attempts += 1
         self._backoff_ends = now_ns(self._graph) + int(self._retry.delay(self._attempts) * 1e9)
-        parents = [] if observed is None else [observed.id]
+        parents = [] if observed is None else [observed]
         return self._shadow.request(request, epoch=now, parents=parents)
 
     def status(self) -> LifecycleStatus[I, O]:

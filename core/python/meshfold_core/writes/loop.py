@@ -148,7 +148,7 @@ class ControlLoop(Closing):
             encoded = [(r, self._checked(r, value)) for r, value in values.items()]
         except Exception as error:  # noqa: BLE001 - a failing loop is counted and continues with the next epoch
             return LoopRun(epoch, "failed", error=error)
-        parents = [event.id for event in events.values()]
+        parents = list(events.values())
         guard = [f"not_before_epoch:{epoch + 1}"]
         writes = [
             publish_owned(

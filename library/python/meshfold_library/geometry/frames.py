@@ -98,7 +98,14 @@ class Frames(Actor):
             except PoseUnavailable as unknown:
                 if not is_overdue:
                     continue
-                tick.emit(self.unplaced, Unplaced(name, str(unknown)), key=entry.key, parents=[name])
+                tick.emit(
+                    self.unplaced,
+                    Unplaced(name, str(unknown)),
+                    key=entry.key,
+                    parents=[name],
+                    taints=entry.received.taints,
+                    labels=entry.received.labels,
+                )
                 text = f"an event could not be placed: {unknown}"
                 tick.problems.report("poses", text, fix="check the poses and their times", severity="warning")
             del waiting[name]

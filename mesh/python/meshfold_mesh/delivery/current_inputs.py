@@ -1,8 +1,9 @@
-"""Makes the stored events of a handler's call the parents of what it publishes."""
+"""Passes the lineage of a handler's events, or of a worker's job, on to what that code publishes."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Iterable, Sequence
 from contextvars import ContextVar
 from functools import cached_property
 from typing import Any, Final, cast
@@ -10,7 +11,7 @@ from typing import Any, Final, cast
 from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
-from meshfold_native import parent_ranges
+from meshfold_native import inherited_from, parent_ranges
 
 __all__ = ("CurrentInputs", "with_current_inputs")
 
@@ -21,29 +22,54 @@ class CurrentInputs:
     """A context manager for one call. A task that outlives the call is no longer attributed to it."""
 
     def __init__(self, events: Sequence[Event[Any]]) -> None:
-        self._events = events
-        self.is_active = events[0].route.is_durable
+        #: empty after the call
+        self.events = events
 
     def __enter__(self) -> None:
         self._token = _CURRENT.set(self)
 
     def __exit__(self, *_: object) -> None:
-        self.is_active = False
-        _CURRENT.reset(self._token)
+        self.events = ()
+        # A worker can leave the block of a job in another task or thread than the one that entered it.
+        with contextlib.suppress(ValueError):
+            _CURRENT.reset(self._token)
 
     @cached_property
-    def ranges(self) -> tuple[Sequence[object], bool]:
-        """The events as ranges, and whether all of them fit."""
-        return parent_ranges(self._events)
+    def by_id(self) -> dict[str, Event[Any]]:
+        """The events by their ids."""
+        return {event.id: event for event in self.events}
+
+    @cached_property
+    def envelope(self) -> dict[str, object]:
+        """The options of `publish` for an event that these events have caused."""
+        added: dict[str, object] = {}
+        events = self.events
+        taints, labels = inherited_from(events)
+        if events and events[0].route.is_durable:
+            added["_parent_ranges"], is_whole = parent_ranges(events)
+            if not is_whole:
+                taints.append(Taint.LINEAGE_TRUNCATED)
+        if taints or labels:
+            added["_inherited"] = taints, labels
+        return added
 
 
 def with_current_inputs(envelope: Envelope) -> Envelope:
-    """Return an envelope with the inputs of the calling handler as its parents, unless it has `parents`."""
+    """Return an envelope that inherits from the inputs of the calling code, unless it has `parents`.
+
+    Only stored inputs are recorded as parents, because `why` could not find the others.
+    """
+    if (parents := envelope.get("parents")) is not None:
+        return {**envelope, "parents": resolve_parents(parents)}
     inputs = _CURRENT.get()
-    if inputs is None or not inputs.is_active or envelope.get("parents") is not None:
+    if inputs is None or not inputs.events:
         return envelope
-    ranges, is_whole = inputs.ranges
-    added: dict[str, Any] = {"_parent_ranges": ranges}
-    if not is_whole:
-        added["taints"] = [*(envelope.get("taints") or ()), Taint.LINEAGE_TRUNCATED]
-    return cast("Envelope", {**envelope, **added})
+    return cast("Envelope", {**envelope, **inputs.envelope})
+
+
+def resolve_parents(parents: Iterable[Event[Any] | str]) -> list[Event[Any] | str]:
+    """Return the parents, with the inputs of the calling code in place of their ids."""
+    inputs = _CURRENT.get()
+    if inputs is None:
+        return list(parents)
+    return [inputs.by_id.get(parent, parent) if isinstance(parent, str) else parent for parent in parents]

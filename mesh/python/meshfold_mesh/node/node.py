@@ -316,7 +316,8 @@ class Node:
 
         Events are published in call order, unless a call has to wait because of backpressure. Concurrent
         calls share one disk write. An event without `parents` continues the active OpenTelemetry span. If a
-        handler of a durable route publishes it, its parents are the events of that call.
+        handler of a durable route publishes it, its parents are the events of that call. In any handler, and
+        in the `with` block of a job, it inherits the taints and labels of the input.
 
         :param until: the acknowledgement level to wait for on a durable route: `local`, `broker`, `processed`
             or `replicated`. See `Publisher.reached`.
@@ -348,8 +349,8 @@ class Node:
         retry the same batch on this node, also after a restart. The retry has the same event ids, and every
         reader drops it as a duplicate. The same `producer` on another node is another producer.
 
-        Unlike `publish`, it bypasses the local graph. The events reach only readers of the store, and do not
-        inherit the taints of their parents. An empty batch only declares the route.
+        Unlike `publish`, it bypasses the local graph. The events reach only readers of the store. They get
+        parents, taints and labels as in `publish`. An empty batch only declares the route.
 
         If any event has a `time`, the batch belongs to the origin of its `producer`, or else of its
         `principal` or of this node, and windows wait for that origin. Otherwise it holds no result back.

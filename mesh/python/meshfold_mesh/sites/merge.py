@@ -208,7 +208,7 @@ class Merge(Bridge):
                 await audit.flush()
 
     async def _publish(self, merged: MergeResult) -> None:
-        # The parents are not in this graph, so the graph cannot propagate their taints.
+        # A merged value also keeps STATE_RECOMPUTED, which is not inherited.
         taints: list[str] = [taint for parent in merged.parents for taint in parent.taints]
         taints += [Taint.COHERENCE_CONFLICT] if merged.losers else []
         time = max(parent.time for parent in merged.parents)

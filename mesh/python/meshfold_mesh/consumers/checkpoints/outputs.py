@@ -138,7 +138,7 @@ class Outputs:
                 publisher = share.attribution
             events = batch_events(route, output.meta, output.payload, producer, producer_id.incarnation, ())
             for event in self._newest[output.address].with_repeats(events):
-                # This graph does not know the parent, so the taints are not inherited.
+                # The copy also keeps STATE_RECOMPUTED, which is not inherited.
                 envelope: dict[str, Any] = {
                     "device": event.device,
                     "key": event.key,

@@ -13,6 +13,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.queues.delay import checked_seconds
 from meshfold_mesh.consumers.queues.settlements import Settlement, Settlements
+from meshfold_mesh.delivery.current_inputs import CurrentInputs
 from meshfold_mesh.protocol.queues import JOB_BYTES_MAX, REASON_CHARS_MAX, Outcome
 
 __all__ = ("Job", "Lease")
@@ -77,11 +78,15 @@ class Job(Generic[T]):
     Use it as a context manager. Leaving the block normally acknowledges the job, an exception returns it to
     the queue for another attempt, and `Rejected` makes it a dead letter. Only the first outcome of a job
     counts. The lease lasts as long as the program holds this object and its node is alive.
+
+    Inside the block, the job is the parent of what `Node.publish` publishes, which inherits its taints and
+    labels.
     """
 
     def __init__(self, lease: Lease, results: Route[Any] | None) -> None:
         self._lease = lease
         self._results = results
+        self._blocks: list[CurrentInputs] = []
         self.event: Event[T] = lease.event
         #: identifies this delivery
         self.ticket = lease.ticket
@@ -165,11 +170,15 @@ class Job(Generic[T]):
         return data
 
     def __enter__(self) -> Self:
+        self._blocks.append(CurrentInputs([self.event]))
+        self._blocks[-1].__enter__()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if self._blocks:
+            self._blocks.pop().__exit__()
         if error is None:
             self.ack()
         else:

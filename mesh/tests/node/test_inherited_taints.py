@@ -1,0 +1,117 @@
+"""What application code publishes on a node inherits the taints and labels of its inputs."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import meshfold as mf
+from meshfold.actors import Actor, In, Out, Tick
+from meshfold.testing import SimulatedMesh
+
+STORED = mf.route("camera/door/stored", int, retention="1d")
+LIVE = mf.route("camera/door/live", int)
+RESULTS = mf.route("office/door/results", str, retention="1d")
+COPIES = mf.route("office/door/copies", str, retention="1d")
+LATEST = mf.route("office/door/latest", int, latest=True)
+PERSONAL: dict[str, Any] = {"taints": ["TRUST_UNVERIFIED"], "labels": ["personal"]}
+
+
+def metadata(event: mf.Event[Any]) -> dict[str, Any]:
+    return {"taints": event.taints, "labels": event.labels}
+
+
+async def results_of(node: mf.Node) -> dict[str, dict[str, Any]]:
+    return {event.value: metadata(event) for event in await node.history(RESULTS)}
+
+
+async def test_every_kind_of_handler_passes_on_taints_and_labels(simulated_mesh: SimulatedMesh) -> None:
+    camera, office = await simulated_mesh.start("camera", "office")
+
+    @office.on(STORED, batch=2, linger="1s")
+    async def batch(events: list[mf.Event[int]]) -> None:
+        await office.publish(RESULTS, "batch")
+        await office.append(RESULTS, [("append", {}), ("append parent", {"parents": events[:1]})])
+        await office.publish(RESULTS, "parent", parents=iter(events[:1]))
+        await office.publish(RESULTS, "id", parents=[events[0].id])
+        await office.publish(RESULTS, "other parent", parents=[events[1].id])
+        await office.publish(RESULTS, "no parent", parents=[])
+
+    @office.on(STORED)
+    def thread(value: int) -> None:
+        office.publish(RESULTS, f"thread {value}").result()
+
+    @office.on(LIVE)
+    async def live(value: int) -> None:
+        await office.publish(RESULTS, "live")
+
+    camera.share(LIVE)
+    await simulated_mesh.advance(3)
+    await camera.publish(STORED, 1, **PERSONAL)
+    await camera.publish(STORED, 2)
+    await camera.publish(LIVE, 1, **PERSONAL)
+    await simulated_mesh.advance(5)
+    assert await results_of(camera) == {
+        **dict.fromkeys(["batch", "append", "append parent", "parent", "id", "thread 1", "live"], PERSONAL),
+        **{name: {"taints": [], "labels": []} for name in ["other parent", "no parent", "thread 2"]},
+    }
+
+
+async def test_a_worker_passes_on_the_taints_and_labels_of_its_job(simulated_mesh: SimulatedMesh) -> None:
+    camera, office = await simulated_mesh.start("camera", "office")
+    async with office.queue("faces", STORED, results=COPIES).consumer() as consumer:
+        frame = await camera.publish(STORED, 1, **PERSONAL)
+        with await anext(aiter(consumer)) as job:
+            during = await office.publish(RESULTS, "during")
+            await job.ack("result")
+        after = await office.publish(RESULTS, "after")
+    await simulated_mesh.advance(3)
+    assert metadata(during) == metadata((await camera.history(COPIES))[0]) == PERSONAL
+    assert (during.parents, after.parents, after.labels) == ([frame.id], [], [])
+
+
+class WithFirst(Actor):
+    """Names its first input as a parent of each result."""
+
+    frame = In(int)
+    out = Out(int)
+    first: mf.Event[Any] | None = None
+
+    def run(self, tick: Tick[None]) -> None:
+        self.first = self.first or tick.event("frame")
+        tick.emit(self.out, tick[self.frame], parents=[self.first])
+        tick.done()
+
+
+async def test_a_parent_that_an_actor_names_passes_its_labels_to_a_latest_route(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    camera, office = await simulated_mesh.start("camera", "office")
+
+    @office.pipeline("faces")
+    def faces(graph: mf.Graph) -> None:
+        net = mf.Network(graph, "net")
+        net.add("first", WithFirst())
+        net.start()
+        graph.connect(STORED, net.route("first.frame"))
+        graph.connect(net.route("first.out"), LATEST)
+
+    await camera.publish(STORED, 1, **PERSONAL)
+    await camera.publish(STORED, 2)
+    await simulated_mesh.advance(5)
+    result = await anext(camera.stream(LATEST))
+    assert (result.value, metadata(result)) == (2, PERSONAL)
+
+
+async def test_a_pipeline_takes_what_a_handler_publishes_for_a_recomputed_result(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    camera, office = await simulated_mesh.start("camera", "office")
+    office.pipe(COPIES).into(RESULTS)
+
+    @office.on(STORED)
+    async def copy(value: int) -> None:
+        await office.publish(COPIES, "copy")
+
+    await camera.publish(STORED, 1, taints=["STATE_RECOMPUTED", "STATE_PARTIAL"])
+    await simulated_mesh.advance(5)
+    assert await results_of(camera) == {"copy": {"taints": ["STATE_PARTIAL"], "labels": []}}
