@@ -57,3 +57,11 @@ def test_an_event_that_would_inherit_too_many_labels_keeps_its_own_and_is_tainte
         assert window is not None and "own" in published.labels
         for result in (window, published):
             assert (result.taints, len(result.labels)) == (["LINEAGE_TRUNCATED"], 64)
+
+
+def test_a_guarded_write_inherits_from_a_parent_that_is_gone_when_it_is_sent() -> None:
+    with mf.Graph() as graph:
+        write = graph.writes.publish(RESULTS, 1, parents=[personal_frame(graph, 100)])
+        graph.writes.scheduler().run()
+        assert write.sent is not None
+        assert "TRUST_UNVERIFIED" in write.sent.taints and write.sent.labels == ["personal"]

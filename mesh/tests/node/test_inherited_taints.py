@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 import meshfold as mf
 from meshfold.actors import Actor, In, Out, Tick
 from meshfold.testing import SimulatedMesh
@@ -115,3 +117,23 @@ async def test_a_pipeline_takes_what_a_handler_publishes_for_a_recomputed_result
     await camera.publish(STORED, 1, taints=["STATE_RECOMPUTED", "STATE_PARTIAL"])
     await simulated_mesh.advance(5)
     assert await results_of(camera) == {"copy": {"taints": ["STATE_PARTIAL"], "labels": []}}
+
+
+@pytest.mark.mesh(
+    rules='[roles.office]\nreads = ["camera/>"]\ncalls = ["camera/>"]\n[nodes]\noffice = ["office"]'
+)
+async def test_a_write_request_inherits_on_the_node_of_the_device(simulated_mesh: SimulatedMesh) -> None:
+    camera, office = await simulated_mesh.start("camera", "office")
+    zoom = mf.route("camera/door/zoom", int, plane="write", variant="request")
+    requests: list[mf.Event[int]] = []
+    camera.graph.observe(zoom, requests.append)
+    await camera.share(zoom).ready()
+
+    @office.on(STORED)
+    async def follow(event: mf.Event[int]) -> None:
+        for parents in (None, [event], ()):
+            await office.request(zoom, 1, parents=parents)
+
+    await camera.publish(STORED, 1, **PERSONAL)
+    await simulated_mesh.advance(5)
+    assert list(map(metadata, requests)) == [PERSONAL, PERSONAL, {"taints": [], "labels": []}]

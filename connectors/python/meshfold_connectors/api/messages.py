@@ -93,6 +93,10 @@ class NewEvent(_Input):
         Annotated[list[str], Meta(max_length=64, description="Pass on the taints of the parents.")]
         | UnsetType
     ) = UNSET
+    labels: (
+        Annotated[list[str], Meta(max_length=64, description="Pass on the labels of the parents.")]
+        | UnsetType
+    ) = UNSET
     traceparent: (
         Annotated[str, Meta(max_length=55, description="Overrides the header for this event.")] | UnsetType
     ) = UNSET
@@ -143,6 +147,7 @@ class Event(msgspec.Struct):
     result_id: (
         Annotated[str, Meta(description="The same for all updates of one result of a window.")] | UnsetType
     ) = UNSET
+    labels: list[str] | UnsetType = UNSET
 
 
 class Gap(msgspec.Struct):

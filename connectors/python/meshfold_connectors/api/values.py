@@ -101,4 +101,5 @@ def event_message(event: Event[Any]) -> messages.Event:
         or_unset(event.key),
         or_unset(event.device),
         UNSET if event.result_id is None else str(event.result_id),
+        event.labels or UNSET,
     )

@@ -199,7 +199,7 @@ class Scheduler:
         guards = [f"not_before_epoch:{write.not_before_epoch}"] if write.not_before_epoch else []
         if write.expires_at_epoch is not None:
             guards.append(f"expires_at_epoch:{write.expires_at_epoch}")
-        taints = ["SCHED_GATED" if gated else "SCHED_READY"]
+        taints = ["SCHED_GATED" if gated else "SCHED_READY", *write.taints]
         if write.repeated:
             taints.append("DELIVERY_DUPLICATED")
             write.repeated = False
@@ -212,6 +212,7 @@ class Scheduler:
             epoch=epoch,
             guards=guards,
             taints=taints,
+            labels=write.labels,
         )
         sent.append(event)
         write.sent = event
@@ -228,9 +229,14 @@ class Scheduler:
             "attempts": write.attempts,
         }
         parents = [*write.parents, *([write.sent.id] if write.sent is not None else [])]
-        self._graph.publish(debug_route(write.target), told, parents=parents, taints=["SCHED_EXPIRED"])
+        taints = ["SCHED_EXPIRED", *write.taints]
+        self._graph.publish(
+            debug_route(write.target), told, parents=parents, taints=taints, labels=write.labels
+        )
         if write.dead_letter is not None:
-            self._graph.publish(write.dead_letter, write.value, parents=parents, taints=["SCHED_EXPIRED"])
+            self._graph.publish(
+                write.dead_letter, write.value, parents=parents, taints=taints, labels=write.labels
+            )
 
     def snapshot(self) -> SchedulerSnapshot:
         """Return the waiting writes, each with the guards that do not hold in the next epoch."""

@@ -37,6 +37,9 @@ class GuardedWrite(Generic[T]):
     retry: Retry
     dead_letter: Route[T] | None
     parents: list[str]
+    #: what it inherits from its parents
+    taints: list[str]
+    labels: list[str]
     baseline: tuple[bytes, bytes, int] | None
     after_baseline: tuple[bytes, bytes, int] | None
     attempts: int = 0

@@ -49,6 +49,8 @@ class StoredWrite(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     retry: Retry
     dead_letter: tuple[str, bytes] | None
     parents: list[str]
+    taints: list[str]
+    labels: list[str]
     baseline: _Mark | None
     after_baseline: _Mark | None
     attempts: int

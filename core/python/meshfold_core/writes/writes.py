@@ -20,7 +20,7 @@ from meshfold_core.writes.binding import Shadow, ShadowState, WriteBinding, inst
 from meshfold_core.writes.guarded import Scheduler, SchedulerRun, SchedulerSnapshot
 from meshfold_core.writes.guarded_write import GuardedWrite
 from meshfold_core.writes.loop import ControlLoop, Frame, Missing
-from meshfold_native import declare
+from meshfold_native import declare, inherited_from
 
 if TYPE_CHECKING:
     from meshfold_core.kernel.kernel import Kernel
@@ -176,12 +176,14 @@ class Writes:
             the first epoch after its backoff. The last attempt is also followed by a backoff before the write
             fails
         :param dead_letter: receives the value if it expires or is never acknowledged
-        :param parents: the events that caused the write
+        :param parents: the events that caused the write. It inherits their taints and labels
         :raises EncodeError: if the value does not match the schema
         :raises QueueFull: if 2048 writes are waiting
         :raises WiringError: if `retry` allows several attempts and there is no `ack_route`,
             or if it has a `then`
         """
+        parents = list(parents or ())
+        taints, labels = inherited_from(parents)
         return self.scheduler().put(
             target,
             value,
@@ -194,7 +196,9 @@ class Writes:
             ack_route=ack_route,
             retry=Retry(0, backoff=0) if retry is None else plain_retry(retry),
             dead_letter=dead_letter,
-            parents=[parent if isinstance(parent, str) else parent.id for parent in parents or ()],
+            parents=[parent if isinstance(parent, str) else parent.id for parent in parents],
+            taints=taints,
+            labels=labels,
         )
 
     def persist(self, store: Keyspace, *routes: Route[Any]) -> int:

@@ -13,7 +13,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
 from meshfold_native import inherited_from, parent_ranges
 
-__all__ = ("CurrentInputs", "with_current_inputs")
+__all__ = ("CurrentInputs", "inherited", "with_current_inputs")
 
 _CURRENT: Final[ContextVar[CurrentInputs | None]] = ContextVar("inputs of a handler", default=None)
 
@@ -60,14 +60,22 @@ def with_current_inputs(envelope: Envelope) -> Envelope:
     Only stored inputs are recorded as parents, because `why` could not find the others.
     """
     if (parents := envelope.get("parents")) is not None:
-        return {**envelope, "parents": resolve_parents(parents)}
+        return {**envelope, "parents": _resolve(parents)}
     inputs = _CURRENT.get()
     if inputs is None or not inputs.events:
         return envelope
     return cast("Envelope", {**envelope, **inputs.envelope})
 
 
-def resolve_parents(parents: Iterable[Event[Any] | str]) -> list[Event[Any] | str]:
+def inherited(parents: Iterable[Event[Any] | str] | None) -> tuple[list[str], list[str]]:
+    """Return the taints and labels of some parents, or for None those of the inputs of the calling code."""
+    if parents is not None:
+        return inherited_from(_resolve(parents))
+    inputs = _CURRENT.get()
+    return inherited_from(() if inputs is None else inputs.events)
+
+
+def _resolve(parents: Iterable[Event[Any] | str]) -> list[Event[Any] | str]:
     """Return the parents, with the inputs of the calling code in place of their ids."""
     inputs = _CURRENT.get()
     if inputs is None:

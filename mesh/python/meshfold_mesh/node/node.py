@@ -46,6 +46,7 @@ from meshfold_core.model.route import Route, check_route
 from meshfold_core.operators.pipeline import Pipeline
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.consumers.consumer import Consumer
+from meshfold_mesh.delivery.current_inputs import inherited
 from meshfold_mesh.live.base import Bridge, Level, Publisher
 from meshfold_mesh.member.config.find_mesh import find_mesh
 from meshfold_mesh.member.context import Context
@@ -987,7 +988,7 @@ class Node:
         key: str | None = None,
         time: Instant | None = None,
         correlation: str | None = None,
-        parents: Iterable[Event[Any] | str] = (),
+        parents: Iterable[Event[Any] | str] | None = None,
         traceparent: str | None = None,
     ) -> Reply[WriteResponse[T]]:
         """Send a write request, such as a new setpoint, to the owner of a request route,
@@ -1005,7 +1006,7 @@ class Node:
         :param node: the name of the owner, if several nodes share the route
         :param token: the fencing token of a leadership, if the route is shared with a fence
         :param key: the partition key of the event. Like `time`, `correlation` and `parents`, it has the same
-            meaning as in `Graph.publish`
+            meaning as in `Graph.publish`. The event inherits taints and labels as in `publish`
         :param traceparent: a W3C trace context that the event continues, within this site
         :raises GrantDenied: if this node has no grant with WRITE_REQUEST on the route
         :raises TransportTimeout: if no node shares the route, or if no response arrives. In the second case
@@ -1022,6 +1023,7 @@ class Node:
         """
         timeout = to_seconds(timeout, "timeout")
         client = self._running().clients.writes
+        parents = None if parents is None else list(parents)
         return self._reply(
             client.request(
                 r,
@@ -1032,7 +1034,8 @@ class Node:
                 key=key,
                 time=None if time is None else instant_ns(time, "time"),
                 correlation=correlation,
-                parents=parents,
+                parents=parents or (),
+                inherited=inherited(parents),
                 traceparent=traceparent,
             )
         )

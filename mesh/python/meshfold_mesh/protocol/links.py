@@ -228,6 +228,9 @@ class SiteWrite(Record, frozen=True, kw_only=True, omit_defaults=True):
     time: Annotated[int, msgspec.Meta(ge=TIME_NS_MIN, le=TIME_NS_MAX)] | None = None
     correlation: str | None = None
     parents: list[str] = []
+    #: what the event inherits from its parents
+    taints: Annotated[list[str], msgspec.Meta(max_length=64)] = []
+    labels: Annotated[list[str], msgspec.Meta(max_length=64)] = []
     #: the name of the remote owner, if the route has several
     node: Name | None = None
     #: the requester's remaining timeout, and its deadline on its wall clock

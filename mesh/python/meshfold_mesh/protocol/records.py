@@ -181,6 +181,9 @@ class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
     time: Annotated[int, msgspec.Meta(ge=TIME_NS_MIN, le=TIME_NS_MAX)] | None = None
     correlation: str | None = None
     parents: list[str] = []
+    #: what the event inherits from its parents
+    taints: Annotated[list[str], msgspec.Meta(max_length=64)] = []
+    labels: Annotated[list[str], msgspec.Meta(max_length=64)] = []
     traceparent: str | None = None
     #: `election:number` of the writer's leadership; empty if it claims none
     token: str = ""

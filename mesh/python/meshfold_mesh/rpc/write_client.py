@@ -147,9 +147,13 @@ class WriteClient:
         time: int | None,
         correlation: str | None,
         parents: Iterable[Event[Any] | str],
+        inherited: tuple[list[str], list[str]],
         traceparent: str | None = None,
     ) -> WriteResponse[T]:
-        """Send a write request to the owner of `r`. See `Node.request`."""
+        """Send a write request to the owner of `r`. See `Node.request`.
+
+        :param inherited: the taints and the labels of the event
+        """
         check_request_route(r)
         if time is not None and not TIME_NS_MIN <= time <= TIME_NS_MAX:
             raise WiringError(f"the time {time} ns has more than 64 bits", item="time")
@@ -168,6 +172,8 @@ class WriteClient:
             parents=[parent if isinstance(parent, str) else parent.id for parent in parents]
             if parents
             else [],
+            taints=inherited[0],
+            labels=inherited[1],
             token="" if token is None else str(token),
             proof=b"" if token is None else token.proof,
         )
@@ -200,6 +206,8 @@ class WriteClient:
             time=write.time,
             correlation=write.correlation,
             parents=write.parents,
+            taints=write.taints,
+            labels=write.labels,
             node=node,
             left_s=left_s,
             deadline_ms=self._me.clock.now_ms() + int(1000 * left_s),
@@ -221,6 +229,8 @@ class WriteClient:
             time=request.time,
             correlation=request.correlation,
             parents=request.parents,
+            taints=request.taints,
+            labels=request.labels,
         )
         route = Route(address, Schema.bytes())
         return await self._ask_owner(route, write, timeout_s, request.node)

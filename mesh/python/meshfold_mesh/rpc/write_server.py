@@ -236,6 +236,8 @@ class WriteServer:
                 key=write.key,
                 correlation=write.correlation,
                 parents=write.parents,
+                taints=write.taints,
+                labels=write.labels,
                 traceparent=write.traceparent,
             )
             self._ends_ms[event.id] = self._publishing_end_ms

@@ -64,6 +64,8 @@ def _envelope(event: NewEvent, traceparent: str | None) -> Envelope:
         envelope["parents"] = event.parents
     if event.taints is not UNSET:
         envelope["taints"] = event.taints
+    if event.labels is not UNSET:
+        envelope["labels"] = event.labels
     if event.traceparent is not UNSET:
         envelope["traceparent"] = event.traceparent
     elif traceparent:
