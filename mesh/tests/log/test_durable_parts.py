@@ -306,14 +306,14 @@ def test_an_attestation_holds_only_unchanged_and_for_its_route_producer_and_vote
 def test_doctor_names_each_weak_setting_of_a_server() -> None:
     summary = StoreSummary(routes=2, losses=0, stream="MF", replicas=1)
     store = StoreState(summary).with_config({"sync_interval": 120 * 10**9})
-    detail, fix = assess_store({"version": "2.12.12", "cluster": "c"}, store)
+    detail, fix = assess_store({"cluster": "c"}, store)
     assert "sync_interval 120s" in detail and all(
-        word in fix for word in ("--replicas 3", "1s or always", "2.14.3", "strict")
+        word in fix for word in ("--replicas 3", "1s or always", "strict")
     )
     assert "NATS servers" in assess_store({}, StoreState(TransportTimeout("no leader")))[1]
     replicated = structs.replace(summary, replicas=3)
     strong = StoreState(replicated).with_config({"sync_always": True, "strict": True})
-    assert assess_store({"version": "2.15.1", "cluster": "c"}, strong)[1] == ""
+    assert assess_store({"cluster": "c"}, strong)[1] == ""
     for name, advice in (("10.0.0.1", "10.0.0.1"), ("Server name unknown at this time", "that is missing")):
         weakened = StoreState(structs.replace(replicated, offline=(name,)))
         assert f"server {advice}, or a new one" in assess_store({}, weakened)[1]

@@ -173,7 +173,7 @@ async def test_nothing_that_a_relay_says_about_itself_ends_a_link(
 ) -> None:
     monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
     monkeypatch.setattr(relay_client, "RETRY_S", 0.05)
-    usual = {"server_id": "x", "version": "2.14.3", "headers": True, "max_payload": 1000}
+    usual = {"server_id": "x", "version": "2.15.1", "headers": True, "max_payload": 1000}
     changes: list[dict[str, Any]] = [{"version": 7}, {"connect_urls": 7}, {"max_payload": "x"}, {}]
     infos = [b"\xff", b"7", b"[]", b"x" * 100_000, *(json.dumps(usual | one).encode() for one in changes)]
 

@@ -319,7 +319,7 @@ async def test_a_member_starts_offline_behind_a_captive_portal() -> None:
     await scope.close()
 
 
-@pytest.mark.parametrize("version", ["2.9.0", "2.13.4", "2.14.2", "2.12.11", "1.0"])
+@pytest.mark.parametrize("version", ["2.9.0", "2.13.4", "2.14.6", "2.12.12", "1.0"])
 async def test_a_server_with_known_holes_is_refused(version: str) -> None:
     words = b'INFO {"version":"%s","max_payload":1048576}\r\nPONG\r\n' % version.encode()
     server, url = await talker(words)

@@ -32,7 +32,8 @@ async def serve(folder: Path, address: str, subjects: Sequence[str], working: Ca
     write_private(
         config, json.dumps(settings | {"logfile_size_limit": 2**20, "logfile_max_num": 2}, indent=1).encode()
     )
-    process = await asyncio.create_subprocess_exec(*guarded(find_server(), "-c", str(config), "-l", str(log)))
+    program = await asyncio.to_thread(find_server)
+    process = await asyncio.create_subprocess_exec(*guarded(program, "-c", str(config), "-l", str(log)))
     try:
         await asyncio.sleep(START_S)
         if process.returncode is None:

@@ -27,6 +27,7 @@ from meshfold_mesh.transport.client import UNSENT_BYTES, HardenedClient
 from meshfold_mesh.transport.dialing import Dialing
 from meshfold_mesh.transport.login import Login, jwt_expiry_s
 from meshfold_mesh.transport.server_order import is_local, local_first
+from meshfold_mesh.transport.server_versions import SUPPORTED_VERSIONS, too_old
 
 __all__ = ("Interest", "NatsConnection")
 
@@ -39,9 +40,6 @@ HANDSHAKE_BYTES = 4096
 PING_S = 5
 PINGS_OUT_MAX = 2
 DRAIN_S = 5.0
-#: Older servers, and those in the half-open range `SERVER_BAD`, have known vulnerabilities.
-SERVER_MIN = (2, 12, 12)
-SERVER_BAD = ((2, 13, 0), (2, 14, 3))
 ERRORS_KEPT_MAX = 8
 PROBES = 4
 #: The status with which the server responds to a request that has no subscriber.
@@ -166,7 +164,7 @@ class NatsConnection:
         if too_old(version):
             await self.abandon()
             raise ConfigError(
-                f"nats-server {version} is too old", fix="use 2.12.12, 2.14.3 or newer", item="server"
+                f"nats-server {version} is too old", fix=f"use {SUPPORTED_VERSIONS}", item="server"
             )
         self._up = True
 
@@ -389,9 +387,3 @@ class NatsConnection:
         self._up = False
         with contextlib.suppress(errors.Error, OSError):
             await self.client.hang_up()
-
-
-def too_old(version: str) -> bool:
-    """Return whether a server of this version is rejected."""
-    numbers = tuple(int(part) if part.isdigit() else 0 for part in version.split("-")[0].split(".")[:3])
-    return numbers < SERVER_MIN or SERVER_BAD[0] <= numbers < SERVER_BAD[1]

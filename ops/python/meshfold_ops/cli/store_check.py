@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
@@ -20,8 +19,6 @@ from meshfold_mesh.transport import NatsTransport
 __all__ = ("StoreState", "assess_store", "inspect_store")
 
 QUERY_TIMEOUT_S: Final = 3.0
-#: Older servers keep running after a disk error, and can then lose events that they have acknowledged.
-VERSION_MIN: Final = (2, 14, 3)
 #: A longer `sync_interval` gets a warning.
 SYNC_S_MAX: Final = 10.0
 SETTINGS: Final = "$SYS.REQ.SERVER.PING.JSZ"
@@ -129,9 +126,6 @@ def assess_store(server: Mapping[str, object], state: StoreState) -> tuple[str, 
             "strict and sync_interval are unknown without --monitor: by default,"
             " a power failure loses up to 2 minutes"
         )
-    if tuple(map(int, re.findall(r"\d+", str(server.get("version")))[:3])) < VERSION_MIN:
-        parts.append(f"version {server.get('version')} may lose events after a disk error")
-        fixes.append(f"use nats-server {'.'.join(map(str, VERSION_MIN))} or newer")
     if state.config is not None and not config.strict:
         parts.append("strict is false: the owner of any route can purge the whole store")
         fixes.append("remove `strict: false` from the server's jetstream block")

@@ -22,6 +22,7 @@ from meshfold_core.errors import ConfigError
 from meshfold_core.extras import install_hint
 from meshfold_mesh.transport.broker import guard
 from meshfold_mesh.transport.broker.jwt import BrokerAccounts
+from meshfold_mesh.transport.server_versions import SUPPORTED_VERSIONS, too_old
 
 __all__ = ("EmbeddedServer", "find_server", "guarded", "jetstream_config", "server_version", "sync_setting")
 
@@ -46,25 +47,46 @@ SYNC_MS_MAX = 3_600_000
 
 
 def find_server() -> str:
-    """Return the path of nats-server: from this environment, else from PATH.
+    """Return the path of a supported nats-server: the first on PATH, else that of this Python environment.
+
+    The latter comes last even if the environment is activated, because a third party builds its package.
 
     :raises ConfigError: if there is none
     """
-    program = shutil.which("nats-server", path=sysconfig.get_path("scripts")) or shutil.which("nats-server")
-    if program is None:
-        raise ConfigError(
-            "no nats-server found",
-            fix=f"put the official release on PATH, or for development {install_hint('server')}",
-            item="nats-server",
-        )
-    return program
+    scripts = sysconfig.get_path("scripts")
+    # A relative entry would run a program from whatever the working directory is.
+    absolute = filter(os.path.isabs, os.get_exec_path())
+    folders = [folder for folder in absolute if os.path.realpath(folder) != os.path.realpath(scripts)]
+    rejected: dict[str, str] = {}
+    for folder in (*folders, scripts):
+        if (program := shutil.which("nats-server", path=folder)) is None or program in rejected:
+            continue
+        if (version := _version_of(program)) is None:
+            rejected[program] = f"{program} does not report its version"
+        elif too_old(version):
+            rejected[program] = f"nats-server {version} at {program} is too old"
+        else:
+            return program
+    raise ConfigError(
+        ", and ".join(rejected.values()) or "no nats-server found",
+        fix=f"put the official release on PATH ({SUPPORTED_VERSIONS}),"
+        f" or for development {install_hint('server')}",
+        item="nats-server",
+    )
 
 
 def server_version() -> str:
     """Return the version of that server, such as `2.15.1`."""
-    out = subprocess.run([find_server(), "--version"], capture_output=True, text=True, check=False).stdout
-    match = re.search(r"v(\d+\.\d+\.\d+)", out)
-    return match[1] if match else "unknown"
+    return _version_of(find_server()) or "unknown"
+
+
+def _version_of(program: str) -> str | None:
+    try:
+        out = subprocess.run([program, "--version"], capture_output=True, check=False, timeout=START_S).stdout
+    except (OSError, subprocess.TimeoutExpired):
+        return None
+    match = re.search(rb"v(\d+\.\d+\.\d+)", out)
+    return match[1].decode() if match else None
 
 
 def guarded(*command: str) -> list[str]:
