@@ -69,6 +69,7 @@ from meshfold_mesh.protocol.acknowledgements import AcknowledgeRequest, Acknowle
 from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.declarations import LookedUpRoute
 from meshfold_mesh.protocol.partition import Partition
+from meshfold_mesh.protocol.purge import DURABLE_TOMBSTONE, TombstoneQuery, TombstoneResponse
 from meshfold_mesh.protocol.site_names import account_of
 from meshfold_mesh.protocol.store import (
     DURABLE_DECLARE,
@@ -631,6 +632,10 @@ class DurableLog:
         It raises the errors of `VoterClient.ask`.
         """
         return (await self._voters.ask(DURABLE_STATE, RouteStateQuery(route.address))).state
+
+    async def last_purge(self, route: Route[Any]) -> TombstoneResponse:
+        """Return what was purged of this node's events. It raises the errors of `VoterClient.ask`."""
+        return await self._voters.ask(DURABLE_TOMBSTONE, TombstoneQuery(route.address))
 
     async def first_offset_for(self, site: str, route: Route[Any]) -> ReaderOffset:
         """Return an offset that counts as missed what has expired since the rules send a route to a site.

@@ -44,6 +44,7 @@ FREQUENT_QUERIES: Final = frozenset(
         "durable_acknowledge",
         "durable_offset",
         "durable_trim",
+        "durable_tombstone",
         "durable_progress",
         "durable_chunk",
         "durable_pull",

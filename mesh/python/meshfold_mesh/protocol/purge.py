@@ -1,4 +1,4 @@
-"""The call with which an administrator removes a durable route, or accepts the loss of its events."""
+"""The calls with which an administrator removes a durable route, and its writers learn of that."""
 
 from __future__ import annotations
 
@@ -6,7 +6,15 @@ from typing import Final
 
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Record
 
-__all__ = ("DURABLE_PURGE", "PurgeRequest", "PurgeResponse")
+__all__ = (
+    "DURABLE_PURGE",
+    "DURABLE_TOMBSTONE",
+    "PurgeRequest",
+    "PurgeResponse",
+    "Tombstone",
+    "TombstoneQuery",
+    "TombstoneResponse",
+)
 
 
 class PurgeRequest(ChangeRequest, frozen=True):
@@ -25,6 +33,46 @@ class PurgeResponse(Record, frozen=True):
     size_bytes: int
 
 
+class Tombstone(Record, frozen=True):
+    """What a purge has removed of one writer.
+
+    The absence of a declaration does not show a purge: voters that were restored from a backup lack it, too.
+    """
+
+    #: the writer's ticket, which identifies the purged declaration
+    ticket: bytes
+    #: the entries before this number in this generation were removed
+    generation: str
+    end_seq: int
+    #: The number and the time of the last stored row. A writer that has crashed may not know them.
+    last_row: int
+    last_row_ms: int
+    purged_ms: int
+
+
+class TombstoneQuery(Record, frozen=True):
+    """The query `durable_tombstone`, about a route that the sender owns."""
+
+    route: str
+
+
+class TombstoneResponse(Record, frozen=True):
+    """The tombstone of the last purge while the sender was a writer of the route."""
+
+    tombstone: Tombstone | None
+    #: whether the route is declared as durable now
+    is_declared: bool
+
+
+DURABLE_TOMBSTONE: Final = Call(
+    "durable_tombstone",
+    TombstoneQuery,
+    TombstoneResponse,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
 DURABLE_PURGE: Final = Call(
     "durable_purge",
     PurgeRequest,

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Callable
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -23,6 +23,7 @@ from meshfold_mesh.log.disk.local_rows import LocalRows, is_report
 from meshfold_mesh.log.disk.local_store import OutboxTotals
 from meshfold_mesh.log.disk.write_ahead_log import OpenRow, Row
 from meshfold_mesh.log.entry import ENTRY_BYTES_MAX, pack
+from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_mesh.protocol.store import DeclareResponse, Retention
 from meshfold_security.linked_frames import link_to
 
@@ -323,10 +324,35 @@ class Outbox:
         self._evicted(await self.rows.store.evict(self.rows.name, excess, before_ms, bytes_min=bytes_min))
 
     async def evict_up_to(self, number: int) -> None:
-        """Delete rows that a confirmed snapshot replaces."""
+        """Delete rows that a confirmed snapshot replaces, or that were purged."""
         self._evicted(
             await self.rows.store.evict(self.rows.name, OutboxTotals(number, 0, self.size_bytes), 0)
         )
+
+    async def drop_purged(self, tombstone: Tombstone) -> None:
+        """Delete the rows that a purge has removed from the store, so that they are never sent again."""
+        purged = 0
+        if self.declared is not None and self.declared.ticket == tombstone.ticket:
+            end_seq = tombstone.end_seq if self.declared.generation == tombstone.generation else 0
+            numbers = (receipt.number for receipt in self.receipts if 0 < receipt.seq < end_seq)
+            purged = max(numbers, default=self.confirmed)
+        # Row numbers can be used again after a crash, but then with later times.
+        last = min(tombstone.last_row, self.last if self.declared else self.last_at_start)
+        while purged < last:
+            rows = await self.read(purged, last)
+            if not (stored := list(takewhile(lambda row: row.at_ms <= tombstone.last_row_ms, rows))):
+                break
+            purged = stored[-1].number
+        if not purged:
+            return
+        await self.until(lambda: self.written >= purged)
+        while self.receipts and self.receipts[0].number <= purged:
+            self.receipts.popleft()
+        self.confirmed = max(self.confirmed, purged)
+        self._drop_recent()
+        # The next run continues the numbers of an empty outbox from the saved progress.
+        await self.save()
+        await self.evict_up_to(purged)
 
     def _evicted(self, gone: OutboxTotals) -> None:
         self.rows.events -= gone.events

@@ -186,6 +186,7 @@ class OutboxRecovery:
                 return False
             await asyncio.sleep(IDLE_S)
         self._unconfirmed.add(name)
+        writer.sender.is_resumed = outbox.declared is not None or outbox.confirmed < outbox.last_batch
         writer.sender.is_urgent = True
         writer.start()
         await outbox.until(lambda: writer.sender.started and outbox.confirmed >= outbox.last)

@@ -190,12 +190,18 @@ class OutboxSender:
         may_lack_entries = not self.started or (self._verified is not None and self._answered)
         is_admitted = outbox.declared is not None and outbox.declared.admits(self._route)
         needs_voters = not is_admitted or self._damaged or self._has_conflict
+        deadline = None if needs_voters else asyncio.get_running_loop().time() + self._verify_s()
         try:
-            async with asyncio.timeout(None if needs_voters else self._verify_s()):
-                if await self._drop_if_purged():
-                    self._verified = outages
-                    return
+            if await self._stays_purged(deadline):
+                self._verified = outages
+                return
+            async with asyncio.timeout_at(deadline):
                 declared = await self._declare()
+            # A crash can lose the record of the declaration under which rows were sent.
+            is_same = outbox.declared is not None and outbox.declared.ticket == declared.ticket
+            if not is_same and (outbox.declared or outbox.last_at_start):
+                await self._drop_purged(deadline)
+            async with asyncio.timeout_at(deadline):
                 may_lack_entries = not await self._has_last_entry()
         except (TimeoutError, StoreUnavailable, *TRANSIENT) as error:
             if needs_voters or (
@@ -221,16 +227,25 @@ class OutboxSender:
         self._answered = declared is not None
         self._unconfirmed = self._damaged = self._has_conflict = False
 
-    async def _drop_if_purged(self) -> bool:
-        """Drop the unconfirmed rows if they are only progress reports of a purged route. Return whether."""
+    async def _drop_purged(self, deadline: float | None) -> bool:
+        """Delete the rows that were purged. Return whether the route is declared."""
+        async with asyncio.timeout_at(deadline):
+            response = await self._log.last_purge(self._route)
+        if response.tombstone is not None:
+            await self._outbox.drop_purged(response.tombstone)
+        return response.is_declared
+
+    async def _stays_purged(self, deadline: float | None) -> bool:
+        """Return whether the route was purged, and has no new events. Its reports are then dropped."""
         outbox = self._outbox
         last = outbox.last
         has_only_reports = outbox.last_batch <= outbox.confirmed < last and self.started
-        is_only_resumed = self.is_resumed and outbox.last_batch <= outbox.confirmed
-        if not (has_only_reports or is_only_resumed) or await self._log.state(self._route) is not None:
+        if not (has_only_reports or self.is_resumed) or await self._drop_purged(deadline):
+            return False
+        if outbox.last_batch > outbox.confirmed:
             return False
         outbox.receipts.clear()
-        outbox.confirmed = last
+        outbox.confirmed = max(outbox.confirmed, last)
         self.is_purged = self._answered = True
         self._unconfirmed = False
         return True

@@ -7,13 +7,14 @@ including the part that has not been read yet. Other messages are removed by num
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from typing import Final, TypeAlias
 
 from meshfold_core.concurrency.tasks import all_of
-from meshfold_core.errors import NotLeader
+from meshfold_core.errors import NotLeader, TransportTimeout
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.voter.store.store_catalog import StoreCatalog
@@ -117,7 +118,9 @@ class ForeignMessages:
                 by_length[len(tokens)].append(tokens)
         for burst in by_length.values():
             for pattern in patterns_of(burst, routes):
-                await self._purge(pattern)
+                # A slow purge must not be repeated without end, and the next step does not depend on it.
+                with contextlib.suppress(TransportTimeout):
+                    await self._purge(pattern)
         # Also after a purge: the server stores subjects that no pattern matches,
         # such as those that end in `>`.
         while numbers := list(self._waiting)[:AT_ONCE]:

@@ -29,7 +29,14 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.consumers import ListedTask
 from meshfold_mesh.protocol.lineage import DURABLE_LOCATE, LocatedRoute, LocateRoute
-from meshfold_mesh.protocol.purge import DURABLE_PURGE, PurgeRequest, PurgeResponse
+from meshfold_mesh.protocol.purge import (
+    DURABLE_PURGE,
+    DURABLE_TOMBSTONE,
+    PurgeRequest,
+    PurgeResponse,
+    TombstoneQuery,
+    TombstoneResponse,
+)
 from meshfold_mesh.protocol.retirements import DURABLE_RETIRED, RetiredQuery, RetiredWriters
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, account_of
 from meshfold_mesh.protocol.store import (
@@ -195,6 +202,7 @@ class StoreHandlers:
         handlers.serve(DURABLE_CHECK, self.check)
         handlers.serve(DURABLE_TRIM, self.trim)
         handlers.serve(DURABLE_PURGE, self.purge)
+        handlers.serve(DURABLE_TOMBSTONE, self.tombstone)
         handlers.serve(DURABLE_STORE, self.store)
         self._groups = GroupMembers(
             clock=me.clock,
@@ -613,7 +621,7 @@ class StoreHandlers:
                     fix="see `meshfold route retention`",
                     item=query.route,
                 )
-            end = (await self._stream.info(ledger.head.stream)).state.last_seq + 1
+            end = await ledger.end_seq()
             valid = (
                 address in ledger.routes
                 and query.generation == ledger.head.generation
@@ -644,13 +652,15 @@ class StoreHandlers:
         state = self._stored.state(address.text)
         if state is None or address.placeholders:
             raise WiringError(f"{address.short} has no declaration", item=address.short)
-        async with self._monitor.checked(address.text) as ledger:
-            if address.text in ledger.routes:
-                await ledger.trim(
-                    address.text, (await self._stream.info(ledger.head.stream)).state.last_seq + 1
-                )
-                await ledger.remove(address.text)
+        await self._monitor.remove_route(address.text)
         return PurgeResponse(address.short, state.events, state.size_bytes)
+
+    async def tombstone(self, sender: Identity, query: TombstoneQuery) -> TombstoneResponse:
+        """Handle `durable_tombstone`."""
+        address = self._require(sender, Action.OWN, query.route).text
+        await self._catalog.lead()
+        is_declared = self._catalog.route(address) is not None
+        return TombstoneResponse(self._catalog.tombstone(address, sender.tag), is_declared)
 
     async def retired(self, sender: Identity, query: RetiredQuery) -> RetiredWriters:
         """Handle `durable_retired`."""

@@ -20,6 +20,7 @@ from meshfold_mesh.log.entry import LABEL_HEADER, REFILL_HEADER, EntryLabel, tic
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import is_mirror
 from meshfold_mesh.protocol.store import DeclareResponse, Quota
@@ -77,6 +78,7 @@ class Ledger:
         self.term = term
         self.routes = catalog.routes()
         self._usages = RouteUsages(subjects, catalog, stream, head, self.routes)
+        self.purger = self._usages.purger
         #: the last message that was counted, and the last one up to which all attestations are stored
         self.counted = self.signed = head.counted
         #: up to here, all foreign messages are removed as well
@@ -234,7 +236,10 @@ class Ledger:
         Return False if it is a copy of an earlier one.
         """
         usage = self.usage(address)
-        if message.seq <= usage.last_seq or message.seq < usage.floor_seq:
+        if message.seq <= usage.last_seq:
+            return True
+        self._usages.add_subject(address, message.subject, message.seq)
+        if message.seq < usage.floor_seq:
             return True
         sender = kind.encode() + label.writer
         previous = usage.labels.get(sender, (0, 0))
@@ -280,7 +285,7 @@ class Ledger:
         return True
 
     async def settle(self, *, attest: bool = True) -> None:
-        """Remove foreign messages and those over a size or count limit.
+        """Remove foreign messages, and expire those over a size or count limit.
 
         :param attest: also store the attestations of all counted entries
         """
@@ -297,7 +302,7 @@ class Ledger:
         return ResumePoint(self.counted, self._times.after_ms)
 
     async def expire(self) -> None:
-        """Remove what is beyond the retention of its route."""
+        """Schedule the removal of what is beyond the retention of its route."""
         # Use the earlier of the two clocks, so that one wrong clock cannot cause deletions.
         await self._usages.expire(set(self.routes), min(self._broker_ms(), self._clock.now_ms()) * 10**6)
 
@@ -328,8 +333,26 @@ class Ledger:
         """Save the usages, so that the next generation knows all rows that this one has counted."""
         await self._usages.save()
 
+    async def end_seq(self) -> int:
+        """Return the number of the next message of the stream."""
+        return max((await self._stream.info(self.head.stream)).state.last_seq, self.counted.seq) + 1
+
     async def remove(self, address: str) -> None:
-        """Remove a route whose messages were deleted."""
+        """Remove a route with its remaining messages, and leave a tombstone for each of its writers."""
+        end_seq = await self.end_seq()
+        tombstones = {
+            tag: Tombstone(
+                self.declared(address, tag).ticket,
+                self.head.generation,
+                end_seq,
+                *self.usage(address).recorded.last_row(tag),
+                self._clock.now_ms(),
+            )
+            for tag in map(bytes.fromhex, self._catalog.writers(address))
+        }
+        await self.trim(address, end_seq)
+        await self.purger.purge(address)
+        await self._catalog.put_tombstones(address, tombstones)
         await self._catalog.remove(address)
         del self.routes[address]
         self._usages.forget(address)

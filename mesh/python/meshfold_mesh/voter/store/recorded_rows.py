@@ -116,6 +116,12 @@ class RecordedRows(msgspec.Struct, array_like=True):
         """It falls with the number of writers, so that the record fits into the control log."""
         return max(1, HOLES_MAX * GROUPS_MAX // max(GROUPS_MAX, len(self.writers)))
 
+    def last_row(self, writer: bytes) -> tuple[int, int]:
+        """Return the highest number and the latest time in ms among the rows of a writer, or zeros."""
+        ranges = [group.rows for group in self.writers.get(writer, ())]
+        number = max((rows.last for rows in ranges), default=0)
+        return number, max((rows.last_ms for rows in ranges), default=0)
+
     def lost_events(self) -> dict[bytes, int]:
         """Return the events that are missing and not accepted, by writer.
 

@@ -8,7 +8,6 @@ all usages.
 from __future__ import annotations
 
 import contextlib
-import heapq
 from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import Final
@@ -22,6 +21,7 @@ from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import account_of, is_mirror
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.subjects import Subjects
+from meshfold_mesh.voter.store.purger import Purger
 from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.stream import StoreStream
@@ -50,7 +50,6 @@ class RouteUsages:
         head: StreamHead,
         routes: Mapping[str, RouteRecord],
     ) -> None:
-        self._subjects = subjects
         self._catalog = catalog
         self._stream = stream
         self._head = head
@@ -58,14 +57,18 @@ class RouteUsages:
         self._usages: dict[str, RouteUsage] = {}
         #: the routes whose usages have changed since they were saved
         self.unsaved: set[str] = set()
-        #: an earlier leader may have stopped between saving and purging
-        self._unpurged = set(routes)
+        #: the routes with messages below their floors of which the purger does not know yet
+        self._unscheduled: set[str] = set()
+        self.purger = Purger(subjects, stream, head.stream, self.unsaved.add)
         self._names: dict[bytes, str] = {}
         self.quotas = Quotas(
             catalog.capacity_bytes(), catalog.fixed_quotas(), catalog.rules.store_limit_bytes
         )
         for address in routes:
-            for node, size_bytes in self.of(address).charges.items():
+            usage = self.of(address)
+            # An earlier leader may have stopped between saving and purging.
+            self.purger.add(address, usage, usage.floor_seq)
+            for node, size_bytes in usage.charges.items():
                 self.quotas.charge(node, size_bytes)
 
     def of(self, address: str) -> RouteUsage:
@@ -99,8 +102,16 @@ class RouteUsages:
         self.quotas.charge(node, size_bytes)
         self.unsaved.add(address)
 
+    def add_subject(self, address: str, subject: str, seq: int) -> None:
+        """Record the subject of a message, so that it is purged once it is below the floor."""
+        usage = self.of(address)
+        _, _, kind, token, _ = subject.split(".", 4)
+        usage.add_subject(kind, token, seq)
+        if seq < usage.floor_seq:
+            self._unscheduled.add(address)
+
     async def expire(self, addresses: set[str], now_ns: int) -> None:
-        """Remove what is beyond the retention of these routes at a time."""
+        """Schedule the removal of what is beyond the retention of these routes at a time."""
         sent_patterns = cache(self._catalog.sent_patterns)
         run_ends: dict[str, tuple[int, bytes]] = {}
         for address in sorted(addresses):
@@ -116,14 +127,14 @@ class RouteUsages:
                     if selects(patterns, address)
                 }
                 self.quotas.refund(usage.refund())
-                self._unpurged.add(address)
+                self._unscheduled.add(address)
                 ends = ((last, writer) for writer, ranges in extents.items() for _, last in ranges)
                 if expired_ends := [end for end in ends if end[0] <= usage.expired_seq]:
                     run_ends[address] = max(expired_ends)
-        for address in sorted(self._unpurged):
+        for address in sorted(self._unscheduled):
             if address in run_ends and not is_mirror(address):
                 await self._record_expired_run(self.of(address), *run_ends[address])
-            await self._purge(address)
+            await self._save_floor(address)
 
     async def _record_expired_run(self, usage: RouteUsage, seq: int, writer: bytes) -> None:
         """Read the last entry of a run before it is purged. A failure must not prevent the purge."""
@@ -137,26 +148,33 @@ class RouteUsages:
                 usage.expired_run = ExpiredRun(writer + header.incarnation, last_seq, header.hlc)
 
     async def trim(self, address: str, before_seq: int, mark: int = 0) -> None:
-        """Remove the messages of a route before a number."""
+        """Schedule the removal of the messages of a route before a number."""
         usage = self.of(address)
         usage.trim(before_seq)
         self.quotas.refund(usage.refund())
         usage.mark = max(usage.mark, mark)
-        self._unpurged.add(address)
-        await self._purge(address)
+        self._unscheduled.add(address)
+        await self._save_floor(address)
 
-    async def _purge(self, address: str) -> None:
+    async def _save_floor(self, address: str) -> None:
         usage = self.of(address)
+        floor_seq = usage.floor_seq
         await self._catalog.put_usage(address, usage)
-        pattern = self._subjects.pattern("*", address, own_site=False)
-        await self._stream.purge(self._head.stream, pattern, usage.floor_seq)
-        self._unpurged.discard(address)
+        self.purger.add(address, usage, floor_seq)
+        self._unscheduled.discard(address)
 
     async def save(self) -> None:
         """Save the usages that have changed."""
-        while some := heapq.nsmallest(AT_ONCE, self.unsaved):
-            await all_of(self._catalog.put_usage(address, self.of(address)) for address in some)
+        addresses = sorted(self.unsaved)
+        for start in range(0, len(addresses), AT_ONCE):
+            some = [address for address in addresses[start : start + AT_ONCE] if address in self.unsaved]
+            # The purger may change a usage while it is being saved.
             self.unsaved.difference_update(some)
+            try:
+                await all_of(self._catalog.put_usage(address, self.of(address)) for address in some)
+            except BaseException:
+                self.unsaved.update(address for address in some if address in self._routes)
+                raise
 
     async def accept_losses(self, addresses: Iterable[str]) -> int:
         """Stop reporting the events that these routes lack, and save that. Return their number."""
@@ -173,5 +191,6 @@ class RouteUsages:
         """Remove a route whose messages were deleted."""
         if (usage := self._usages.pop(address, None)) is not None:
             self.quotas.refund(usage.charges)
+        self.purger.forget(address)
         self.unsaved.discard(address)
-        self._unpurged.discard(address)
+        self._unscheduled.discard(address)

@@ -28,6 +28,7 @@ from meshfold_mesh.base.address_index import AddressIndex
 from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
 from meshfold_mesh.protocol.consumers import ConsumerKind, TaskProgress
 from meshfold_mesh.protocol.link_table import for_site
+from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_mesh.protocol.store import DeclareRoute, Retention, StreamOffset, Writer
 from meshfold_mesh.voter.policy.policy_store import POLICY_KEY
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, logged_grant
@@ -62,6 +63,9 @@ PREFIX: Final = "durable/"
 LIVE: Final = "live"
 WRITER_RECORD: Final = Codec("control.writer", Writer)
 _USAGE: Final = Codec("control.route_usage", RouteUsage)
+#: Beyond this number, the oldest tombstones are removed.
+TOMBSTONES_MAX: Final = 16_384
+_TOMBSTONE: Final = Codec("control.tombstone", Tombstone)
 _CAPACITY: Final = Codec("control.capacity", int)
 _QUOTAS: Final = Codec("control.quotas", dict[str, int])
 _SIGNER: Final = Codec("control.signer", bytes)
@@ -302,6 +306,10 @@ class StoreCatalog:
         """The writers of a route, by hex tag."""
         return self._all(f"writer/{address}/", WRITER_RECORD)
 
+    def tombstone(self, address: str, tag: bytes) -> Tombstone | None:
+        """What the last purge of a route has removed of a writer."""
+        return self._get(f"purged/{address}/{tag.hex()}", _TOMBSTONE)
+
     def groups(self, address: str, tag: bytes) -> GroupsRecord | None:
         """The producer groups of a writer, if it has joined any."""
         return self._get(f"groups/{address}/{tag.hex()}", GROUPS_RECORD)
@@ -378,6 +386,14 @@ class StoreCatalog:
     async def put_writer(self, address: str, tag: bytes, writer: Writer) -> None:
         """Save a writer of a route."""
         await self._put(f"writer/{address}/{tag.hex()}", WRITER_RECORD.encode(writer))
+
+    async def put_tombstones(self, address: str, tombstones: dict[bytes, Tombstone]) -> None:
+        """Save the tombstones of a route's writers."""
+        for tag, tombstone in tombstones.items():
+            await self._put(f"purged/{address}/{tag.hex()}", _TOMBSTONE.encode(tombstone))
+        saved = self._all("purged/", _TOMBSTONE)
+        for key in sorted(saved, key=lambda key: saved[key].purged_ms)[:-TOMBSTONES_MAX]:
+            await self._log.delete(f"{PREFIX}purged/{key}")
 
     async def put_groups(self, address: str, tag: bytes, record: GroupsRecord) -> None:
         """Save the producer groups of a writer."""

@@ -202,10 +202,10 @@ class StoreStream:
     def _subjects(self) -> list[str]:
         return [self._connection.subjects.every(kind) for kind in ("s", "sc", "sp")]
 
-    async def _call(self, what: str, kind: type[T], **body: object) -> T:
+    async def _call(self, what: str, kind: type[T], timeout_s: float = CALL_S, /, **body: object) -> T:
         transport = self._connection.transport
         try:
-            return await self.jetstream.request(f"$JS.API.{what}", msgspec.json.encode(body), kind, CALL_S)
+            return await self.jetstream.request(f"$JS.API.{what}", msgspec.json.encode(body), kind, timeout_s)
         except TransportTimeout:
             if transport.connected and not transport.server.get("jetstream"):
                 raise not_enabled() from None
@@ -372,12 +372,13 @@ class StoreStream:
                 return _ApiResponse()
             raise
 
-    async def purge(self, name: str, pattern: str, before_seq: int) -> int:
+    async def purge(self, name: str, pattern: str, before_seq: int, timeout_s: float = CALL_S) -> int:
         """Remove the messages before a number whose subjects match a pattern. Return how many there were."""
         # The server treats 0, and in some versions 1, as "purge everything".
         if before_seq <= 1:
             return 0
-        return (await self._call(f"STREAM.PURGE.{name}", _ApiResponse, filter=pattern, seq=before_seq)).purged
+        what = f"STREAM.PURGE.{name}"
+        return (await self._call(what, _ApiResponse, timeout_s, filter=pattern, seq=before_seq)).purged
 
     async def consume(
         self,

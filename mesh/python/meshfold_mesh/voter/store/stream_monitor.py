@@ -15,7 +15,7 @@ from typing import Final
 
 from msgspec import structs
 
-from meshfold_core.concurrency.tasks import wait_for_event
+from meshfold_core.concurrency.tasks import first_of, wait_for_event
 from meshfold_core.errors import MeshfoldError, NotLeader, StoreDamaged
 from meshfold_core.logs import get_logger
 from meshfold_mesh.log.client.entry_reader import EntryReader
@@ -148,11 +148,24 @@ class StreamMonitor:
             if ledger is None or ledger.head.stream != name or not await ledger.is_intact(address):
                 self._ledger = None
                 if ledger is not None:
+                    ledger.purger.stop()
                     await ledger.save_usages()
                 ledger = self._open(await self._begin(name, head), term)
             self._ledger = ledger
             self._opened.set()
             yield ledger
+
+    async def remove_route(self, address: str) -> None:
+        """Remove the messages of a route, and then its records. Raises the same errors as `checked`."""
+        await self.count_until_now()
+        async with self.checked(address) as ledger:
+            if address in ledger.routes:
+                await ledger.trim(address, await ledger.end_seq())
+        # This can take long, so the ledger is not locked.
+        await ledger.purger.purge(address)
+        async with self.checked(address) as ledger:
+            if address in ledger.routes:
+                await ledger.remove(address)
 
     def _open(self, head: StreamHead, term: int) -> Ledger:
         return Ledger(
@@ -189,7 +202,8 @@ class StreamMonitor:
         while True:
             try:
                 if self._catalog.leading_term() is not None and self._catalog.head() is not None:
-                    await self._monitor(await self.ledger())
+                    ledger = await self.ledger()
+                    await first_of(self._monitor(ledger), ledger.purger.run(problems))
                     continue
                 problems.clear(PROBLEM)
             except MeshfoldError as error:

@@ -6,14 +6,14 @@ record small.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, get_args
 
 import msgspec
 
 from meshfold_mesh.log.entry import ANY_SCHEMA, EntryRows
 from meshfold_mesh.log.ranges import SeqRange, coalesce, difference, union
 from meshfold_mesh.protocol.expired_run import ExpiredRun
-from meshfold_mesh.protocol.store import Retention, StreamOffset
+from meshfold_mesh.protocol.store import IndexPart, Retention, StreamOffset
 from meshfold_mesh.voter.store.recorded_rows import RecordedRows
 
 __all__ = ("RouteUsage",)
@@ -25,6 +25,9 @@ SPANS_MAX: Final = 4 * PARTS
 EXTENTS_MAX: Final = 32
 #: The schema tags that are told apart. Further ones count as `ANY_SCHEMA`.
 SCHEMA_TAGS_MAX: Final = 128
+#: The subjects that are told apart. The attestations of further writers are purged with a wildcard.
+SUBJECTS_MAX: Final = 512
+_INDEX_PARTS: Final = get_args(IndexPart)
 
 
 class _Span(msgspec.Struct, array_like=True):
@@ -83,6 +86,8 @@ class RouteUsage(msgspec.Struct):
     #: `events` before the broker lost data, until the route is declared again. Only used for a mirror, which
     #: has no `recorded` rows
     expected_events: int = 0
+    #: by the two tokens of a subject before the address: a range that contains its unpurged messages
+    subjects: dict[str, SeqRange] = {}
 
     @property
     def lacks_expected(self) -> bool:
@@ -102,6 +107,30 @@ class RouteUsage(msgspec.Struct):
             expired_ns=self.expired_ns,
             expected_events=max(self.events, self.expected_events - self.expired_events),
         )
+
+    def add_subject(self, kind: str, token: str, seq: int) -> None:
+        """Record the subject of a message. Chunks of lazy payloads each have one, so they get a wildcard."""
+        prefix = f"{kind}.{token}"
+        if prefix not in self.subjects and (
+            (kind == "sp" and token not in _INDEX_PARTS)
+            or (kind == "sc" and len(self.subjects) >= SUBJECTS_MAX)
+        ):
+            prefix = f"{kind}.*"
+        first, last = self.subjects.get(prefix, (seq, seq))
+        self.subjects[prefix] = min(first, seq), max(last, seq)
+
+    def subjects_below(self, seq: int) -> list[str]:
+        """Return the keys of `subjects` that may have messages before a number.
+
+        Entries come first, so that none of them outlasts its attestation or its payload.
+        """
+        return sorted(prefix for prefix, (first, _) in self.subjects.items() if first < seq)
+
+    def record_purge(self, prefix: str, before_seq: int) -> None:
+        """Record that the messages of one of `subjects` before a number were removed."""
+        _, last = self.subjects.pop(prefix)
+        if last >= before_seq:
+            self.subjects[prefix] = before_seq, last
 
     def add_schema(self, tag: bytes, seq: int) -> None:
         """Record the schema tag of an entry."""
