@@ -9,6 +9,7 @@ from typing import Any, Generic, TypeVar
 
 from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import TransportTimeout, WiringError
+from meshfold_mesh.base.unawaited_errors import ErrorWatch
 
 __all__ = ("Reply", "SharedWait", "is_running_loop", "iterate_in")
 
@@ -26,7 +27,8 @@ def is_running_loop(loop: asyncio.AbstractEventLoop) -> bool:
 class Reply(Generic[T]):
     """The pending result of a call that has already started.
 
-    Use `await reply`, or `reply.result(timeout)` outside the node's event loop.
+    Use `await reply`, or `reply.result(timeout)` outside the node's event loop. If nobody does, an error is
+    logged as a warning when the reply is dropped, or at the latest when the node closes.
     """
 
     def __init__(
@@ -41,9 +43,18 @@ class Reply(Generic[T]):
             self._task = loop.create_task(work)
         else:
             self._future = asyncio.run_coroutine_threadsafe(work, loop)
+        self._watch_for_error()
+
+    def _watch_for_error(self) -> None:
+        self._watch = ErrorWatch(self._loop)
+        future = self._task or self._future
+        assert future is not None
+        future.add_done_callback(self._watch)
 
     def __await__(self) -> Generator[Any, None, T]:
+        self._watch.mark_awaited()
         if self._task is not None:
+            self._task.remove_done_callback(self._watch)
             return self._task.__await__()
         assert self._future is not None
         return asyncio.wrap_future(self._future).__await__()
@@ -60,11 +71,13 @@ class Reply(Generic[T]):
             raise WiringError(
                 "result() inside the node's event loop would block it", fix="await the reply", item="reply"
             )
+        self._watch.mark_awaited()
         try:
             return self._future.result(timeout)
         except concurrent.futures.TimeoutError:
             if self._future.done():
                 raise
+            self._watch_for_error()
             raise TransportTimeout(f"no result within {timeout} s", timeout_s=timeout) from None
 
 
@@ -81,12 +94,19 @@ class SharedWait:
         self._task = loop.create_task(self._run(wait))
         # This also covers a task that is cancelled before it begins.
         self._task.add_done_callback(self._wake_callers)
+        self._watch_for_error()
+
+    def _watch_for_error(self) -> None:
+        self._watch = ErrorWatch(self._loop)
+        self._task.add_done_callback(self._watch)
 
     async def _run(self, wait: Callable[[], Awaitable[object]]) -> None:
         try:
             await wait()
         finally:
             self._wake_callers()
+            # Otherwise the traceback of an error keeps this wait alive, which delays logging it.
+            del self
 
     def _wake_callers(self, _: object = None) -> None:
         callers, self._callers = self._callers, []
@@ -95,14 +115,19 @@ class SharedWait:
                 caller.set_result(None)
 
     def __await__(self) -> Generator[Any, None, None]:
+        self._watch.mark_awaited()
+        self._task.remove_done_callback(self._watch)
         if not self._task.done():
             self._callers.append(woken := self._loop.create_future())
             try:
                 yield from woken
             except asyncio.CancelledError:
                 self._replies -= 1
+                self._watch.mark_awaited()
                 if not self._replies:
                     self._task.cancel()
+                elif all(caller.done() for caller in self._callers):
+                    self._watch_for_error()
                 raise
         self._task.result()
 

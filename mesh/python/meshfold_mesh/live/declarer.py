@@ -28,13 +28,15 @@ RETRY_S_MAX: Final = 30.0
 COMPARE_S: Final = 600.0
 #: The maximum rejections that the problem of the node spells out.
 SHOWN_MAX: Final = 3
+#: Seconds for which a closing node waits for the first response, so that a script learns of a rejection.
+CLOSE_S: Final = 1.0
 
 
 class LiveDeclarer:
     """The live routes that one node shares."""
 
     def __init__(self, scope: Scope, voters: VoterClient, policy_sync: PolicySync) -> None:
-        self._scope = scope
+        self._scope = scope.child("sending")
         self._voters = voters
         self._policy_sync = policy_sync
         #: by address: all bridges, those that are to be sent, those that the voters have ever accepted, and
@@ -45,6 +47,13 @@ class LiveDeclarer:
         self._rejected: dict[str, str] = {}
         self._added = asyncio.Event()
         self._is_running = False
+        #: clear until the declarations of new bridges were sent once
+        self._attempted = asyncio.Event()
+        scope.defer(self._wait_for_response)
+
+    async def _wait_for_response(self) -> None:
+        if self._due and self._policy_sync.is_online:
+            await wait_for_event(self._attempted, CLOSE_S)
 
     def add(self, bridge: Publisher) -> None:
         """Declare the route of a bridge for as long as that is open. Thread-safe."""
@@ -62,6 +71,7 @@ class LiveDeclarer:
         self._accepted.discard(address)
         self._due[address] = None
         self._added.set()
+        self._attempted.clear()
         if not self._is_running:
             self._is_running = True
             self._scope.spawn("declaring", self._run())
@@ -81,6 +91,7 @@ class LiveDeclarer:
             self._added.clear()
             await self._policy_sync.wait_until_online()
             await self._send_due()
+            self._attempted.set()
             is_settled = not self._due and not self._rejected
             if await wait_for_event(self._added, max(0.0, compare_at - now()) if is_settled else retry_s):
                 retry_s = RETRY_S_MIN

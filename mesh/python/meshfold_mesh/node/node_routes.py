@@ -125,9 +125,7 @@ class NodeRoutes:
             if waits:
                 await bridge.reached(level, timeout_s)
             elif not is_stored and bridge.state != "ready":
-                # If discovery takes longer, the events wait in the send queue, as they do during an outage.
-                with contextlib.suppress(TransportTimeout):
-                    await bridge.ready(min(timeout_s, ANNOUNCE_S))
+                await _wait_for_discovery(bridge, min(timeout_s, ANNOUNCE_S))
             return published
 
         return self._lifecycle.reply(finish())
@@ -252,6 +250,17 @@ class NodeRoutes:
         session = self._lifecycle.connected() if event.time < since_ns else None
         bridge = None if session is None else session.bridges.incoming.get(event.route.address)
         return bridge is not None and event.seq < bridge.inlet.attach_seq(event.producer, event.incarnation)
+
+
+async def _wait_for_discovery(bridge: Publisher, timeout_s: float) -> None:
+    # If discovery takes longer, the events wait in the send queue, as they do during an outage.
+    with contextlib.suppress(TransportTimeout):
+        try:
+            await bridge.ready(timeout_s)
+        except WiringError:
+            # Closing a bridge flushes that queue.
+            if bridge.state != "closed" or bridge.counters["dropped"]:
+                raise
 
 
 def _require_level(route: Route[Any], until: Level, *, is_stored: bool) -> None:

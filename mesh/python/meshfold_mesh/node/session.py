@@ -23,6 +23,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.position import ParsedPosition
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
+from meshfold_mesh.base.unawaited_errors import log_unawaited_errors
 from meshfold_mesh.live import Bridge, Publisher
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.live.declarer import LiveDeclarer
@@ -176,6 +177,7 @@ class Session:
             exceptions=diagnostics.exceptions,
             on_failure=partial(self._on_failure, fail),
         )
+        self.scope.defer(log_unawaited_errors)
         self.scope.defer(lambda: asyncio.to_thread(diagnostics.recorder.close))
         stages = self._stages = _Stages(*map(self.scope.child, _Stages._fields))
         bridges = self.bridges = Bridges()

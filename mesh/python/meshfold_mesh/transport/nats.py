@@ -27,6 +27,7 @@ from meshfold_mesh.transport.client import UNSENT_BYTES, UNSENT_BYTES_MAX
 from meshfold_mesh.transport.connection import DRAIN_S, Interest, NatsConnection
 from meshfold_mesh.transport.login import Login, login_faults
 from meshfold_mesh.transport.server_order import is_local
+from meshfold_mesh.transport.server_versions import SUPPORTED_VERSIONS
 from meshfold_mesh.transport.subscription import NatsSubscription
 from meshfold_mesh.transport.tls_files import TlsFiles
 from meshfold_mesh.transport.validation import check_headers, check_subject
@@ -188,6 +189,13 @@ class NatsTransport:
         if kind == "reconnected":
             self._counts["reconnects"] += 1
             kind = "connected"
+        elif kind == "too_old":
+            _log.warning(
+                "%s has reconnected to nats-server %s, which is too old and can skip events; use %s",
+                self._name,
+                detail,
+                SUPPORTED_VERSIONS,
+            )
         self._log_outage(kind)
         if kind == "disconnected":
             for pong in self._pongs:

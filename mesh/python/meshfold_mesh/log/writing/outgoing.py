@@ -449,17 +449,22 @@ class DurablePublisher(Publisher):
         self.outbox.limit_bytes += sys.maxsize
         self.expedite()
         self._committer.wake()
-        with contextlib.suppress(MeshfoldError):
-            await self._reached("local", CLOSE_S)
+        await self._flush_to("local", CLOSE_S)
         if self._me.context.temporary_state:
             await self._flush_temporary()
         elif self._log.reachable and not self.route.local:
-            with contextlib.suppress(MeshfoldError):
-                await self._reached("broker", CLOSE_S)
+            await self._flush_to("broker", CLOSE_S)
+
+    async def _flush_to(self, level: Level, timeout_s: float) -> None:
+        try:
+            await self._reached(level, timeout_s)
+        except MeshfoldError as error:
+            # The writer logs its refusal, and `_close_queue` what a timeout has lost.
+            if error is not self.writer.refusal and not isinstance(error, TransportTimeout):
+                _log.warning("%s was closed with an error: %s", self.route.text, error)
 
     async def _flush_temporary(self) -> None:
-        with contextlib.suppress(MeshfoldError):
-            await self._reached("broker", TEMPORARY_CLOSE_S)
+        await self._flush_to("broker", TEMPORARY_CLOSE_S)
         if unsent := self.writer.counters["unsent"]:
             _log.error(
                 "%s was closed with %d unsent batches, which will be lost with the temporary folder",

@@ -257,7 +257,9 @@ class RouteWriter:
         }
 
     async def save(self) -> None:
-        """Save how far the rows were sent. Call it after the scope has closed."""
+        """Save how far the rows were sent, and log a rejection. Call it after the scope has closed."""
+        if self.outbox.unsent and (error := self.refusal):
+            _log.warning("events of %s were not stored, and remain in its outbox: %s", self.route.text, error)
         try:
             if self.outbox.is_open:
                 await self.outbox.save()
