@@ -19,7 +19,7 @@ x-node: &node
   tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  stop_grace_period: 30s
+  stop_grace_period: 60s
   environment: &traces
     OTEL_EXPORTER_OTLP_ENDPOINT: ${OTLP_ENDPOINT:-}
 

@@ -29,7 +29,19 @@ KEY = re.compile(r"^(?P<indent> *)(?P<key>[A-Za-z_][\w.-]*):(?:\s|$)")
 #: Settings that are not allowed in `config`, because the chart sets them from other values with
 #: environment variables.
 SET_BY_CHART = frozenset(
-    ("name", "dir", "app", "read", "health_listen", "join_token_file", "nats", "creds", "nkey", "user")
+    (
+        "name",
+        "dir",
+        "app",
+        "read",
+        "health_listen",
+        "shutdown_timeout",
+        "join_token_file",
+        "nats",
+        "creds",
+        "nkey",
+        "user",
+    )
     + ("password_file", "token_file", "ca", "cert", "key", "temporary_state")
 )
 HEAD = """# Values of the chart

@@ -245,8 +245,8 @@ probes:
   # -- Liveness probe. A node is alive while its event loop responds.
   liveness: {periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
 
-# -- How long a pod may take to shut down, in seconds.
-terminationGracePeriodSeconds: 60
+# -- How long running application code may continue when a pod stops, in seconds. The pod's grace period is 30 s longer.
+shutdownTimeoutSeconds: 30
 
 # -- Security context of the pods. The defaults comply with the restricted Pod Security Standard.
 podSecurityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}

@@ -18,6 +18,7 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 from helm.tests.chart_under_test import BASE, BUNDLED, RELEASE, Chart, Objects, merged, pods
+from meshfold_mesh.base.shutdown import CLOSING_S
 
 VOTERS = f"{RELEASE}-meshfold-voters"
 WORKERS = f"{RELEASE}-meshfold-workers"
@@ -119,6 +120,14 @@ def test_voters_have_stable_names_from_before_they_are_ready_and_come_up_togethe
     assert service["selector"].items() <= labels.items()
     assert spec["selector"]["matchLabels"].items() <= labels.items()
     assert spec["volumeClaimTemplates"][0]["metadata"]["name"] == "state"
+
+
+def test_pods_may_stop_for_longer_than_their_code_may_run(chart: Chart) -> None:
+    specs = node_pods(chart.render({"shutdownTimeoutSeconds": 120}))
+    assert specs
+    for spec in specs:
+        assert {"name": "MESHFOLD_SHUTDOWN_TIMEOUT", "value": "120s"} in spec["containers"][0]["env"]
+        assert spec["terminationGracePeriodSeconds"] == 120 + CLOSING_S
 
 
 def test_only_the_controller_has_an_api_token(chart: Chart) -> None:

@@ -11,7 +11,7 @@ use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyTuple};
 
-use crate::call::call;
+use crate::call::FreshContext;
 use crate::codec::{decode, encode};
 use crate::graph::GraphBase;
 use crate::observers::call_observer;
@@ -171,8 +171,13 @@ pub(crate) fn pass<'py>(
     }
     for function in stage {
         let args = made.as_ref().map_or(args, slice::from_ref);
-        let result = call(py, &function.call, args)?;
-        if function.way != CallKind::Filter {
+        let context = FreshContext::new(py)?;
+        let result = context.call(&function.call, args)?;
+        if function.way == CallKind::FlatMap {
+            // The body of a generator runs only now.
+            let collect = py.get_type::<PyTuple>().into_any().unbind();
+            made = Some(context.call(&collect, &[result])?);
+        } else if function.way != CallKind::Filter {
             made = Some(result);
         } else if !result.is(PyBool::new(py, true)) && !result.is_truthy()? {
             return Ok(None);

@@ -6,13 +6,13 @@ use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::PyType;
 
-use crate::call::call;
+use crate::call::FreshContext;
 use crate::errors::error;
 
 /// Call an observer. `Err` holds its exception, or a `WiringError` if it returned a coroutine.
 #[inline]
 pub(crate) fn call_observer(observer: &Py<PyAny>, argument: &Bound<'_, PyAny>) -> PyResult<()> {
-    let result = call(argument.py(), observer, slice::from_ref(argument))?;
+    let result = FreshContext::new(argument.py())?.call(observer, slice::from_ref(argument))?;
     if result.is_none() {
         return Ok(());
     }

@@ -16,6 +16,8 @@
   value: /etc/meshfold/meshfold.toml
 - name: MESHFOLD_NATS
   value: {{ include "meshfold.brokerUrl" $ | quote }}
+- name: MESHFOLD_SHUTDOWN_TIMEOUT
+  value: {{ printf "%ds" (int $.Values.shutdownTimeoutSeconds) | quote }}
 - name: MESHFOLD_HEALTH_LISTEN
   value: {{ printf "0.0.0.0:%d" (int $.Values.health.port) | quote }}
 {{- with $part.app }}
@@ -235,7 +237,7 @@
 automountServiceAccountToken: false
 # Kubernetes would add a variable for each service, and a node could mistake them for its settings.
 enableServiceLinks: false
-terminationGracePeriodSeconds: {{ $.Values.terminationGracePeriodSeconds }}
+terminationGracePeriodSeconds: {{ add $.Values.shutdownTimeoutSeconds 30 }}
 securityContext: {{- toYaml $.Values.podSecurityContext | nindent 2 }}
 {{- with concat $.Values.global.imagePullSecrets $.Values.image.pullSecrets (dig "image" "pullSecrets" list $part) }}
 imagePullSecrets:

@@ -277,11 +277,12 @@ async def test_a_failed_node_closes_by_itself_if_its_program_does_not_leave_the_
     monkeypatch.setattr("meshfold_mesh.node.session.LEAVE_S", 0.0)
     with pytest.raises(Bug):
         async with mesh.node("hub") as hub:
-            parts_of(hub).scope.call_soon(fail)
+            session = parts_of(hub)
+            session.scope.call_soon(fail)
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.Event().wait()
-            await until(lambda: parts_of(hub).scope.closed)
-            assert not hub.diagnostics.transport.connected
+            await until(lambda: session.scope.closed)
+            assert not session.connection.transport.connected
 
 
 async def test_a_bridge_fails_alone_and_is_a_problem_until_it_is_closed(

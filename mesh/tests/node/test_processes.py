@@ -7,6 +7,8 @@ from __future__ import annotations
 import asyncio
 import os
 import pwd
+import signal
+import socket
 import sys
 import time
 import urllib.request
@@ -27,6 +29,7 @@ from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.invites import Invites
 from meshfold_mesh.member.enrolment.join_client import join
 from meshfold_mesh.node.local_mesh import LocalMesh
+from meshfold_mesh.node.run_node import FORWARDED_S
 from meshfold_mesh.presence import credentials
 from meshfold_mesh.protocol.credentials import KEYS, FetchKeys
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
@@ -249,3 +252,42 @@ def test_health_is_served_for_all_nodes_of_a_program_until_the_last_one_ends(
         assert 'node="hub"' in metrics and 'node="worker"' not in metrics.replace('member="worker"', "")
     with pytest.raises(OSError, match="refused"):
         page("/livez")
+
+
+HANGING_APP = """
+import asyncio
+
+async def app(node, stop):
+    print("running", flush=True)
+    await asyncio.Event().wait()
+"""
+
+
+async def test_node_run_asks_systemd_for_its_shutdown_timeout_and_a_second_ctrl_c_ends_the_wait(
+    mesh: LocalMesh, tmp_path: Path
+) -> None:
+    (tmp_path / "hanging.py").write_text(HANGING_APP)
+    run = ("-m", "meshfold", "node", "run", f"--dir={mesh.state_dir}", "--name=hub", "--app=hanging:app")
+    name = f"meshfold-{os.getpid()}"
+    environment = {**os.environ, "NOTIFY_SOCKET": f"@{name}", "MESHFOLD_SHUTDOWN_TIMEOUT": "1h"}
+    pipe = asyncio.subprocess.PIPE
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(f"\0{name}")
+        systemd.settimeout(WAIT_S)
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, *run, cwd=tmp_path, env=environment, stdout=pipe, stderr=pipe
+        )
+        try:
+            assert process.stdout is not None and process.stderr is not None
+            await process.stdout.readuntil(b"running\n")
+            process.terminate()
+            while systemd.recv(1024) != b"EXTEND_TIMEOUT_USEC=3630000000":
+                pass
+            await asyncio.sleep(2 * FORWARDED_S)
+            process.send_signal(signal.SIGINT)
+            assert b"is cut off: the app" in await process.stderr.read()
+            assert await process.wait() == 0
+        finally:
+            if process.returncode is None:
+                process.kill()
+            await process.communicate()

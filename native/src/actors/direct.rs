@@ -11,7 +11,7 @@ use pyo3::prelude::*;
 
 use super::tick::is_unshared;
 use super::{StepBase, TickBase};
-use crate::call::call;
+use crate::call::FreshContext;
 use crate::callbacks::Callback;
 use crate::graph::{GraphBase, State};
 
@@ -71,7 +71,9 @@ fn run(
     (fields.cause, fields.refused, fields.over) = (Cause::Events, refused, false);
     fields.results = take(&mut spare.results);
     drop(fields);
-    let raised = match call(py, &step.get().run, slice::from_ref(tick.as_any())) {
+    let args = slice::from_ref(tick.as_any());
+    let raised = match FreshContext::new(py).and_then(|context| context.call(&step.get().run, args))
+    {
         Err(error) if !error.is_instance_of::<PyException>(py) => {
             tick.try_borrow_mut()?.over = true;
             return Err(error);

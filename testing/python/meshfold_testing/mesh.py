@@ -20,6 +20,7 @@ import msgspec
 
 from meshfold_core.errors import ConfigError, WiringError
 from meshfold_core.model.arguments import check_choice
+from meshfold_mesh.member.config.settings import load_settings
 from meshfold_mesh.member.enrolment import AuthorityFolder, RootLock
 from meshfold_mesh.member.enrolment.init_mesh import init_mesh
 from meshfold_mesh.member.grace import check_grace
@@ -54,8 +55,8 @@ POLL_S: Final = 0.02
 #: Seconds that a start may take, and that apps then get to share and read their routes.
 START_S: Final = 120.0
 SETTLE_S: Final = 1.0
-#: Seconds between SIGTERM and SIGKILL, as in systemd.
-STOP_S: Final = 90.0
+#: Seconds between SIGTERM and SIGKILL, in addition to the setting `shutdown_timeout`.
+STOP_S: Final = 60.0
 #: The node that `link` starts at each site.
 LINK_NODE = "link-1"
 
@@ -261,15 +262,16 @@ class SimulatedMesh:
         """Stop a process gracefully with SIGTERM, and wait for it to exit.
 
         The signal sets the app's `stop` event. Like systemd, this kills the process if it is still running
-        after 90 simulated seconds.
+        60 simulated seconds after its `shutdown_timeout`.
         """
         process = self._program(who).process
         if process is not None and process.is_alive:
             self.timeline.add(process.machine.name, "gets SIGTERM")
             process.terminate()
-            if not await self._wait_for(lambda: not process.is_alive, STOP_S):
+            stop_s = STOP_S + load_settings().shutdown_timeout_s
+            if not await self._wait_for(lambda: not process.is_alive, stop_s):
                 self.timeline.add(
-                    process.machine.name, f"is killed, because it has not ended in {STOP_S:g} s"
+                    process.machine.name, f"is killed, because it has not ended in {stop_s:g} s"
                 )
                 process.kill()
 

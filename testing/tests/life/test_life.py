@@ -53,6 +53,11 @@ def test_revisions_reach_sites_that_fail() -> None:
     check(Life(4, actions=("revisions_are_rolled_out",)))
 
 
+@pytest.mark.slow
+def test_clean_stops_repeat_no_call_of_a_handler() -> None:
+    check(Life(1, actions=("handlers_publish_during_clean_stops",)))
+
+
 @pytest.mark.soak("three years for each seed; CI runs shorter lives")
 @pytest.mark.timeout(2400)
 @pytest.mark.parametrize("seed", range(1, 21))

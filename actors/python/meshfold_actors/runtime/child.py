@@ -18,6 +18,7 @@ import pickle
 import signal
 import sys
 import threading
+from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, Literal
 
 from meshfold_actors.report import reason_of
@@ -103,7 +104,10 @@ class _ChildStep(ActorStep):
         tick = self.unpack(self.ticks.read(packed))
         error = None
         try:
-            getattr(self.actor, tick.method)(tick)
+            if tick.method == "start":
+                self.actor.start(tick)
+            else:
+                copy_context().run(getattr(self.actor, tick.method), tick)
         except Exception as raised:  # noqa: BLE001 - the parent applies the policy
             error = raised
         ending = tick.end(error) or TickOutcome()

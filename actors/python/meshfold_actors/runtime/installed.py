@@ -442,6 +442,16 @@ class InstalledActor(Background):
         )
         return repr((self.member.spec.use, settings))
 
+    @property
+    def has_streams(self) -> bool:
+        """See `Background.has_streams`."""
+        return bool(self.member.streams)
+
+    @property
+    def is_in_tick(self) -> bool:
+        """See `Background.is_in_tick`."""
+        return self.step is not None and self.worker is not None and bool(self.step.gauges().get("running"))
+
     def halt_worker(self) -> None:
         """See `Background.halt_worker`."""
         if self.worker is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
 
 from meshfold_actors.report import NetworkEvent, reason_of
@@ -103,10 +104,13 @@ class Worker:
 
         Return what the actor raised.
         """
-        run = self._step.actor.run if self._alive and not self._step.reports.ticks else self._call
+        run = self._step.actor.run if self._alive and not self._step.reports.ticks else None
         try:
             for tick in leases:
-                run(tick)
+                if run is None:
+                    self._call(tick)
+                else:
+                    copy_context().run(run, tick)
                 del tick  # so that the next tick can reuse the object
             if (other := leases.current) is not None and other.method != "run":
                 self._call(other)
@@ -128,7 +132,7 @@ class Worker:
         if not self._alive:
             self._start_actor()
         self._step.report_tick(tick)
-        getattr(self._step.actor, tick.method)(tick)
+        copy_context().run(getattr(self._step.actor, tick.method), tick)
 
     def _start_actor(self) -> None:
         tick = self._renew()

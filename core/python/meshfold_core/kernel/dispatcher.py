@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import weakref
 from collections.abc import Callable, Sequence
+from contextvars import copy_context
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
@@ -40,6 +41,8 @@ class Dispatcher:
         self._columns_of = columns_of
         # SimpleQueue.put is reentrant: it may be called from a finalizer during another `put`.
         self._signal: SimpleQueue[None] = SimpleQueue()
+        #: identifies the call in progress, if any
+        self.current_call: object = None
         self._place: tuple[GraphBase, Queue] | None = None
 
     def __call__(self) -> None:
@@ -60,10 +63,13 @@ class Dispatcher:
         graph, queue = self._place
         while items := self._take(queue):
             for item in items:
+                context = self.current_call = copy_context()
                 try:
-                    refuse_coroutine(self._call(item))
+                    refuse_coroutine(context.run(self._call, item))
                 except Exception as error:  # noqa: BLE001 - a failing observer is isolated
                     report_failure(graph, queue.edge, error)
+                finally:
+                    self.current_call = None
         return queue.open
 
     def _take(self, queue: Queue) -> Sequence[Any]:

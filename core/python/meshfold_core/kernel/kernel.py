@@ -298,6 +298,7 @@ class Kernel(GraphBase, Closing):
             replay_latest=replay_latest,
             provisional=provisional,
         )
+        note.dispatcher = dispatcher
         dispatcher.start(self, queue)
         return Subscription(self, queue.edge, note)
 

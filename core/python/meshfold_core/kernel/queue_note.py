@@ -6,6 +6,7 @@ import weakref
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
+from meshfold_core.kernel.dispatcher import Dispatcher
 from meshfold_core.kernel.edge import EdgeNote
 from meshfold_core.model.registry import Overflow
 from meshfold_native import keep_arrivals, queue_levels
@@ -45,6 +46,8 @@ class QueueNote(EdgeNote, ABC):
         self.overflow = overflow
         #: whether the reader has stopped. `levels` refreshes it
         self.closed = False
+        #: calls the function of an observer
+        self.dispatcher: Dispatcher | None = None
 
     @abstractmethod
     def levels(self) -> QueueLevels:

@@ -116,6 +116,16 @@ class Background(Closing):
     def definition(self) -> str:
         """A text that differs for another template or other settings. It may contain private settings."""
 
+    @property
+    @abstractmethod
+    def has_streams(self) -> bool:
+        """Whether it reads or writes byte streams."""
+
+    @property
+    @abstractmethod
+    def is_in_tick(self) -> bool:
+        """Whether its worker is running a tick."""
+
     @abstractmethod
     def halt_worker(self) -> None:
         """Prevent its worker, if it has one, from starting another tick. It does not wait."""

@@ -58,10 +58,16 @@ class SetpointWriter:
         self._tally = tally
         #: The requests with their deadlines. None while the device is disconnected.
         self._waiting: asyncio.Queue[tuple[Event[Any], float]] | None = None
+        #: describes the request that is being written, if any
+        self._writing: list[str] = []
         self._shadow = graph.writes.bind(binding)
         scope.defer(self._shadow.close)
         scope.defer(graph.observe(binding.request, self._on_request, replay_latest=False).close)
         self._server = serve(scope, binding.request)
+
+    def running(self) -> list[str]:
+        """Describe the write that the device has not answered yet."""
+        return self._writing
 
     def _on_request(self, request: Event[Any]) -> None:
         """Runs in the thread that publishes the request."""
@@ -95,6 +101,7 @@ class SetpointWriter:
             return self._reject(request, "it names no tag: pass key=")
         if due_s - self._scope.loop.time() < BEGIN_S:
             return self._reject(request, "it has waited too long, or its timeout is too short")
+        self._writing = [f"the write request {request.id}"]
         try:
             async with asyncio.timeout_at(due_s):
                 value = await self._device.write(request.key, request.value)
@@ -103,6 +110,8 @@ class SetpointWriter:
         except BaseException:
             self._tally["setpoints_unknown"] += 1
             raise
+        finally:
+            self._writing = []
         self._tally["setpoints_written"] += 1
         try:
             self._shadow.report(value, cause=request, key=request.key)

@@ -464,9 +464,9 @@ class SinkRunner(HandlerRunner):
             pending.add(seq)
         return encoded
 
-    async def _stop_calls(self) -> None:
-        if self._task.phase == "connected":
-            await super()._stop_calls()
+    def _running_calls(self) -> list[str]:
+        """Omit a call that only waits to reconnect."""
+        return super()._running_calls() if self._task.phase == "connected" else []
 
     def _move(self, command: ConsumerCommand) -> CommandResult:
         head = self._state.head

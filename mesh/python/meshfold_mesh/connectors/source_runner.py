@@ -55,6 +55,7 @@ class SourceRunner(ConnectorRunner):
     ) -> None:
         super().__init__(parent, options.name, me.name, options.route, election)
         self._graph = me.graph
+        self._shutdown = me.shutdown
         self._serve = serve
         self._source = source
         self.options = options
@@ -90,6 +91,7 @@ class SourceRunner(ConnectorRunner):
                 setpoints = SetpointWriter(
                     self._graph, scope, self._serve, options.setpoints, source, self._tally
                 )
+                scope.defer(self._shutdown.track(setpoints.running))
             while True:
                 setup = self._setup = Setup(
                     self.name,

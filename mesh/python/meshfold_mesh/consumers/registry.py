@@ -114,10 +114,16 @@ class ConsumerRegistry:
             for runner in self.runners()
         }
 
-    async def close_handlers(self) -> None:
-        """Close the handlers and the sinks. Their last calls may still use the other parts of the node."""
-        consumers = list(self._consumers.values())
-        await all_of([consumer.close() for consumer in consumers if consumer.kind in ("handler", "sink")])
+    async def close_early(self) -> None:
+        """Close the consumers that the rest of a stopping node does not need, so that others take over soon.
+
+        Queues stay for their running jobs, and pipelines without failover for the last events of this node.
+        """
+        await all_of(
+            consumer.close()
+            for consumer in list(self._consumers.values())
+            if consumer.kind != "queue" and (consumer.kind != "pipeline" or consumer.options.failover)
+        )
 
     async def _close_all(self) -> None:
         """Close all at the same time, so that other nodes take over soon."""

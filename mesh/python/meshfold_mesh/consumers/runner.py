@@ -186,8 +186,12 @@ class TaskRunner(ABC):
         """
 
     @abstractmethod
+    async def drain(self) -> None:
+        """Take no more events, and wait for the application code that runs. See `Shutdown.finish`."""
+
+    @abstractmethod
     async def flush(self) -> None:
-        """Wait until all finished work is in a checkpoint. It is called when the consumer closes.
+        """Wait until all finished work is in a checkpoint. It is called after `drain`.
 
         :raises NotLeader: if the run has ended
         """

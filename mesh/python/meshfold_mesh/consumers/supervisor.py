@@ -212,8 +212,14 @@ class TaskSupervisor(ABC):
             self._is_outdated &= self.runner is None
 
     async def flush(self) -> None:
-        """Take a last checkpoint if that is possible soon. Otherwise the next run repeats some events."""
-        if self.runner is not None:
+        """Let running code finish, and take a last checkpoint if that is possible soon.
+
+        Otherwise the next run repeats some events.
+        """
+        if (runner := self.runner) is None:
+            return
+        await runner.drain()
+        if runner is self.runner and (runner.checkpoints.is_local or self._context.log.reachable):
             with contextlib.suppress(TimeoutError, NotLeader):
-                async with asyncio.timeout(self.runner.flush_s):
-                    await self.runner.flush()
+                async with asyncio.timeout(runner.flush_s):
+                    await runner.flush()

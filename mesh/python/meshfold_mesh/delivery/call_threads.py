@@ -32,6 +32,11 @@ class CallThreads:
         self._threads = 0
         self._running = 0
 
+    @property
+    def running(self) -> int:
+        """The number of calls that have not returned, including those whose future was cancelled."""
+        return self._running
+
     def call(self, argument: object) -> asyncio.Future[object]:
         """Call the function with the current context variables.
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from meshfold_core.graph import Graph
@@ -19,10 +19,22 @@ class GraphEvents:
     """Queues the events that are published after its creation.
 
     It implements `EventSource`. The ticket of an event is its number in the queue.
+
+    :param is_old: recognizes the earlier events that a bridge fetches. Only a `latest` route delivers them
     """
 
-    def __init__(self, graph: Graph, route: Route[Any], name: str, *, provisional: bool) -> None:
-        self._stream = graph.stream(route, provisional=provisional)
+    def __init__(
+        self,
+        graph: Graph,
+        route: Route[Any],
+        name: str,
+        is_old: Callable[[Event[Any]], bool],
+        *,
+        provisional: bool,
+    ) -> None:
+        self._stream = graph.stream(route, replay_latest=route.latest, provisional=provisional)
+        if not route.latest:
+            self._stream.exclude(is_old)
         note: QueueNote = notes(graph)[self._stream.number]
         note.kind = "observer"
         note.name = name

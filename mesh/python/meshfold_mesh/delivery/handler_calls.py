@@ -4,25 +4,28 @@ Invariants:
 - Each added event is finished exactly once: with `handled` after a successful call, or with `on_dead_letter`.
   Only closing the scope leaves an event unfinished.
 - An event becomes a dead letter only after a call with that event alone has failed.
+- Each call has its own copy of the context variables. None starts once the node's shutdown has begun.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import inspect
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Final, Generic, Protocol, TypeVar
 
+from meshfold_core.concurrency.contexts import run_in_context
 from meshfold_core.concurrency.scope import Scope, error_text
 from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.errors import Rejected
 from meshfold_core.graph import Graph
 from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import Retry
+from meshfold_mesh.base.shutdown import Shutdown
 from meshfold_mesh.delivery.call_threads import CallThreads
 from meshfold_mesh.delivery.current_inputs import CurrentInputs
 from meshfold_mesh.delivery.handler_spec import HandlerSpec
@@ -31,7 +34,7 @@ from meshfold_mesh.telemetry import Recorder
 from meshfold_mesh.telemetry.app_spans import handler_span
 from meshfold_native import note_failure, with_payload
 
-__all__ = ("CLOSE_S", "RETRY_FOREVER", "EventSource", "HandlerCalls")
+__all__ = ("RETRY_FOREVER", "EventSource", "HandlerCalls")
 
 T = TypeVar("T")
 
@@ -44,8 +47,6 @@ WAITING_MAX: Final = 4096
 TURN_S: Final = 0.005
 #: Seconds after which a call that has not returned is reported as a problem.
 STALLED_S: Final = 60.0
-#: Seconds that `stop` waits for running calls.
-CLOSE_S: Final = 5.0
 
 
 class EventSource(Protocol[T]):
@@ -83,6 +84,7 @@ class HandlerCalls(Generic[T]):
         graph: Graph,
         recorder: Recorder,
         scope: Scope,
+        shutdown: Shutdown,
         spec: HandlerSpec,
         retry: Retry,
         source: EventSource[T],
@@ -91,6 +93,7 @@ class HandlerCalls(Generic[T]):
     ) -> None:
         self._graph = graph
         self._recorder = recorder
+        self._shutdown = shutdown
         self._spec = spec
         self._retry = retry
         self._source = source
@@ -146,15 +149,18 @@ class HandlerCalls(Generic[T]):
         self.taken[:] = self._keyed_queue.take(alone=False)
         return [waiting.event for waiting in self.taken]
 
-    async def stop(self) -> None:
-        """Start no more calls, and wait up to `CLOSE_S` for the running ones."""
+    def running(self) -> list[str]:
+        """Describe the calls that have not returned yet."""
+        return [f"{self._what} with the event {first.event.id}" for first in self._running]
+
+    def stop(self) -> None:
+        """Start no more calls."""
         self._is_stopping = True
         self._changed.set()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CLOSE_S):
-                while self._running:
-                    self._changed.clear()
-                    await self._changed.wait()
+
+    @property
+    def _may_call(self) -> bool:
+        return not (self._is_stopping or self._shutdown.has_begun)
 
     @property
     def is_retrying(self) -> bool:
@@ -173,7 +179,7 @@ class HandlerCalls(Generic[T]):
         loop = self._scope.loop
         turn_ends_s = loop.time() + TURN_S
         try:
-            while not self._is_stopping and (first := self._keyed_queue.first) is not None:
+            while self._may_call and (first := self._keyed_queue.first) is not None:
                 left_s = first.arrived_s + self._spec.linger_s - loop.time()
                 if left_s > 0 and not first.attempts and self._keyed_queue.free_events < first.most:
                     self._changed.clear()
@@ -199,10 +205,10 @@ class HandlerCalls(Generic[T]):
             self._scope.call_later(STALLED_S / 4, self._watch)
         try:
             if guard is None:
-                error = await self._call(taken)
+                error = await run_in_context(copy_context(), self._call(taken))
             else:
                 async with guard:
-                    error = await self._call(taken)
+                    error = await run_in_context(copy_context(), self._call(taken))
         finally:
             self.taken = []
             del self._running[first]

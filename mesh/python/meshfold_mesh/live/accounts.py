@@ -63,6 +63,8 @@ class LiveAccounts:
         self._refetched: Counter[Producer] = Counter()
         #: Events that arrived with an incompatible schema. The inlet counts them as lost.
         self._unreadable: Counter[Producer] = Counter()
+        #: For some frames that this bridge may have missed: the first number, and when it was sent.
+        self.send_times: dict[Producer, list[tuple[int, int]]] = {}
         #: Totals of the evicted incarnations.
         self._former_delivered = 0
         self._former_dropped: Counter[str] = Counter()
@@ -134,6 +136,7 @@ class LiveAccounts:
             )
             del self._unreadable[producer]
             del self._refetched[producer]
+            self.send_times.pop(producer, None)
             forget_producer(self._graph, self._route, *producer)
 
     def keep(self, producer: Producer, tally: Tally) -> None:

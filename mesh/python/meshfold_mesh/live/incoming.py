@@ -151,10 +151,25 @@ class IncomingBridge(Bridge):
         self._accounts.make_room()
         reading_ms = self._clock.mono_ms() - self._subscribed_ms
         retained = await client.fetch(owner, self.route, self.form, after)
+        now_ms = self._clock.mono_ms()
+        frames = [frame for frame in (retained.began, *retained.recent) if frame is not None]
+        retained.send_times = [(frame.first_seq, now_ms - frame.age_ms) for frame in frames]
         # Metadata is sent only after a reader has requested it.
         if retained.began is not None and (retained.began.age_ms >= reading_ms or self.form == "m"):
             retained.began = None
         return retained
+
+    def is_retained_from_before(self, event: Event[Any], since_ms: int) -> bool:
+        """Return whether an event came with the retained values, and may have been sent before a time.
+
+        Its timestamp does not matter, because that comes from another clock.
+
+        :param since_ms: a time of this node's monotonic clock
+        """
+        if event.seq >= self.inlet.attach_seq(event.producer, event.incarnation):
+            return False
+        frames = self._accounts.send_times.get(Producer(event.producer, event.incarnation), ())
+        return not any(seq <= event.seq and sent_ms >= since_ms for seq, sent_ms in frames)
 
     async def _send_credit(self, credit: Credit) -> None:
         subject = self._connection.subjects.route("c", self.route.addr)
@@ -268,6 +283,7 @@ class IncomingBridge(Bridge):
             retained.began = None
         else:
             self._mismatches.ended(producer)
+        self._accounts.send_times.setdefault(producer, retained.send_times)
         follows = self._catch_up.follows(producer)
         if not follows and (waiting_seq := self._verifier.first_waiting_seq(producer)) is not None:
             # The rest comes with the frames that wait for their key.

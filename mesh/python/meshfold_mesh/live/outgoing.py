@@ -311,6 +311,10 @@ class OutgoingBridge(Publisher):
         """See `SendQueue.beginning`."""
         return self._queue.beginning()
 
+    def recent_frames(self) -> tuple[LiveStart, ...]:
+        """See `SendQueue.recent_frames`."""
+        return self._queue.recent_frames()
+
     def stalled_s(self) -> float:
         """See `SendQueue.stalled_s`."""
         return self._queue.stalled_s()

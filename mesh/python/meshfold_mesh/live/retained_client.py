@@ -70,6 +70,10 @@ class RetainedValues:
     events: list[RetainedEvent] = field(default_factory=list[RetainedEvent])
     #: Where the live stream started, or None if that is unknown.
     began: LiveStart | None = None
+    #: The newest frames at the time of the last response.
+    recent: tuple[LiveStart, ...] = ()
+    #: The first numbers of all these frames, and when they were sent by the reader's monotonic clock.
+    send_times: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
 
 
 @dataclass(slots=True)
@@ -106,6 +110,7 @@ class _Fetch:
         self.retained.next_seq = max(1, row.next_seq)
         if row.began is not None:
             self.retained.began = LiveStart(max(1, row.began.first_seq), row.began.age_ms)
+        self.retained.recent = row.recent
         return not row.more
 
     def _add(self, part: EventPart) -> None:

@@ -92,8 +92,9 @@ class RetainedServer:
             next_seq=bridge.next_seq,
             more=page.more,
             began=bridge.beginning(),
+            recent=bridge.recent_frames() if page.parts else (),
         )
-        return row, page.size + len(description)
+        return row, page.size + len(description) + EVENT_BYTES * len(row.recent)
 
     def _page(self, sender: Identity, query: WantedRoute, bridge: OutgoingBridge, left: int) -> _Page:
         action = USES[query.form]

@@ -5,6 +5,7 @@ Invariant: every offered event is sent, dropped or pending, even after `close`.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
@@ -12,7 +13,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.protocol.live import LiveStart
+from meshfold_mesh.protocol.live import RECENT_FRAMES_MAX, LiveStart
 from meshfold_mesh.protocol.records import SHORT_TEXT_MAX, Tally
 from meshfold_native import EdgeCounters
 
@@ -43,6 +44,8 @@ class SendQueue:
         #: the first number that was offered to readers, and when the first events left the tap
         self._first_seq = 0
         self._first_ms: int | None = None
+        #: the first number and the time of the newest frames
+        self._recent: deque[tuple[int, int]] = deque(maxlen=RECENT_FRAMES_MAX)
         self._sent_seq = 0
         self._progress_ns = clock.mono_ns()
         #: whether readers limit the route now
@@ -69,16 +72,22 @@ class SendQueue:
 
     def done(self, last_seq: int, *, sent: bool) -> None:
         """Record that the batch from `take` was sent or dropped."""
-        self._sent_seq = last_seq
-        self.next_seq = last_seq + 1
         if sent:
             self._progress_ns = self._clock.mono_ns()
+            self._recent.append((self.next_seq, self._progress_ns))
+        self._sent_seq = last_seq
+        self.next_seq = last_seq + 1
 
     def beginning(self) -> LiveStart | None:
         """Return the first sequence number that was offered to readers, and its age in milliseconds."""
         if self._first_ms is None:
             return None
         return LiveStart(self._first_seq, self._clock.mono_ms() - self._first_ms)
+
+    def recent_frames(self) -> tuple[LiveStart, ...]:
+        """Return the first sequence numbers of the newest frames, with their ages in milliseconds."""
+        now_ns = self._clock.mono_ns()
+        return tuple(LiveStart(seq, (now_ns - sent_ns) // 1_000_000) for seq, sent_ns in self._recent)
 
     def stalled_s(self) -> float:
         """Return the seconds since the last send, or 0 if no event is pending or readers apply

@@ -21,6 +21,7 @@ from meshfold_core.logs import get_logger
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.files import read_named
 from meshfold_mesh.base.folders import is_trusted, user_folder
+from meshfold_mesh.base.shutdown import SHUTDOWN_TIMEOUT_S
 from meshfold_mesh.transport import Login, TlsFiles
 
 __all__ = ("Context", "contexts_dir")
@@ -95,6 +96,8 @@ class Context:
     app_version: str = ""
     #: whether `state_dir` is lost when the node is replaced; it is not in the file
     temporary_state: bool = False
+    #: how long application code may continue when the node stops; it is not in the file
+    shutdown_timeout_s: float = SHUTDOWN_TIMEOUT_S
 
     @property
     def path(self) -> Path:

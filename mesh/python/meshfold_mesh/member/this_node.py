@@ -9,6 +9,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.record_codec import FIRST_LEVEL
 from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.base.shutdown import Shutdown
 from meshfold_mesh.member.budgets import Budgets
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment import Enrolment
@@ -44,6 +45,7 @@ class ThisNode:
         self.started_ms: Final = self.clock.now_ms()
         self.budgets: Final = Budgets(name, self.clock)
         self.reporting: Final = ReportingRate()
+        self.shutdown: Final = Shutdown(context.shutdown_timeout_s)
         self.keys: Final = enrolment.keys
         self.predecessors: Final = enrolment.predecessors
         #: where it keeps its enrolment, and what it needs for a restart

@@ -21,6 +21,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.clocks import SystemClock
 from meshfold_mesh.base.forks import check_process, register_after_fork
 from meshfold_mesh.base.reply import Reply
+from meshfold_mesh.base.shutdown import current_caller
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment.find_enrolment import find_enrolment
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
@@ -128,7 +129,8 @@ class NodeLifecycle:
     def connected(self) -> Session | None:
         """Return the session, or None if the node is not connected."""
         check_process(self._pid)
-        return self._session
+        session = self._session
+        return session if session is not None and session.is_usable else None
 
     def running(self) -> Session:
         """Return the session.
@@ -136,13 +138,14 @@ class NodeLifecycle:
         :raises WiringError: if the node is not connected
         """
         check_process(self._pid)
-        if self._session is None:
+        session = self._session
+        if session is None or not session.is_usable:
             raise WiringError(
                 f"node {self._name} is not connected",
                 fix="enter it: `with Node.open(...) as node:`",
                 item="node",
             )
-        return self._session
+        return session
 
     def reply(self, work: Coroutine[Any, Any, T]) -> Reply[T]:
         """Start a coroutine in the node's event loop. This method is thread-safe."""
@@ -196,6 +199,7 @@ class NodeLifecycle:
                 fail=scope.cancel,
             )
             self._session = session
+            session.me.shutdown.owner = current_caller()
             is_command = self._quiet or not self._stays
             await session.start(self._wait_s, needs_keys=self._needs_keys, is_command=is_command)
             if self.replica is not None:
@@ -213,6 +217,7 @@ class NodeLifecycle:
         check_process(self._pid)
         self._thread = LoopThread(f"meshfold-{self._name}")
         self._thread.begin(self.start())
+        self.running().me.shutdown.owner = current_caller()
 
     def _start_declarations(self, session: Session) -> None:
         deferred = self._declarations or []
@@ -222,7 +227,8 @@ class NodeLifecycle:
 
     def _serve_health(self, loop: asyncio.AbstractEventLoop) -> None:
         async def reports(sections: tuple[str, ...]) -> dict[str, Report | None]:
-            return {self._name: None if self._session is None else await self._session.reporter.own(sections)}
+            session = self.connected()
+            return {self._name: None if session is None else await session.reporter.own(sections)}
 
         if self._health_listen is not None:
             # Imported here, because the HTTP server and the metrics take 2 MiB.
@@ -242,8 +248,8 @@ class NodeLifecycle:
         """Shut down at the end of a plain `with` block, and wait for the node's thread."""
         if os.getpid() == self._pid and self._session is not None:
             assert self._thread is not None
-            hurry = self._session.connection.transport.abandon
-            self._thread.end(self._leave(kind, self._failure_of(error)), hurry)
+            leaving = self._leave(kind, self._failure_of(error))
+            self._thread.end(leaving, self._session.hurry, self._context.shutdown_timeout_s)
 
     def _failure_of(self, error: BaseException | None) -> str:
         """Return the failure to report to the voters, if any. Call it in the task or thread of the block."""
@@ -261,11 +267,11 @@ class NodeLifecycle:
         assert self._scope is not None
         self._scope.leave()
         session = self._session
-        self._session = None
         try:
             if session is not None:
                 await session.close()
         finally:
+            self._session = None
             if self.replica is not None and self._declarations is None:
                 self.replica.folder.claim.release()
             leave = self._leave_health

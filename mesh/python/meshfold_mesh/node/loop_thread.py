@@ -45,19 +45,25 @@ class LoopThread:
             self._thread.join(STOP_S)
             raise
 
-    def end(self, closing: Coroutine[Any, Any, None], hurry: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def end(
+        self,
+        closing: Coroutine[Any, Any, None],
+        hurry: Callable[[], Coroutine[Any, Any, None]],
+        finish_s: float,
+    ) -> None:
         """Run `closing`, and stop the thread.
 
         Ctrl-C runs `hurry`, and is re-raised after the thread has stopped. A second Ctrl-C is raised
         immediately.
 
+        :param finish_s: the additional seconds that `closing` may wait for application code
         :raises TransportTimeout: if the thread does not stop in time. It keeps running, as it does after a
             second Ctrl-C
         """
         closed = asyncio.run_coroutine_threadsafe(closing, self._loop)
         try:
             # Avoid `join`, which does not wait again once it has been interrupted.
-            concurrent.futures.wait((closed,), STOP_S)
+            concurrent.futures.wait((closed,), finish_s + STOP_S)
         finally:
             if not closed.done():
                 asyncio.run_coroutine_threadsafe(hurry(), self._loop)
@@ -65,9 +71,9 @@ class LoopThread:
             self._thread.join(STOP_S)
         if not closed.done():
             raise TransportTimeout(
-                f"{self._thread.name} has not stopped within {2 * STOP_S} s",
+                f"{self._thread.name} has not stopped within {finish_s + 2 * STOP_S} s",
                 fix="look for an observer that blocks its event loop",
-                timeout_s=2 * STOP_S,
+                timeout_s=finish_s + 2 * STOP_S,
             )
         closed.result()
 

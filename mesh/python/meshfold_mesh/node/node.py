@@ -86,6 +86,7 @@ if TYPE_CHECKING:
     from meshfold_core.shapes.join_plan import JoinInput
     from meshfold_core.writes.binding import WriteBinding
     from meshfold_mesh.base.partition_key import Key
+    from meshfold_mesh.base.shutdown import Shutdown
     from meshfold_mesh.consumers.partitions.keys import PartitionBy
     from meshfold_mesh.consumers.pipelines.join import MeshJoinPlan
     from meshfold_mesh.consumers.pipelines.operators_task import Build
@@ -130,8 +131,12 @@ class Node:
     again. Ctrl-C, `sys.exit(0)` and task cancellation count as clean shutdowns. So does every exit of the
     node `operator`, and of a node that was created with `stays=False`.
 
-    Pressing Ctrl-C while a plain `with` block is shutting down drops the connection instead of waiting for
-    the broker. The node still releases the lock on its state directory.
+    A node stops in two phases. First it takes no new work, and its running handlers, calls, jobs and
+    pipelines finish while the node still works. What exceeds the setting `shutdown_timeout` (30 seconds) is
+    logged and cut off. Then the node commits its offsets, sends its queued events and leaves the mesh.
+
+    Pressing Ctrl-C while a plain `with` block is shutting down waits neither for that code nor for the
+    broker. The node still releases the lock on its state directory.
     """
 
     def __init__(
@@ -247,7 +252,8 @@ class Node:
         queued events and notifies the mesh that it is leaving.
 
         :param app: an `async def app(node, stop)`, as for `meshfold node run --app`. It is called once the
-            node is connected. A signal sets the event `stop`, and the node shuts down after the app returns
+            node is connected. A signal sets the event `stop`, and the node takes no new work. The app is
+            cancelled unless it returns within the setting `shutdown_timeout`
         :raises MeshfoldError: the same errors as entering the node. An exception from the app is re-raised
             after the node has stopped, and the mesh then reports the node as failed
         """
@@ -503,7 +509,10 @@ class Node:
         routes do not delay the commit, unless `graph.publish` or one of your own threads has published on
         them during a call.
 
-        On a live route, failures are only counted. A handler that cannot keep up loses the oldest events,
+        Each call starts with its own copy of the context variables.
+
+        On a live route, the handler gets the events that are published after its start, and failures are
+        only counted. A handler that cannot keep up loses the oldest events,
         which are also counted. A route with `latest=True` is handled like a live route, except that each run
         starts with the newest stored value of each key. If this node and the producer disagree on whether the
         route is durable, `meshfold status` reports a problem.
@@ -917,7 +926,7 @@ class Node:
         the function raises an exception, the caller receives it.
 
         Requests are load-balanced across all nodes that serve the call. When this node shuts down, calls in
-        progress have five seconds to complete, and queued calls are redirected to other nodes.
+        progress may finish within the setting `shutdown_timeout`, and queued calls go to other nodes.
 
         :param concurrency: the maximum number of concurrent calls, up to 1,024. The node accepts up to 4,096
             outstanding calls, and further calls wait at their callers
@@ -1318,6 +1327,10 @@ class Node:
         return NodeTokens(self._lifecycle)
 
     # Internals
+
+    @property
+    def _shutdown(self) -> Shutdown:
+        return self._running().me.shutdown
 
     def _running(self) -> Session:
         return self._lifecycle.running()

@@ -26,6 +26,7 @@ from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.files import write_private
 from meshfold_mesh.base.reply import Reply
+from meshfold_mesh.base.shutdown import Shutdown
 from meshfold_mesh.base.supervised import State, Supervised
 from meshfold_mesh.consumers.consumer import Consumer, TaskStatus
 from meshfold_mesh.consumers.options import ConsumerOptions, name_in_use
@@ -184,7 +185,7 @@ class ReplicaConsumers:
         scope = self._scope = self._scope or replica.handler_scope.child("shared handlers")
         if is_first:
             scope.defer(self._lock.release)
-            scope.call_soon_threadsafe(lambda: self._begin(scope))
+            scope.call_soon_threadsafe(lambda: self._begin(scope, replica.me.shutdown))
         return scope
 
     def add(
@@ -211,20 +212,24 @@ class ReplicaConsumers:
             ),
         )
 
-    def _begin(self, scope: Scope) -> None:
+    def _begin(self, scope: Scope, shutdown: Shutdown) -> None:
         scope.retrying(
-            "handling", lambda: self._take_over(scope), BACKOFF, problem="the handlers cannot start yet"
+            "handling",
+            lambda: self._take_over(scope, shutdown),
+            BACKOFF,
+            problem="the handlers cannot start yet",
         )
 
-    async def _take_over(self, scope: Scope) -> None:
+    async def _take_over(self, scope: Scope, shutdown: Shutdown) -> None:
         """Wait for the lock, and run the handlers until cancelled."""
-        while not try_lock(self._lock):
+        while shutdown.has_begun or not try_lock(self._lock):
             self._stand_by()
             self._check_list(scope)
             await asyncio.sleep(LOOK_S)
         scope.clear("other handlers")
         listed = None
-        async with self._run_member() as member:
+        async with self._run_member() as member, contextlib.AsyncExitStack() as stack:
+            stack.enter_context(shutdown.including(member.session.me.shutdown))
             scope.clear("handling")
             while True:
                 for consumer in list(self._consumers):

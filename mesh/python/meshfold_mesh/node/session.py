@@ -18,11 +18,14 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from meshfold_core.concurrency.scope import Scope, error_text
+from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import ConfigError, MeshfoldError
 from meshfold_core.graph import Graph
+from meshfold_core.kernel.queue_note import QueueNote
 from meshfold_core.model.position import ParsedPosition
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
+from meshfold_mesh.base.shutdown import Running
 from meshfold_mesh.base.unawaited_errors import log_unawaited_errors
 from meshfold_mesh.live import Bridge, Publisher
 from meshfold_mesh.live.bridges import Bridges
@@ -81,6 +84,7 @@ from meshfold_mesh.telemetry import TelemetrySettings
 from meshfold_mesh.transport.connect import connect_within
 from meshfold_mesh.voter.voter_parts import VoterParts
 from meshfold_mesh.voter.voter_role import VoterRole
+from meshfold_native import notes
 
 if TYPE_CHECKING:
     from meshfold_mesh.consumers.consumer import Consumer
@@ -180,6 +184,9 @@ class Session:
         self.scope.defer(log_unawaited_errors)
         self.scope.defer(lambda: asyncio.to_thread(diagnostics.recorder.close))
         stages = self._stages = _Stages(*map(self.scope.child, _Stages._fields))
+        #: False once the components that run application code have closed
+        self.is_usable = True
+        stages.work.defer(self._end_use)
         bridges = self.bridges = Bridges()
         diagnostics.recorder.attributes = span_attributes(
             context, directory, trust.book, connection.subjects, bridges
@@ -218,7 +225,7 @@ class Session:
         stages.work.defer(payloads.close)
         self.clients = _Clients(writes, payloads)
         self.consumer_runtime = self._create_consumer_runtime()
-        stages.handlers.defer(self.consumer_runtime.close_handlers)
+        stages.handlers.defer(self.consumer_runtime.close_early)
         bridges.on_producer_ended(self.consumer_runtime.producer_ended)
         electorate = self.consumer_runtime.electorate
         me.reporting.needs += (electorate.campaigns, electorate.leads, self.bridge_factory.rule.has_own_grace)
@@ -570,7 +577,15 @@ class Session:
 
         self.presence.hints.look_soon()
         self.trust.require(Action.META_READ, route)
-        return LiveHandler(self.me.graph, self.diagnostics.recorder, self._stages.handlers, route, spec, read)
+        return LiveHandler(
+            me=self.me,
+            bridges=self.bridges,
+            recorder=self.diagnostics.recorder,
+            scope=self._stages.handlers,
+            route=route,
+            spec=spec,
+            read=read,
+        )
 
     def start_handler(self, task: HandlerDefinition, *others: HandlerDefinition) -> Consumer:
         """Start a handler of a durable route, or a sink. It raises the errors of `Node.on`."""
@@ -711,15 +726,44 @@ class Session:
             return
         self.presence.heartbeats.failure = f"{name}: {error_text(error)}"
         self.scope.report("failure", f"it has failed, and is stopping: {self.presence.heartbeats.failure}")
+        self.me.shutdown.begin(LEAVE_S)
         self.scope.call_later(LEAVE_S, self.scope.close_soon)
         fail(error)
 
-    async def close(self) -> None:
-        """Flush the bridges, send the final heartbeat and stop.
+    def _end_use(self) -> None:
+        self.is_usable = False
 
-        Idempotent. It raises the errors of `Scope.close`.
+    async def close(self) -> None:
+        """Let the application code finish. Then flush the bridges, send the final heartbeat and stop.
+
+        Idempotent. Cancelling it cuts off the application code. It raises the errors of `Scope.close`.
         """
-        await self.scope.close()
+        shutdown = self.me.shutdown
+        shutdown.begin()
+        observers = shutdown.finish(_running_observers(self.me.graph))
+        try:
+            await all_of([self.consumer_runtime.close_early(), shutdown.wait_until_idle(), observers])
+        except asyncio.CancelledError:
+            shutdown.begin(0.0)
+            raise
+        finally:
+            await self.scope.close()
+
+    async def hurry(self) -> None:
+        """Let `close` wait neither for application code nor for the broker."""
+        self.me.shutdown.begin(0.0)
+        await self.connection.transport.abandon()
+
+
+def _running_observers(graph: Graph) -> Running:
+    """Follow the calls of observers that are in progress now. The graph outlives its node, and makes more."""
+    calls = [
+        (note.name, note.dispatcher, call)
+        for note in notes(graph).values()
+        if isinstance(note, QueueNote) and note.dispatcher is not None
+        if (call := note.dispatcher.current_call) is not None
+    ]
+    return lambda: [f"the observer {name}" for name, caller, call in calls if caller.current_call is call]
 
 
 async def _close_bridges(scope: Scope) -> None:

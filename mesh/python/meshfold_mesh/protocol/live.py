@@ -14,6 +14,7 @@ __all__ = (
     "FRAMES",
     "OFFSETS",
     "PAYLOAD",
+    "RECENT_FRAMES_MAX",
     "RETAINED",
     "ChunkPart",
     "ChunkQuery",
@@ -28,6 +29,8 @@ __all__ = (
     "RetainedRoute",
     "WantedRoute",
 )
+
+RECENT_FRAMES_MAX: Final = 4
 
 
 class WantedRoute(Record, frozen=True, omit_defaults=True):
@@ -62,7 +65,7 @@ class EventPart(Record, frozen=True):
 
 
 class LiveStart(Record, frozen=True):
-    """The first sequence number that an owner sent live on a route, and how long before its response."""
+    """The first sequence number of a frame that an owner has sent, and how long before its response."""
 
     first_seq: Count
     age_ms: int
@@ -81,8 +84,10 @@ class RetainedRoute(Record, frozen=True, omit_defaults=True):
     next_seq: Count = 1
     #: whether there are further parts
     more: bool = False
-    #: None if nothing has been sent yet
+    #: the first frame; None if nothing has been sent yet
     began: LiveStart | None = None
+    #: the newest frames, which may have been sent while the reader was subscribing
+    recent: Annotated[tuple[LiveStart, ...], msgspec.Meta(max_length=RECENT_FRAMES_MAX)] = ()
 
 
 class RetainedResponse(Record, frozen=True):

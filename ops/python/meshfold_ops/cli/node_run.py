@@ -16,6 +16,7 @@ from meshfold_core.errors import ConfigError, MeshfoldError, WiringError
 from meshfold_core.model.address import escape_token
 from meshfold_mesh.base.files import read_named_text
 from meshfold_mesh.base.folders import FolderLock, state_folder
+from meshfold_mesh.base.shutdown import CLOSING_S
 from meshfold_mesh.member.config import NodeSettings, configured_login, configured_tls, load_settings
 from meshfold_mesh.member.config.find_mesh import find_mesh
 from meshfold_mesh.member.config.settings import GATEWAY_SUFFIXES
@@ -160,7 +161,9 @@ async def _run(
         announced = dataclasses.replace(context, pid=os.getpid(), created_ns=time.time_ns())
         if announces:
             stack.callback(announced.unlink)
-        await run_node(node, app, on_ready=ready)
+        # The unit's `TimeoutStopSec` allows for the default, but the setting may be higher.
+        extension = f"EXTEND_TIMEOUT_USEC={round((context.shutdown_timeout_s + CLOSING_S) * 1e6)}"
+        await run_node(node, app, on_ready=ready, on_signal=lambda: notify_systemd(extension))
 
 
 def find_node_folder(context: str | Path | None, config: Path | None, options: dict[str, Any]) -> Path:

@@ -8,6 +8,7 @@ from random import Random
 from typing import Final
 
 from testing.tests.life.actions import (
+    clean_stops,
     consumers,
     faults,
     handlers,
@@ -99,6 +100,7 @@ _TABLE: Final = (
     Action(handlers.handler_raises_until_restart, needs=(TABLE,)),
     Action(handlers.handler_hangs, alone=True, needs=(TABLE,)),
     Action(handlers.handler_is_slow, needs=(TABLE,)),
+    Action(clean_stops.handlers_publish_during_clean_stops, 4, layout=only(TABLE)),
     Action(handlers.function_is_slow, needs=(SUMMARIES,)),
     Action(handlers.dead_letters_fill_up, 4, layout=only(SUMMARIES)),
     Action(handlers.consumer_is_slow_to_start, 0.5, layout=only(SUMMARIES)),

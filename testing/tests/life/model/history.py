@@ -340,6 +340,15 @@ class SiteLog:
 
 
 @dataclass
+class Sales:
+    """The orders for a handler that is only ever stopped cleanly, its effects and its stored results."""
+
+    ordered: list[int] = field(default_factory=list[int])
+    charged: list[int] = field(default_factory=list[int])
+    receipts: list[int] = field(default_factory=list[int])
+
+
+@dataclass
 class History:
     #: the time up to which it was recorded
     now: float = 0.0
@@ -382,6 +391,8 @@ class History:
     leads: list[Led] = field(default_factory=list)
     writes: list[Written] = field(default_factory=list)
     statuses: list[StatusSeen] = field(default_factory=list)
+    #: by handler
+    sales: dict[str, Sales] = field(default_factory=dict[str, Sales])
     wrong_queries: list[str] = field(default_factory=list[str])
     audits: list[Audit] = field(default_factory=list)
     crashes: list[Crash] = field(default_factory=list)

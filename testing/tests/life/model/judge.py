@@ -1,8 +1,9 @@
-"""The model: judges a `History` by eight properties. It imports nothing of Meshfold, and knows no action."""
+"""The model: judges a `History` by nine properties. It imports nothing of Meshfold, and knows no action."""
 
 from __future__ import annotations
 
 from testing.tests.life.model.audits import check_audits
+from testing.tests.life.model.clean_stops import check_clean_stops
 from testing.tests.life.model.delivery import check_delivery
 from testing.tests.life.model.history import History
 from testing.tests.life.model.isolation import check_isolation
@@ -26,6 +27,7 @@ CHECKS = (
     check_recovery,
     check_audits,
     check_isolation,
+    check_clean_stops,
 )
 
 

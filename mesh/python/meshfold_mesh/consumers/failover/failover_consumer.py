@@ -116,10 +116,6 @@ class FailoverConsumer(TaskConsumer):
         for route in self._inputs:
             trust.require(Action.PAYLOAD_OPEN, route)
 
-    async def _flush(self) -> None:
-        if self._host.durable.log.reachable:
-            await super()._flush()
-
     async def _take_part(self) -> None:
         scope = self._context.scope
         declared = False

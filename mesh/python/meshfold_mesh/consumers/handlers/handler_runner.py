@@ -34,7 +34,7 @@ from meshfold_mesh.consumers.partitions.assignment import task_names
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.supervisor import is_transient
-from meshfold_mesh.delivery.handler_calls import CLOSE_S, RETRY_FOREVER, HandlerCalls
+from meshfold_mesh.delivery.handler_calls import RETRY_FOREVER, HandlerCalls
 from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.delivery.keyed_queue import WaitingEvent
 from meshfold_mesh.log import ReaderOffset
@@ -52,6 +52,8 @@ Ticket = StoredTicket | DeadLetterRecord
 REFUSED_S: Final = 2.0
 #: Seconds that a stopping handler waits for its final checkpoint, after its calls have finished.
 LAST_CHECKPOINT_S: Final = 3.0
+#: Seconds that a seek waits for running calls. An operator may be skipping the event of one that hangs.
+SEEK_S: Final = 5.0
 #: Maximum number of events that an operator has skipped and that the handler has not reached yet.
 SKIPPED_MAX: Final = 64
 
@@ -148,7 +150,7 @@ class HandlerRunner(TaskRunner):
     """
 
     definition: HandlerDefinition
-    flush_s = CLOSE_S + LAST_CHECKPOINT_S
+    flush_s = LAST_CHECKPOINT_S
     has_effects = True
 
     def __init__(
@@ -191,6 +193,8 @@ class HandlerRunner(TaskRunner):
         self._working = scope.child("working")
         self._working.defer(self._inputs.close)
         self._calls: HandlerCalls[Ticket] = self._create_calls(context, definition.spec)
+        self._shutdown = context.me.shutdown
+        scope.defer(self._shutdown.track(self._running_calls))
         self._reading: asyncio.Task[object] | None = None
         #: the numbers of the dead letters whose events wait for a call
         self._redriving: set[int] = set()
@@ -213,6 +217,7 @@ class HandlerRunner(TaskRunner):
             graph=context.me.graph,
             recorder=context.diagnostics.recorder,
             scope=self._working,
+            shutdown=context.me.shutdown,
             spec=spec,
             retry=retry,
             source=self,
@@ -329,29 +334,35 @@ class HandlerRunner(TaskRunner):
         )
         return crashed | dict.fromkeys(self._state.head.skipped, "an operator has skipped it")
 
-    async def _stop(self) -> None:
-        """Stop reading, and stop the calls. Running calls get a few seconds to finish."""
+    async def drain(self) -> None:
+        """See `TaskRunner.drain`."""
+        await self._stop()
+
+    async def _stop(self, timeout_s: float | None = None) -> None:
+        """Stop reading, and let the running calls finish. See `Shutdown.finish` for the timeout."""
         self._is_stopping = True
         self._is_delivering = False
         if self._reading is not None:
             self._reading.cancel()
-        await self._stop_calls()
+        await self._stop_calls(timeout_s)
         await self._working.close()
 
-    async def _stop_calls(self) -> None:
-        await self._calls.stop()
+    async def _stop_calls(self, timeout_s: float | None = None) -> None:
+        self._calls.stop()
+        await self._shutdown.finish(self._running_calls, timeout_s)
+
+    def _running_calls(self) -> list[str]:
+        return self._calls.running()
 
     def _is_exact(self) -> bool:
         """Return whether no event beyond the offset was delivered."""
         return self._inputs.progress.is_idle and not self._inputs.redelivers
 
     async def flush(self) -> None:
-        """See `TaskRunner.flush`. No event is handled afterwards."""
-        await self._stop()
+        """See `TaskRunner.flush`."""
         self._state.head.exact = self._is_exact()
         self._state.head.crashes.running = False
-        async with asyncio.timeout(LAST_CHECKPOINT_S):
-            await self._state.commit()
+        await self._state.commit()
 
     # The source of `HandlerCalls`
 
@@ -501,7 +512,7 @@ class HandlerRunner(TaskRunner):
 
     async def seek(self, command: ConsumerCommand) -> None:
         """See `TaskRunner.seek`."""
-        await self._stop()
+        await self._stop(SEEK_S)
         state = self._state
         if command.is_downstream:
             # A sink deletes superseded results at the start of its next run.

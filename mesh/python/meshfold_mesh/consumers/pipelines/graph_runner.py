@@ -30,6 +30,7 @@ from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHeader
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold_mesh.consumers.pipelines.window_size_limit import WindowSizeLimit
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
+from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.log import ProducerId, ReaderOffset
 from meshfold_mesh.protocol.consumers import ConsumerCommand, QueueDetails, TaskProgress
 from meshfold_mesh.protocol.node_queries import WAITS_FOR_MAX, OffsetQuery, ReadOffset
@@ -85,6 +86,9 @@ class GraphRunner(TaskRunner):
         #: held until a checkpoint is stored and its outputs are released
         self._checkpointing = asyncio.Lock()
         self._ended = False
+        self._shutdown = context.me.shutdown
+        #: None until `drain`, which first reads the last events, and then no more
+        self._reads_last_events: bool | None = None
         #: when the next checkpoint is due, by the clock of the event loop; None if nothing has changed
         self._commit_at: float | None = 0.0
         #: the bytes of inputs that the last checkpoint has, and the events that the steps had taken by then
@@ -138,6 +142,7 @@ class GraphRunner(TaskRunner):
     async def run(self) -> None:
         """See `TaskRunner.run`."""
         checkpoints = self.checkpoints
+        untrack = self._shutdown.track(self._running)
         try:
             await self._send(checkpoints.state.outputs, self.state.saved_producer_id)
             await first_of(
@@ -145,6 +150,7 @@ class GraphRunner(TaskRunner):
                 self._read_all(),
                 self._steps.run_actors(self._actors_changed),
                 self._pace.run(),
+                self._halt_workers_at_shutdown(),
                 self._finish_recomputing(),
                 *(
                     window.run(self._steps.between_steps, self.task.has_room, self._window_opened)
@@ -154,6 +160,7 @@ class GraphRunner(TaskRunner):
             )
         finally:
             self._ended = True
+            untrack()
             for waiter in self._waiting:
                 if not waiter.done():
                     waiter.set_exception(self._over())
@@ -306,16 +313,48 @@ class GraphRunner(TaskRunner):
         self._commit_now()
         await done
 
+    @property
+    def _is_paused(self) -> bool:
+        """Whether a pipeline takes no more events, because it or its node is stopping."""
+        if self._reads_last_events is not None:
+            return not self._reads_last_events
+        return self._shutdown.has_begun and self.spec.kind == "pipeline"
+
+    def _running(self) -> list[str]:
+        return [] if self._ended or self.spec.kind == "queue" else self._steps.running()
+
+    async def _halt_workers_at_shutdown(self) -> None:
+        await self._shutdown.wait_until_begun()
+        await self._halt_workers()
+
+    async def _halt_workers(self) -> None:
+        """Halt the actors after the current step. This never returns."""
+        if self.task.has_workers:
+            async with self._steps.between_steps:
+                if not self._ended:
+                    self.task.halt_workers()
+        await asyncio.Event().wait()
+
+    async def drain(self) -> None:
+        """See `TaskRunner.drain`. Unless it is slow, it first processes what `TaskInputs.drain` waits for."""
+        if self._steps.longest_s < DRAIN_S and not self._shutdown.is_overdue:
+            self._reads_last_events = True
+            self.check_room()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(DRAIN_S):
+                    if self.checkpoints.is_local:
+                        await self._context.durable.committer.wait_for_outputs(
+                            lambda route: any(own.addr.covers(route.addr) for own in self.spec.inputs)
+                        )
+                    await self.inputs.drain()
+        self._reads_last_events = False
+        await first_of(self._halt_workers(), self._shutdown.finish(self._running))
+
     async def flush(self) -> None:
-        """See `TaskRunner.flush`. First it processes what `TaskInputs.drain` waits for."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(DRAIN_S):
-                if self.checkpoints.is_local:
-                    await self._context.durable.committer.wait_for_outputs(
-                        lambda route: any(own.addr.covers(route.addr) for own in self.spec.inputs)
-                    )
-                await self.inputs.drain()
-        if self._commit_at is not None or self.state.has_outputs or self.inputs.has_moved:
+        """See `TaskRunner.flush`."""
+        # A worker may have finished a tick that it has not announced yet.
+        may_have_changed = self._commit_at is not None or self.task.has_workers
+        if may_have_changed or self.state.has_outputs or self.inputs.has_moved:
             await self.commit()
         if not self.checkpoints.is_local:
             # No outbox has the outputs yet, so only the next run would send them.
@@ -381,24 +420,29 @@ class GraphRunner(TaskRunner):
         """How many more events the next checkpoint may have."""
         return self.checkpoints.events_max - (self._steps.taken - self._committed_events)
 
+    async def _next_item(self) -> WorkItem | None:
+        try:
+            return await self.inputs.next()
+        except SchemaMismatch:
+            # Commit the earlier events, regardless of which node continues reading.
+            await self.commit()
+            raise
+
     async def _read_all(self) -> None:
         steps = self._steps
         is_full = self._is_full()
         while True:
             # Backpressure: a full checkpoint has to be taken first, and a task without room has to pass on
             # what it holds. A stopped runner waits here until its last checkpoint ends the run.
-            while steps.has_stopped or is_full or not self.task.has_room():
+            while steps.has_stopped or is_full or self._is_paused or not self.task.has_room():
                 self._is_urgent.set()
                 self._room.clear()
                 await self._room.wait()
                 is_full = self._is_full()
             done_bytes = self.inputs.done_bytes
-            try:
-                item = await self.inputs.next()
-            except SchemaMismatch:
-                # Commit the earlier events, regardless of which node continues reading.
-                await self.commit()
-                raise
+            item = await self._next_item()
+            if item is not None and self._is_paused:
+                continue
             was_probing = self.state.head.probe is not None
             if item is not None:
                 was_probing |= await steps.work_on(item, self.commit, max(1, self._room_events()))

@@ -352,6 +352,15 @@ class OperatorsTask(Task):
         self._hooks.on_change = int
         self._actors.halt()
 
+    def halt_workers(self) -> None:
+        """See `Task.halt_workers`."""
+        for actor in self._actors.without_streams:
+            actor.halt_worker()
+
+    def running_actors(self) -> list[str]:
+        """See `Task.running_actors`."""
+        return [actor.name for actor in self._actors.without_streams if actor.is_in_tick]
+
     def has_room(self) -> bool:
         """Return whether the actors have room, or are themselves waiting for more events.
 

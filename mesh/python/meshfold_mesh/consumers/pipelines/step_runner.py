@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar, cast
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import Subtasks
@@ -16,8 +17,11 @@ from meshfold_mesh.consumers.pipelines.step_planner import SLOW_S, TRIES_MAX, St
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold_mesh.consumers.work_item import WorkItem
+from meshfold_mesh.delivery.call_threads import CallThreads
 
 __all__ = ("StepRunner",)
+
+T = TypeVar("T")
 
 #: Seconds after which a function that has not returned is reported as a problem.
 HANGS_S: Final = 30.0
@@ -44,7 +48,10 @@ class StepRunner:
         self.is_probing = False
         #: the events of all its steps
         self.taken = 0
-        self._longest_s = 0.0
+        #: the duration of its slowest step
+        self.longest_s = 0.0
+        #: the first event of the step with functions that is being announced or is running
+        self._current: Event[Any] | None = None
         self._is_in_step = False
         self._scope = scope
         self._scheduler = scheduler
@@ -56,7 +63,16 @@ class StepRunner:
     @property
     def was_slow(self) -> bool:
         """Whether a step may have cost the run its lease: it has taken long, or has not ended."""
-        return self._is_in_step or self._longest_s > SLOW_S
+        return self._is_in_step or self.longest_s > SLOW_S
+
+    def running(self) -> list[str]:
+        """Describe the application code that is running."""
+        name = self._graph.spec.name.text
+        if self._current is not None:
+            return [f"a function of {name} with the event {self._current.id}"]
+        if self.between_steps.locked():
+            return [f"a step of {name}"]
+        return [f"the actor {actor} of {name}" for actor in self._graph.task.running_actors()]
 
     def stop(self) -> None:
         """Take no more events."""
@@ -89,7 +105,11 @@ class StepRunner:
             events = item.events[: self._graph.dead.room_for(item.events)]
             await self._in_loop(partial(self._dead_letter, replace(item, events=events)))
         elif self._graph.task.calls_functions:
-            return await self._step(item.events[:events_max], commit)
+            self._current = item.events[0]
+            try:
+                return await self._step(item.events[:events_max], commit)
+            finally:
+                self._current = None
         else:
             await self._in_loop(partial(self._take_in_loop, item.events[:events_max]))
         return False
@@ -123,7 +143,12 @@ class StepRunner:
     async def _work_in_thread(self) -> None:
         async with self.between_steps:
             if not self.has_stopped:
-                await asyncio.to_thread(self._work)
+                await self._in_thread(self._work)
+
+    async def _in_thread(self, step: Callable[[], T]) -> T:
+        """Run a step in a thread that does not keep the process alive if a function never returns."""
+        with contextlib.closing(CallThreads(self._graph.spec.name.text, lambda _: step())) as threads:
+            return cast("T", await threads.call(None))
 
     async def _in_loop(self, step: Callable[[], object]) -> None:
         async with self.between_steps:
@@ -182,7 +207,7 @@ class StepRunner:
             if self.has_stopped:
                 return
             self._graph.advance()
-            taking = subtasks.start(asyncio.to_thread(self._take, events))
+            taking = subtasks.start(self._in_thread(partial(self._take, events)))
             try:
                 await asyncio.wait([taking], timeout=HANGS_S)
                 if not taking.done():
@@ -212,7 +237,7 @@ class StepRunner:
         self._graph.head.probe = None
         self._last_error = ""
         self.taken += count
-        self._longest_s = max(self._longest_s, seconds)
+        self.longest_s = max(self.longest_s, seconds)
         self._is_in_step = False
         if count:
             self._inputs.done(count)

@@ -99,6 +99,14 @@ class Task(ABC):
         """Undo `start`, before the graph is closed."""
         return
 
+    def halt_workers(self) -> None:
+        """Let the actors with queues finish their ticks, and begin no more. Call it between two steps."""
+        return
+
+    def running_actors(self) -> list[str]:
+        """Return the names of the actors that `halt_workers` lets finish. Call it between two steps."""
+        return []
+
     def has_work(self) -> bool:
         """Whether `work` has something to do now."""
         return False

@@ -93,6 +93,11 @@ class TaskActors:
         return any(actor.has_worker for actor in self._actors.values())
 
     @property
+    def without_streams(self) -> list[Background]:
+        """The actors whose ticks can finish alone. A tick with a byte stream needs further events."""
+        return [actor for actor in self._actors.values() if not actor.has_streams]
+
+    @property
     def has_side_effects(self) -> bool:
         """Whether an actor may do more than emit events."""
         return not all(actor.is_native for actor in self._actors.values())

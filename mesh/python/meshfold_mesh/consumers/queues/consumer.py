@@ -7,7 +7,7 @@ import contextlib
 import threading
 from collections.abc import Generator, Iterator
 from types import TracebackType
-from typing import Final, Generic, Self, TypeVar
+from typing import Final, Generic, Literal, Self, TypeVar
 
 from meshfold_core.concurrency.iteration import Wake
 from meshfold_core.concurrency.scope import Scope, error_text
@@ -15,6 +15,7 @@ from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import MeshfoldError, TransportClosed, WiringError
 from meshfold_mesh.base.reply import Reply
+from meshfold_mesh.base.shutdown import Caller, Shutdown, current_caller
 from meshfold_mesh.consumers.queues.host_client import HostClient
 from meshfold_mesh.consumers.queues.job import Job
 from meshfold_mesh.consumers.queues.leases import Leases
@@ -45,23 +46,30 @@ class QueueConsumer(Generic[T]):
     Iterate over it with `for` or `async for` to receive jobs until it is closed, and close it with `with` or
     `async with`. Several threads and tasks can share it.
 
+    When its node begins to stop, the consumer receives no more jobs, and iteration ends. The node waits for
+    the jobs in progress, up to the setting `shutdown_timeout`.
+
     The consumer waits while no node runs the queue. It also waits while that node's schemas are incompatible
     with this node's, and `meshfold status` then reports a problem.
     """
 
     def __init__(
         self,
+        *,
         host: HostClient,
         settings: QueueSettings,
         who: MemberQuery,
         prefetch: int,
         job_timeout_s: float | None,
         scope: Scope,
+        shutdown: Shutdown,
     ) -> None:
         self._host = host
         self._settings = settings
         self._who = who
         self._prefetch = prefetch
+        self._shutdown = shutdown
+        self._closed_by: Caller | None = None
         self._loop = scope.loop
         self.group = who.group
         self.member = who.member
@@ -80,6 +88,7 @@ class QueueConsumer(Generic[T]):
         self._scope = scope.child(f"consumer {who.member} of {who.queue}", on_failure=self._on_failure)
         self._scope.defer(self._leave)
         self._scope.child("jobs").spawn_threadsafe("leasing and settling", self._run)
+        self._scope.defer(shutdown.track(self._running))
         self._scope.defer(self._flush)
 
     @property
@@ -122,12 +131,24 @@ class QueueConsumer(Generic[T]):
 
         It waits up to five seconds for the queue. Idempotent.
         """
+        self._closed_by = current_caller()
         return Reply(self._scope.close(), self._loop)
+
+    def _running(self) -> list[str]:
+        with self._changed:
+            jobs = self._leases.in_progress(self._shutdown.owner, self._closed_by)
+        return [f"the job {job} of the queue {self._who.queue}" for job in jobs]
+
+    def _take_or_end(self) -> Job[T] | Literal["end"] | None:
+        with self._changed:
+            return "end" if self.closed or self._shutdown.has_begun else self._take()
 
     def _take(self) -> Job[T] | None:
         with self._changed:
             if self._error is not None:
                 raise self._error
+            if self._shutdown.has_begun:
+                return None
             before = self._leases.waiting
             job = self._leases.take()
             if before > self._prefetch // 2 >= self._leases.waiting:
@@ -148,14 +169,21 @@ class QueueConsumer(Generic[T]):
     def _wanted(self) -> int:
         with self._changed:
             spare = self._leases.waiting - self._waiting
-        return 0 if spare > self._prefetch // 2 or self.closed else min(JOBS_MAX, self._prefetch - spare)
+        if spare > self._prefetch // 2 or self.closed or self._shutdown.has_begun:
+            return 0
+        return min(JOBS_MAX, self._prefetch - spare)
 
     async def _run(self) -> None:
         try:
-            await first_of(self._lease_all(), self._settlements.run())
+            await first_of(self._lease_all(), self._settlements.run(), self._wake_at_shutdown())
         except MeshfoldError as error:
             self._settlements.end(error)
             self._notify(error=error)
+
+    async def _wake_at_shutdown(self) -> None:
+        await self._shutdown.wait_until_begun()
+        self._notify()
+        await asyncio.Event().wait()
 
     def _on_failure(self, name: str, error: BaseException) -> None:
         self._scope.report("failure", f"a consumer of {self._who.queue} has failed: {error_text(error)}")
@@ -210,6 +238,8 @@ class QueueConsumer(Generic[T]):
         self._arrived()
 
     async def _flush(self) -> None:
+        if self._shutdown.has_begun:
+            await self._shutdown.finish(self._running)
         self.closed = True
         self._close_by_s = self._loop.time() + CLOSE_S
         self._notify(error=WiringError("this consumer was closed", fix="create a new one", item=self.member))
@@ -228,22 +258,25 @@ class QueueConsumer(Generic[T]):
                 await self._host.ask(QUEUE_LEAVE, LeaveQuery(who.queue, who.group, who.member, running))
 
     def __iter__(self) -> Iterator[Job[T]]:
-        try:
-            yield from iter(self.receive, None)
-        except WiringError:
-            if not self.closed:
-                raise
+        return iter(self._next, None)
+
+    def _next(self) -> Job[T] | None:
+        if (taken := self._take_or_end()) is None:
+            reject_in_loop(self._loop, "use `async for`")
+            with self._changed, self._wanting():
+                taken = self._changed.wait_for(self._take_or_end)
+        return None if taken == "end" else taken
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Job[T]:
-        try:
-            return await self.areceive()
-        except WiringError:
-            if self.closed:
-                raise StopAsyncIteration from None
-            raise
+        if (taken := self._take_or_end()) is None:
+            with self._wanting():
+                taken = await self._arrived.until(self._take_or_end)
+        if not isinstance(taken, Job):
+            raise StopAsyncIteration
+        return taken
 
     def __enter__(self) -> Self:
         reject_in_loop(self._loop, "use `async with`")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import weakref
 from types import TracebackType
 from typing import Any, Final, Generic, Literal, Self, TypeVar
 
@@ -11,6 +12,7 @@ from meshfold_core.durations import Duration
 from meshfold_core.errors import MeshfoldError, Rejected, TooLarge, WiringError
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
+from meshfold_mesh.base.shutdown import Caller, current_caller
 from meshfold_mesh.consumers.queues.delay import checked_seconds
 from meshfold_mesh.consumers.queues.settlements import Settlement, Settlements
 from meshfold_mesh.delivery.current_inputs import CurrentInputs
@@ -28,7 +30,17 @@ class Lease:
     It outlives the `Job` that the program holds. Only its first outcome is sent.
     """
 
-    __slots__ = ("_lock", "_settlements", "attempt", "event", "incarnation", "lost", "settlement", "ticket")
+    __slots__ = (
+        "_lock",
+        "_settlements",
+        "attempt",
+        "event",
+        "holder",
+        "incarnation",
+        "lost",
+        "settlement",
+        "ticket",
+    )
 
     def __init__(
         self, settlements: Settlements, incarnation: bytes, ticket: int, attempt: int, event: Event[Any]
@@ -42,6 +54,9 @@ class Lease:
         self.settlement: Settlement | None = None
         #: whether it has ended without an outcome of the program
         self.lost = False
+        #: the task or thread that has received the job, or has entered its `with` block. The reference is
+        #: weak, because the job may be the result of that task
+        self.holder: weakref.ref[Caller] | None = None
 
     @property
     def is_over(self) -> bool:
@@ -85,6 +100,7 @@ class Job(Generic[T]):
 
     def __init__(self, lease: Lease, results: Route[Any] | None) -> None:
         self._lease = lease
+        lease.holder = weakref.ref(current_caller())
         self._results = results
         self._blocks: list[CurrentInputs] = []
         self.event: Event[T] = lease.event
@@ -172,6 +188,7 @@ class Job(Generic[T]):
     def __enter__(self) -> Self:
         self._blocks.append(CurrentInputs([self.event]))
         self._blocks[-1].__enter__()
+        self._lease.holder = weakref.ref(current_caller())
         return self
 
     def __exit__(

@@ -8,6 +8,7 @@ the jobs that nobody is working on.
 
 from __future__ import annotations
 
+import threading
 import time
 import weakref
 from collections import deque
@@ -18,6 +19,7 @@ from typing import Any, Generic, TypeVar
 from meshfold_core.durations import to_seconds
 from meshfold_core.errors import DecodeError
 from meshfold_core.schema import Schema
+from meshfold_mesh.base.shutdown import Caller
 from meshfold_mesh.consumers.queues.conversion import conversion_error, converted
 from meshfold_mesh.consumers.queues.job import Job, Lease
 from meshfold_mesh.consumers.queues.settings import QueueSettings
@@ -90,6 +92,20 @@ class Leases(Generic[T]):
             del self._all[ticket]
             self._running.pop(ticket, None)
         return [ticket for ticket in self._all if ticket not in self._running], list(self._running)
+
+    def in_progress(self, *waiting: Caller | None) -> list[str]:
+        """Return the ids of the jobs without an outcome that a live task or thread holds.
+
+        :param waiting: tasks or threads that do not count, because they wait for these jobs
+        """
+        leases = (self._all[ticket] for ticket, running in self._running.items() if running.job() is not None)
+        return [
+            lease.event.id
+            for lease in leases
+            if lease.settlement is None and lease.holder is not None
+            if (holder := lease.holder()) is not None and holder not in waiting
+            if (holder.is_alive() if isinstance(holder, threading.Thread) else not holder.done())
+        ]
 
     def update(self, leased: LeaseResponse) -> None:
         """Apply a response from the host."""

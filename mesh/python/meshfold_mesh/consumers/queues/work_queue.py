@@ -145,7 +145,15 @@ class WorkQueue(Consumer, Generic[T]):
                     item=self.name,
                 )
             self._consumers.append(
-                QueueConsumer(self._host, settings, who, prefetch, job_timeout, self._scope)
+                QueueConsumer(
+                    host=self._host,
+                    settings=settings,
+                    who=who,
+                    prefetch=prefetch,
+                    job_timeout_s=job_timeout,
+                    scope=self._scope,
+                    shutdown=self._me.shutdown,
+                )
             )
             return self._consumers[-1]
 

@@ -81,4 +81,5 @@ def with_settings(context: Context, settings: NodeSettings, environ: Mapping[str
         app=settings.app or "",
         app_version=settings.app_version or "",
         temporary_state=settings.temporary_state,
+        shutdown_timeout_s=settings.shutdown_timeout_s,
     )

@@ -12,8 +12,10 @@ An unknown key, a wrong type or a syntax error in the file raises an error that 
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 import functools
+import math
 import os
 import re
 import tomllib
@@ -23,10 +25,12 @@ from typing import Any, Final
 
 import msgspec
 
-from meshfold_core.errors import ConfigError
+from meshfold_core.durations import to_seconds
+from meshfold_core.errors import ConfigError, WiringError
 from meshfold_core.logs import get_logger
 from meshfold_mesh.base.files import read_named_text
 from meshfold_mesh.base.folders import is_trusted
+from meshfold_mesh.base.shutdown import SHUTDOWN_TIMEOUT_S
 
 __all__ = (
     "FILE_NAME",
@@ -45,6 +49,7 @@ FILE_NAME: Final = "meshfold.toml"
 #: An `app` with one of these suffixes is a gateway file.
 GATEWAY_SUFFIXES: Final = (".toml", ".json")
 FILE_BYTES_MAX: Final = 1024 * 1024
+SHUTDOWN_TIMEOUT_S_MAX: Final = 86_400
 #: The settings of `[node]` that are paths.
 _PATHS: Final = (
     "dir",
@@ -95,6 +100,8 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     read: list[str] = msgspec.field(default_factory=list)
     #: the address for health checks and metrics, such as `127.0.0.1:8080`; by default, they are not served
     health_listen: str | None = None
+    #: how long application code may continue when the node stops: seconds, or a string such as `2m`
+    shutdown_timeout: float | str = SHUTDOWN_TIMEOUT_S
     #: the options of the app `api`; see `meshfold api --help`
     api_listen: str = "127.0.0.1:8090"
     api_cert: str | None = None
@@ -104,6 +111,15 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     api_origins: list[str] = msgspec.field(default_factory=list)
     log_level: str = "warning"
     log_format: str = "text"
+
+    @property
+    def shutdown_timeout_s(self) -> float:
+        """`shutdown_timeout` in seconds, or NaN if it is not a duration."""
+        with contextlib.suppress(ValueError):
+            return float(self.shutdown_timeout)
+        with contextlib.suppress(WiringError):
+            return to_seconds(self.shutdown_timeout, "shutdown_timeout")
+        return math.nan
 
 
 class PackSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
@@ -168,6 +184,7 @@ _VARIABLES: Final = {
     "MESHFOLD_READ": "read",
     "MESHFOLD_HTTP": "health_listen",
     "MESHFOLD_HEALTH_LISTEN": "health_listen",
+    "MESHFOLD_SHUTDOWN_TIMEOUT": "shutdown_timeout",
     "MESHFOLD_API_LISTEN": "api_listen",
     "MESHFOLD_API_CERT": "api_cert",
     "MESHFOLD_API_KEY": "api_key",
@@ -390,6 +407,12 @@ def _check(settings: NodeSettings) -> None:
             raise ConfigError(
                 f"{name} {value!r} is unknown", fix=f"use one of {', '.join(allowed)}", item=name
             )
+    if not 0 <= settings.shutdown_timeout_s <= SHUTDOWN_TIMEOUT_S_MAX:
+        raise ConfigError(
+            f"shutdown_timeout cannot be {settings.shutdown_timeout!r}",
+            fix='use a duration of up to one day, such as "30s"',
+            item="shutdown_timeout",
+        )
     if settings.health_listen is not None:
         host, _, port = settings.health_listen.rpartition(":")
         if not host or not re.fullmatch(r"[0-9]{1,5}", port) or int(port) > 65_535:

@@ -9,6 +9,8 @@ Invariants:
   cancelled at the deadline.
 - The number of queued calls is bounded, and no caller can occupy more than half of the queue.
 - Callers are served in round-robin order. A member and its replicas are one caller.
+- A node that is stopping serves only its own calls, which its running handlers may need.
+- Each call gets a copy of the context variables from the declaration, also if the caller is this node.
 """
 
 from __future__ import annotations
@@ -17,15 +19,16 @@ import asyncio
 import contextlib
 import inspect
 from collections import Counter
+from contextvars import copy_context
 from functools import partial
-from typing import Any, Literal, Self
+from typing import Any, Final, Literal, Self
 
+from meshfold_core.concurrency.contexts import run_in_context
 from meshfold_core.concurrency.fair_semaphore import FairSemaphore
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.logs import get_logger
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.delivery.call_threads import CallThreads
-from meshfold_mesh.delivery.handler_calls import CLOSE_S
 from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.member.this_node import ThisNode
@@ -42,6 +45,8 @@ from meshfold_security import Identity
 
 __all__ = ("CallServer",)
 
+#: Seconds that cancelled calls have to end.
+CANCEL_S: Final = 5.0
 
 _log = get_logger("meshfold.mesh")
 
@@ -76,11 +81,16 @@ class CallServer(Bridge):
         self._budget = me.budgets.create(OPEN_CALLS, call.text)
         #: the deadline of each open call
         self._open: dict[asyncio.Timeout, None] = {}
+        #: those of the calls from other nodes that have not begun
+        self._queued: set[asyncio.Timeout] = set()
+        self._context = copy_context()
         self._tally: Counter[str] = Counter()
         #: the classes of the errors that were logged
         self._logged: set[type] = set()
         self._scope.defer(announcing.close)
         self._scope.defer(self._threads.close)
+        self._scope.defer(me.shutdown.track(self._running))
+        self._scope.child("shutdown").spawn_threadsafe("waiting", self._decline_queued_at_shutdown)
         self._scope.defer(self._finish)
         self._scope.call_soon_threadsafe(self._become_ready)
 
@@ -88,6 +98,9 @@ class CallServer(Bridge):
     def is_serving(self) -> bool:
         """Whether the server accepts calls."""
         return not self._scope.closing
+
+    def _accepts(self, caller: Identity) -> bool:
+        return self.is_serving and (not self._me.shutdown.has_begun or self._me.is_ours(caller))
 
     async def _wait_ready(self, timeout_s: float) -> Self:
         await super()._wait_ready(timeout_s)
@@ -113,6 +126,8 @@ class CallServer(Bridge):
         load = 1 + size_bytes // REQUEST_BYTES
         if invocation.site and party.startswith(LINK_PREFIX):
             party = f"@{invocation.site}"
+        if not self._accepts(caller):
+            return self._decline("not_served")
         if self._me.clock.now_ms() >= invocation.deadline_ms:
             return self._decline("late")
         if invocation.known_schema and not self._requests.knows(invocation.request.schema_id):
@@ -120,7 +135,7 @@ class CallServer(Bridge):
         if not self._budget.try_charge(party, load):
             return self._decline("busy")
         try:
-            outcome = await self._run_in_time(party, invocation)
+            outcome = await run_in_context(self._context.copy(), self._run_in_time(caller, party, invocation))
         finally:
             self._budget.release(party, load)
         if (answer := outcome.answer) is not None and answer.schema_id == invocation.known_schema:
@@ -131,7 +146,9 @@ class CallServer(Bridge):
         self._tally["declined"] += 1
         return InvocationOutcome(state, self._me.clock.now_ms())
 
-    async def _run_in_time(self, party: str, invocation: InvocationRequest) -> InvocationOutcome:
+    async def _run_in_time(
+        self, caller: Identity, party: str, invocation: InvocationRequest
+    ) -> InvocationOutcome:
         request = self._requests.read(invocation.request)
         end_s = self._loop.time() + invocation.left_s
         deadline = asyncio.timeout_at(end_s)
@@ -139,20 +156,24 @@ class CallServer(Bridge):
         try:
             async with deadline:
                 self._open[deadline] = None
+                if not self._me.is_ours(caller):
+                    self._queued.add(deadline)
                 await self._slots.acquire(party)
-                if not self.is_serving or self._me.clock.now_ms() >= invocation.deadline_ms:
+                self._queued.discard(deadline)
+                if not self._accepts(caller) or self._me.clock.now_ms() >= invocation.deadline_ms:
                     self._slots.release(party)
-                    return self._decline("late" if self.is_serving else "not_served")
+                    return self._decline("late" if self._accepts(caller) else "not_served")
                 has_begun = True
                 with serving_for(end_s - self._loop.time()):
                     return await self._outcome(party, request, invocation.traceparent or None)
         except TimeoutError:
             if not has_begun:
-                return self._decline("late" if self.is_serving else "not_served")
+                return self._decline("late" if self._accepts(caller) else "not_served")
             self._tally["cancelled"] += 1
             return InvocationOutcome("cancelled", self._me.clock.now_ms())
         finally:
             self._open.pop(deadline, None)
+            self._queued.discard(deadline)
 
     async def _outcome(self, party: str, request: object, parent: str | None) -> InvocationOutcome:
         call = self._call
@@ -213,15 +234,29 @@ class CallServer(Bridge):
                 "%s raised an exception in a call of %s", self._spec.name, self._call.text, exc_info=error
             )
 
-    async def _finish(self) -> None:
-        """Wait up to `CLOSE_S` for the running calls, and then cancel the rest."""
-        await self._wait_for_calls()
-        for deadline in self._open:
+    def _running(self) -> list[str]:
+        # A thread continues after the deadline of its call.
+        calls = max(len(self._open), self._threads.running)
+        return [f"the function {self._spec.name} for a call of {self._call.text}"] * calls
+
+    async def _decline_queued_at_shutdown(self) -> None:
+        await self._me.shutdown.wait_until_begun()
+        self._decline_queued()
+
+    def _decline_queued(self) -> None:
+        """Let the callers try another server now, instead of after the running calls."""
+        self._expire([deadline for deadline in self._open if deadline in self._queued])
+
+    def _expire(self, deadlines: list[asyncio.Timeout]) -> None:
+        for deadline in deadlines:
             if not deadline.expired():
                 deadline.reschedule(self._loop.time())
-        await self._wait_for_calls()
 
-    async def _wait_for_calls(self) -> None:
+    async def _finish(self) -> None:
+        """Wait for the running calls, and then cancel the rest."""
+        self._decline_queued()
+        await self._me.shutdown.finish(self._running)
+        self._expire(list(self._open))
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CLOSE_S):
+            async with asyncio.timeout(CANCEL_S):
                 await poll_until(lambda: not self._open)

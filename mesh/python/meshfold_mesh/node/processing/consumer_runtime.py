@@ -164,10 +164,10 @@ class ConsumerRuntime:
         graphs = ((runner.definition.name.text, runner.graph) for runner in self.runners())
         return {name: graph for name, graph in graphs if graph is not None}
 
-    async def close_handlers(self) -> None:
-        """See `ConsumerRegistry.close_handlers`."""
+    async def close_early(self) -> None:
+        """See `ConsumerRegistry.close_early`."""
         if self._consumers is not None:
-            await self._consumers.close_handlers()
+            await self._consumers.close_early()
 
     def graph(self, task: str | None) -> Graph:
         """Return the graph of the task `CONSUMER/TASK`, or the node's own graph for None.

@@ -100,7 +100,8 @@ class Handler(Consumer, Generic[Argument, Result]):
     def close(self) -> Reply[None]:
         """Stop handling events.
 
-        Calls in progress have five seconds to complete, and then the offset is committed. It is idempotent.
+        Calls in progress may finish within the setting `shutdown_timeout`, and then the offset is committed.
+        It is idempotent.
         """
         return self._run.close()
 

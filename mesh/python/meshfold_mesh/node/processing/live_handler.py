@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError, TransportTimeout
-from meshfold_core.graph import Graph
+from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.route import Route
 from meshfold_mesh.delivery.graph_events import GraphEvents
 from meshfold_mesh.delivery.handler_calls import HandlerCalls
 from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.live import Bridge
+from meshfold_mesh.live.bridges import Bridges
+from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.telemetry import Recorder
 
 __all__ = ("LiveHandler",)
@@ -32,7 +35,9 @@ class LiveHandler(Bridge):
 
     def __init__(
         self,
-        graph: Graph,
+        *,
+        me: ThisNode,
+        bridges: Bridges,
         recorder: Recorder,
         scope: Scope,
         route: Route[Any],
@@ -40,17 +45,24 @@ class LiveHandler(Bridge):
         read: Callable[[], Bridge | None],
     ) -> None:
         super().__init__(route, scope)
-        self._graph = graph
+        self._graph = me.graph
+        self._shutdown = me.shutdown
+        self._bridges = bridges
+        self._started_ms = me.clock.mono_ms()
         self._recorder = recorder
         self._spec = spec
         self._read = read
         self._tally: Counter[str] = Counter()
         self._calls: HandlerCalls[int] | None = None
         # Subscribe before the first await, so that the handler receives what the program publishes next.
-        self._events = GraphEvents(graph, route, spec.name, provisional=spec.provisional)
+        self._events = GraphEvents(me.graph, route, spec.name, self._is_old, provisional=spec.provisional)
         self._scope.defer(self._events.close)
         self._handling = self._scope.child("handler")
         self._scope.spawn_threadsafe("handling", self._run)
+
+    def _is_old(self, event: Event[Any]) -> bool:
+        bridge = self._bridges.incoming.get(event.route.address)
+        return bridge is not None and bridge.is_retained_from_before(event, self._started_ms)
 
     async def _run(self) -> None:
         spec = self._spec
@@ -61,12 +73,15 @@ class LiveHandler(Bridge):
             graph=self._graph,
             recorder=self._recorder,
             scope=scope,
+            shutdown=self._shutdown,
             spec=spec,
             retry=spec.retry or Retry(0),
             source=self._events,
             what=what,
             counters=self._tally,
         )
+        scope.defer(self._shutdown.track(calls.running))
+        scope.defer(partial(self._shutdown.finish, calls.running))
         scope.defer(calls.stop)
         scope.spawn("waiting for a producer", self._wait_for_producer(bridge))
         while (taken := await self._events.next()) is not None:
