@@ -94,3 +94,24 @@ async def test_a_declaration_that_a_backup_lacks_is_not_taken_for_purged(
     await mesh.restart("hub")
     await publish(await mesh.restart("edge"), 3)
     assert await stored(mesh) == [2, 3]
+
+
+@pytest.mark.parametrize("idle_s", [0, 20])
+async def test_a_handler_on_the_producer_gets_no_purged_events(
+    simulated_mesh: SimulatedMesh, idle_s: int
+) -> None:
+    mesh = simulated_mesh
+    edge = await mesh.start("edge")
+    await publish(edge, 1, 2, 3)
+    await mesh.advance(idle_s)
+    await mesh.stop(edge)
+    await mesh.command(PURGE)
+    handled: list[int] = []
+
+    async def app(node: mf.Node, stop: object) -> None:
+        node.on(LITRES, name="show", since="first")(handled.append)
+        await publish(node, 4)
+
+    await mesh.restart("edge", app)
+    await mesh.until(lambda: 4 in handled)
+    assert handled == [4]

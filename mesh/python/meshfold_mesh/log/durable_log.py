@@ -179,7 +179,7 @@ class DurableLog:
         self.watch = StoreWatch(
             me, trust, voters, lambda address, quota: self._quota_tracker(address).learn(quota)
         )
-        self._local = _LocalParts(scope, LocalOutboxes(me, sealing))
+        self._local = _LocalParts(scope, LocalOutboxes(me, sealing, self.last_purge))
         #: The tracker of this node and, on a link node, one for each site.
         self._quota_trackers: dict[str, QuotaTracker] = {}
         #: Whether this node has written or read a shreddable route since it started.
@@ -633,9 +633,9 @@ class DurableLog:
         """
         return (await self._voters.ask(DURABLE_STATE, RouteStateQuery(route.address))).state
 
-    async def last_purge(self, route: Route[Any]) -> TombstoneResponse:
+    async def last_purge(self, address: Address) -> TombstoneResponse:
         """Return what was purged of this node's events. It raises the errors of `VoterClient.ask`."""
-        return await self._voters.ask(DURABLE_TOMBSTONE, TombstoneQuery(route.address))
+        return await self._voters.ask(DURABLE_TOMBSTONE, TombstoneQuery(address.text))
 
     async def first_offset_for(self, site: str, route: Route[Any]) -> ReaderOffset:
         """Return an offset that counts as missed what has expired since the rules send a route to a site.

@@ -8,11 +8,13 @@ than the first row that needs them, and removed after the last such row.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Protocol
 
 import msgspec
 
+from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
@@ -23,6 +25,7 @@ from meshfold_mesh.log.entry import is_progress
 from meshfold_mesh.log.offset import ReaderOffset
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.purge import Tombstone, TombstoneResponse
 from meshfold_mesh.protocol.store import Retention, RouteState
 from meshfold_security.frame import HEADER_BYTES
 from meshfold_security.outbox_keys import OutboxKeys
@@ -114,6 +117,9 @@ class LocalRows:
         #: The newest progress report while none can be sent. It has the number of the last row, and follows
         #: that. It is never written, so an outage costs no disk space.
         self.report: Row | None = None
+        #: the last row of the earlier runs, and what a purge has removed of those rows
+        self.last_at_start = 0
+        self.tombstone: Tombstone | None = None
         self.listeners: dict[RowListener, None] = {}
         self._metadata = _RowsMetadata()
         #: the key epochs and the schema id of the last row
@@ -144,6 +150,7 @@ class LocalRows:
                 metadata.evicted = first[0].number - 1
                 metadata.evicted_ms = first[0].at_ms
             self.written = max(metadata.evicted, await self.store.last_number(self.name))
+            self.last_at_start = self.written
             self.evicted_events = await self.store.evicted_events(self.name)
             self.keys.restore(metadata.keys)
             self._metadata = metadata
@@ -218,6 +225,15 @@ class LocalRows:
             self.evicted_events += gone.events
             self._save_late()
 
+    def is_purged(self, row: Row) -> bool:
+        """Return whether a row of an earlier run is known to be purged."""
+        tombstone = self.tombstone
+        return (
+            tombstone is not None
+            and row.number <= min(tombstone.last_row, self.last_at_start)
+            and row.at_ms <= tombstone.last_row_ms
+        )
+
     def has_expired(self, written_ms: int) -> bool:
         """Return whether the retention has ended for the confirmed rows that were written up to a time."""
         stored_ms = max(written_ms + DELAYED_MS, self._metadata.delayed_ms)
@@ -275,7 +291,12 @@ class LocalRows:
 class LocalOutboxes:
     """The outboxes of one node."""
 
-    def __init__(self, me: ThisNode, sealing: Sealing) -> None:
+    def __init__(
+        self, me: ThisNode, sealing: Sealing, last_purge: Callable[[Address], Awaitable[TombstoneResponse]]
+    ) -> None:
+        self._last_purge = last_purge
+        #: the outboxes about which it has responded
+        self._checked: set[LocalRows] = set()
         self._me = me
         self._sealing = sealing
         self._by_name: dict[str, LocalRows] = {}
@@ -293,6 +314,13 @@ class LocalOutboxes:
         sealing = self._sealing
         keys = OutboxKeys(address, self._me.keys, sealing.keyring, sealing.draft_keyring)
         return self._by_name.setdefault(name, LocalRows(store, name, address, keys, self._me.clock.now_ms))
+
+    async def fetch_tombstone(self, rows: LocalRows) -> None:
+        """Ask the voters whether rows of earlier runs were purged. If that fails, they stay readable."""
+        if rows not in self._checked:
+            with contextlib.suppress(MeshfoldError):
+                rows.tombstone = (await self._last_purge(rows.address)).tombstone
+                self._checked.add(rows)
 
     def local(self, address: Address) -> list[LocalRows]:
         """Return the outboxes of a local route that consumers may read."""

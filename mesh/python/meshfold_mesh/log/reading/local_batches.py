@@ -7,6 +7,7 @@ dropped.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Sequence
 from functools import partial
 from itertools import islice
@@ -35,6 +36,8 @@ __all__ = ("LocalBatches",)
 
 #: Seconds before a row that could not be used is retried. Meanwhile the broker may deliver it.
 RETRY_S: Final = 1.0
+#: Seconds for which the rows of earlier runs wait until the voters say whether they were purged.
+TOMBSTONE_S: Final = 1.0
 _DRAFT: Final = pack_vector(DRAFT)
 
 
@@ -84,6 +87,9 @@ class LocalBatches:
         self._blocked: dict[RowReader, float] = {}
         #: how many of the readable outboxes were looked at
         self._known = 0
+        #: the readers whose rows may have been purged, and until when they wait to learn that
+        self._unchecked: list[RowReader] = []
+        self._check_until = 0.0
         self._resumed = [
             _Resumed(source, seen.first_hlc, seen.unfinished)
             for source, seen in self._offset.sources.items()
@@ -163,6 +169,8 @@ class LocalBatches:
         if self._outboxes.is_loading:
             return None
         self._add_readers()
+        if self._unchecked:
+            await self._check_for_purges(is_disconnected=is_disconnected)
         if self._offset.since_ns is None and not await self._begin_at_newest(is_disconnected=is_disconnected):
             return None
         for route in self._uncounted_routes():
@@ -185,6 +193,14 @@ class LocalBatches:
             if reader.head is not None and self._blocked.get(reader, retry_before) <= retry_before
         ]
         return min(ready, key=lambda reader: reader.queue[0].at_ms, default=None)
+
+    async def _check_for_purges(self, *, is_disconnected: bool) -> None:
+        if not is_disconnected:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(self._check_until):
+                    for reader in self._unchecked:
+                        await self._outboxes.fetch_tombstone(reader.rows)
+        self._unchecked.clear()
 
     def _uncounted_routes(self) -> list[Route[Any]]:
         counts = ((route, self._offset.passed.get(route.address)) for route in self._local)
@@ -210,6 +226,9 @@ class LocalBatches:
                     rows, route, self._offset, self._on_written, progress=self._broker.progress
                 )
                 self._readers.append(reader)
+                if not rows.is_local and rows.last_at_start > rows.evicted[0]:
+                    self._unchecked.append(reader)
+                    self._check_until = self._now() + TOMBSTONE_S
                 self._active[reader] = None
         self._known = len(readable)
 
@@ -267,7 +286,8 @@ class LocalBatches:
         self._last = reader
         row = reader.queue[0]
         try:
-            is_passed, batch = self._take_row(reader, row, action)
+            is_purged = reader.rows.is_purged(row)
+            is_passed, batch = (True, None) if is_purged else self._take_row(reader, row, action)
         except FrameRejected as error:
             self._broker.reject(error.reason, route.text)
             is_passed = True

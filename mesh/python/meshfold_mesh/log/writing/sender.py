@@ -230,7 +230,7 @@ class OutboxSender:
     async def _drop_purged(self, deadline: float | None) -> bool:
         """Delete the rows that were purged. Return whether the route is declared."""
         async with asyncio.timeout_at(deadline):
-            response = await self._log.last_purge(self._route)
+            response = await self._log.last_purge(self._route.addr)
         if response.tombstone is not None:
             await self._outbox.drop_purged(response.tombstone)
         return response.is_declared
