@@ -8,7 +8,7 @@ pub struct FormatLevel(pub u8);
 
 impl FormatLevel {
     /// The level that all supported releases read.
-    pub const FIRST: Self = Self(2);
+    pub const FIRST: Self = Self(3);
     /// Allows every format. It is for bytes that stay in the process, and for graphs outside a mesh.
     pub const UNRESTRICTED: Self = Self(u8::MAX);
 }
