@@ -80,6 +80,7 @@ async def test_a_batch_is_validated_and_stored_once(api: ApiMesh) -> None:
         "key": "k",
         "time": "1970-01-01T00:00:01Z",
         "parents": [cause.id],
+        "labels": ["personal"],
     }
     problem = await a.submit(path, 422, events=[event, {"value": {"item": "jam"}}])
     assert (problem["code"], problem["detail"][:7]) == ("core.encode", "event 1")
@@ -91,6 +92,7 @@ async def test_a_batch_is_validated_and_stored_once(api: ApiMesh) -> None:
     assert first == retry == {"ids": [stored.id], "stored": True}
     assert (stored.value, stored.key, stored.time) == (Order("jam", 2), "k", 10**9)
     assert (stored.parents, stored.trace.hex(), stored.sampled) == ([cause.id], "ab" * 16, True)
+    assert (await a.read(path, 200, key="k"))["events"][0]["labels"] == stored.labels == ["personal"]
     async with ApiClient(api.urls[0], await api.operator.tokens.create("other", "till")) as other:
         assert (await other.post(path, json=body)).json()["ids"] != first["ids"]
     state = await stored_state(api.operator, orders.text)

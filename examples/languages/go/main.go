@@ -61,7 +61,7 @@ func main() {
 			}
 			batch.Events = append(batch.Events, NewEvent{
 				Value: decision, Parents: &[]string{total.Id},
-				Key: total.Key, Time: &total.Time, Taints: &total.Taints, Traceparent: &total.Traceparent,
+				Key: total.Key, Time: &total.Time, Taints: &total.Taints, Labels: total.Labels, Traceparent: &total.Traceparent,
 			})
 			receipts = append(receipts, delivery.Receipt)
 		}

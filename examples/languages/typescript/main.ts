@@ -31,8 +31,8 @@ while (true) {
   if (deliveries.length === 0) continue;
   const events = deliveries.map(({ event: { id, value, ...envelope } }) => {
     const { count, cents } = value as Order;
-    const { key, time, taints, traceparent } = envelope;
-    return { value: count * cents, parents: [id], key, time, taints, traceparent };
+    const { key, time, taints, labels, traceparent } = envelope;
+    return { value: count * cents, parents: [id], key, time, taints, labels, traceparent };
   });
   await retry(() => api.POST(`${ROUTE}/events`, { params: totals, body: { events, producer, sequence } }));
   sequence += events.length;
