@@ -235,12 +235,19 @@ pub(crate) fn producer_faults(graph: &GraphBase, since_ns: i64) -> Vec<(Tag, Tag
         .collect()
 }
 
-/// Tell each stage that its input has ended, after the stages before it have emitted what they held.
+/// Tell each stage that its input has ended, after the stages before it have emitted what they held. `wait` returns
+/// when the actors have processed that.
 #[pyfunction]
-pub(crate) fn end_input(py: Python<'_>, graph: &GraphBase) -> PyResult<()> {
-    let stages = graph.between_turns(py, || Ok(graph.state().engine.stages_in_order()))?;
+pub(crate) fn end_input(
+    py: Python<'_>,
+    graph: &GraphBase,
+    wait: &Bound<'_, PyAny>,
+) -> PyResult<()> {
+    let stages = graph.between_turns(py, || Ok(graph.state().engine.stages_from_upstream()))?;
+    wait.call0()?;
     for (id, stage) in stages {
         act(py, graph, |engine| engine.end_input(id, stage))?;
+        wait.call0()?;
     }
     Ok(())
 }

@@ -66,7 +66,7 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::actors::{
         Leases, StepBase, TickBase, between_turns, drain_operator, in_turn, is_closed,
-        redrive_operator, unpack_event, wait_idle, wait_room, waiting_in,
+        redrive_operator, unpack_event, wait_for_ticks, wait_idle, wait_room, waiting_in,
     };
     #[pymodule_export]
     use crate::alarm::{Alarm, alarm_of, begin, now_ns, on_timed};

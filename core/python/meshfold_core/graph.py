@@ -201,7 +201,8 @@ class Graph(Kernel):
         Open windows and event-time timers fire, and values that are waiting for time to pass are emitted.
         These results flow through all downstream operators before those finish in turn. Interval joins
         discard their buffered values, while the state of `scan` and `process` is kept. Event time restarts
-        with the next event, which may reopen a window that has already fired.
+        with the next event, which may reopen a window that has already fired. The call waits for the actors
+        that run in threads, event loops or processes.
 
         >>> operator = graph.pipe(celsius).window(width="1d", aggregate=mean()).into(mirror)
         >>> numbers = graph.publish_many(celsius, [20.0, 22.0])
@@ -209,9 +210,12 @@ class Graph(Kernel):
         >>> graph.latest(mirror).value
         21.0
 
-        :raises WiringError: if called from an observer or a pipeline function
+        :raises WiringError: if called from an observer or a pipeline function, or if a tick is still running
+            and none has begun for five minutes
         """
-        end_input(self)
+        from meshfold_core.operators.actor_waiting import GraphWorkers
+
+        end_input(self, GraphWorkers(self).wait)
 
     def capacitor(
         self,

@@ -1,7 +1,7 @@
 //! How the progress of origins moves through the graph, and what the caller can tell the stages on event time besides
 //! events. The caller does so between turns, and then calls `step` until it returns `Idle`.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use super::turn::{Arriving, Load, Work};
 use super::{Engine, Kind};
@@ -248,6 +248,55 @@ impl Engine {
         stages.sort_unstable();
         let places = stages.into_iter().map(|(_, id, stage)| (id, stage));
         places.collect()
+    }
+
+    /// Like `stages_in_order`, but a stage also follows those whose results reach it in a later turn, through the queue
+    /// of an actor or a connection. A cycle is entered at its lowest rank.
+    pub fn stages_from_upstream(&mut self) -> Vec<(u32, usize)> {
+        let mut stages = self.stages_in_order();
+        let mut open: Vec<_> = self
+            .nodes
+            .keys()
+            .map(|id| (*id, self.nodes_before(*id)))
+            .collect();
+        open.sort_unstable_by_key(|(id, _)| (self.nodes[id].rank, *id));
+        let mut places = HashMap::new();
+        while !open.is_empty() {
+            let placed = places.len();
+            open.retain(|(id, before)| {
+                let is_next = before.iter().all(|node| places.contains_key(node));
+                if is_next {
+                    places.insert(*id, places.len());
+                }
+                !is_next
+            });
+            if places.len() == placed {
+                places.insert(open.remove(0).0, placed);
+            }
+        }
+        stages.sort_by_key(|(id, _)| places[id]);
+        stages
+    }
+
+    /// Return the other nodes that write the inputs of a node, directly or through connections.
+    fn nodes_before(&self, id: u32) -> Vec<u32> {
+        let mut edges: Vec<_> = self.nodes[&id].inputs.iter().map(|input| input.0).collect();
+        let mut seen = HashSet::from([id]);
+        let mut nodes = Vec::new();
+        while let Some(edge) = edges.pop() {
+            let Some(edge) = self.edges.get(&edge) else {
+                continue;
+            };
+            let writers = self.routes[edge.route].writers.iter();
+            for writer in writers.filter(|writer| seen.insert(**writer)) {
+                if self.nodes.contains_key(writer) {
+                    nodes.push(*writer);
+                } else {
+                    edges.push(*writer);
+                }
+            }
+        }
+        nodes
     }
 
     /// Tell a stage that its input has ended.

@@ -343,6 +343,18 @@ impl Inbox {
         (entry.pause.is_none() && entry.number <= self.confirmed.min(self.released)).then_some(at)
     }
 
+    /// Whether a tick runs, can begin, or only waits for the store. One that waits for time or credit does not count.
+    pub fn is_working(&self) -> bool {
+        self.next().is_some()
+            || self.state.number > self.confirmed
+            || self.state.ticks.iter().any(|entry| entry.lease != 0)
+    }
+
+    /// How many ticks have begun.
+    pub fn ticks_begun(&self) -> u64 {
+        self.leases
+    }
+
     /// Lease the next tick. If there is none, the caller is woken when there may be one.
     pub fn lease(&mut self) -> Option<&Entry> {
         let next = self.next();

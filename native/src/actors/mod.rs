@@ -174,6 +174,39 @@ pub(crate) fn wait_idle(
     Ok(idle)
 }
 
+/// Wait until no turn runs and none of the actors is working, for at most `timeout` seconds. Return those that may
+/// still be working, and how many ticks all of them have begun.
+#[pyfunction]
+#[allow(
+    clippy::needless_pass_by_value,
+    reason = "extracted from Python objects"
+)]
+pub(crate) fn wait_for_ticks(
+    py: Python<'_>,
+    graph: &GraphBase,
+    ids: Vec<u32>,
+    timeout: f64,
+) -> PyResult<(Vec<u32>, u64)> {
+    let mut working = Vec::new();
+    let mut ticks = 0;
+    graph.run(py)?;
+    graph.wait_until(py, Some(timeout), |state| {
+        let is_in_turn = state.owner != 0 || !state.engine.idle();
+        working.clear();
+        ticks = 0;
+        for id in &ids {
+            if let Some(inbox) = state.engine.inbox(*id) {
+                ticks += inbox.ticks_begun();
+                if is_in_turn || inbox.is_working() {
+                    working.push(*id);
+                }
+            }
+        }
+        working.is_empty()
+    })?;
+    Ok((working, ticks))
+}
+
 /// Wait until there is room for an event on a route, for at most `timeout` seconds.
 #[pyfunction]
 pub(crate) fn wait_room(

@@ -17,6 +17,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.kernel.determinism import LogClock
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
+from meshfold_core.operators.actor_waiting import GraphWorkers
 from meshfold_native import declare, push_events
 
 __all__ = ("run_backtest",)
@@ -61,13 +62,23 @@ def _require_read(route: Route[Any], read: Sequence[Route[Any]]) -> None:
 
 
 def _feed(graph: Graph, clock: LogClock, arrivals: Events) -> None:
-    due_ns = graph.advance()
+    workers = GraphWorkers(graph)
+    due_ns = _advance(graph, workers)
     for (route, published_ns), events in groupby(arrivals, attrgetter("route", "ingest_time")):
         # Each timer fires at its own time.
         while due_ns is not None and clock.wall_ns < due_ns < published_ns:
             clock.wall_ns = due_ns
-            due_ns = graph.advance()
+            due_ns = _advance(graph, workers)
         clock.wall_ns = max(clock.wall_ns, published_ns)
         if push_events(graph, route, list(events)):
             raise WiringError(f"{route.text} does not allow the taints of its events", item=route.text)
+        due_ns = _advance(graph, workers)
+
+
+def _advance(graph: Graph, workers: GraphWorkers) -> int | None:
+    """Do everything that is due at the current time, and return when the next timer is due."""
+    due_ns = graph.advance()
+    # A tick may have set a timer.
+    while workers.wait():
         due_ns = graph.advance()
+    return due_ns

@@ -137,11 +137,13 @@ class History(Generic[T]):
         """Replay the events through operators, and return the history of each output route.
 
         The graph's clock follows the publish time of each event, so timers fire without real waiting. All
-        windows close at the end.
+        windows close at the end. The clock advances only when all actors are idle, so their execution mode
+        does not change the results.
 
         :param build: a function that installs operators in an empty graph, as for `Node.pipeline`
         :param others: additional inputs, which are merged in publish order
-        :raises WiringError: if no operator reads one of the routes, or one has failed for an event
+        :raises WiringError: if no operator reads one of the routes, or one has failed for an event, or if
+            an actor stalls as described in `Graph.finish`
         """
         histories = (self, *others)
         outputs = run_backtest(build, [(history.route, history._arrived) for history in histories])

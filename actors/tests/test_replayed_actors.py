@@ -1,0 +1,113 @@
+"""A replay gives the same results in every execution mode of its actors."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+import pytest
+
+import meshfold as mf
+from meshfold.actors import Actor, In, Out, Tick
+from meshfold.core.errors import WiringError
+from meshfold_core.history.history import History
+from meshfold_core.kernel.determinism import LogClock
+from meshfold_core.operators import actor_waiting
+
+RAW = mf.route("robot/imu/raw", int)
+RESULTS = mf.route("lab/imu/results", int)
+TOTALS = mf.route("lab/imu/totals", int)
+SECOND = 10**9
+MODES = ["inline", "thread", "loop", pytest.param("process", marks=pytest.mark.slow)]
+
+
+class Double(Actor):
+    """Doubles a sample."""
+
+    sample = In(int)
+    out = Out(int)
+
+    def run(self, tick: Tick[None]) -> None:
+        tick.emit(self.out, 2 * tick[self.sample])
+        tick.done()
+
+
+class Alarm(Double):
+    """Emits half a second after each sample."""
+
+    def run(self, tick: Tick[None]) -> None:
+        tick.wake_after(0.5)
+        tick.done()
+
+    def on_timer(self, tick: Tick[None]) -> None:
+        tick.emit(self.out, 1)
+
+
+def recording(count: int) -> History[int]:
+    clock = LogClock()
+    events: list[mf.Event[int]] = []
+    with mf.Graph(clock=clock) as graph:
+        for sample in range(count):
+            clock.wall_ns = sample * SECOND
+            events.append(graph.publish(RAW, sample))
+    return History(RAW, events, [])
+
+
+def install(graph: mf.Graph, actor: Any, **options: Any) -> mf.Route[int]:
+    net = mf.Network(graph, "net")
+    net.add("model", actor, **options)
+    net.start()
+    graph.connect(net.route("model.out"), RESULTS)
+    return net.route("model.sample")
+
+
+@pytest.mark.parametrize("run", MODES)
+def test_the_last_window_passes_an_actor_before_the_next_window_closes(run: str) -> None:
+    def build(graph: mf.Graph) -> None:
+        graph.pipe(RESULTS).window(width="1h", aggregate=mf.sum_()).into(TOTALS)
+        source = RAW
+        for step in range(5):
+            copy = mf.route(f"lab/imu/step-{step}", int)
+            graph.pipe(source).map(mf.value).into(copy)
+            source = copy
+        graph.pipe(source).window(width="2s", aggregate=mf.sum_()).into(install(graph, Double(), run=run))
+
+    outputs = recording(100).through(build)
+    assert list(outputs[RESULTS].values) == [2 * (sample + sample + 1) for sample in range(0, 100, 2)]
+    assert list(outputs[TOTALS].values) == [2 * sum(range(100))]
+
+
+@pytest.mark.parametrize("run", MODES)
+def test_the_timers_of_an_actor_fire_at_their_own_times(run: str) -> None:
+    outputs = recording(20).through(lambda graph: graph.connect(RAW, install(graph, Alarm(), run=run)))
+    assert [event.time for event in outputs[RESULTS]] == [n * SECOND + SECOND // 2 for n in range(19)]
+
+
+@pytest.mark.parametrize("policy", [None, mf.Retry(3, backoff=60)])
+def test_a_failure_in_a_thread_fails_the_replay(policy: mf.Retry | None) -> None:
+    @mf.actor
+    def invert(sample: int) -> int:
+        return 1 // (sample - 2)
+
+    with pytest.raises(WiringError, match="ZeroDivisionError"):
+        recording(3).through(
+            lambda graph: graph.connect(RAW, install(graph, invert, run="thread", on_failure=policy))
+        )
+
+
+def test_a_tick_that_never_ends_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(actor_waiting, "STALLED_S", 0.01)
+    release = threading.Event()
+
+    @mf.actor
+    def stuck(sample: int) -> int:
+        release.wait()
+        return sample
+
+    with mf.Graph() as graph:
+        graph.publish(install(graph, stuck, run="thread"), 1)
+        try:
+            with pytest.raises(WiringError, match="net/model"):
+                graph.finish()
+        finally:
+            release.set()
