@@ -81,7 +81,8 @@ def test_each_overflow_rule_loses_what_it_says_counts_it_and_taints_the_next(
     graph = Graph()
     seen = collect(graph)
     rejected = collect(graph, TICK)
-    operator = graph.capacitor(SOURCE, SINK, capacity=2, demand=DEMAND, overflow=overflow, rejected=TICK)
+    side = TICK if overflow == "reject" else None
+    operator = graph.capacitor(SOURCE, SINK, capacity=2, demand=DEMAND, overflow=overflow, rejected=side)
     graph.publish_many(SOURCE, [1, 2, 3, 4])
     graph.publish(DEMAND, True)
     graph.publish(DEMAND, True)

@@ -84,7 +84,7 @@ def test_a_value_without_a_match_is_emitted_when_its_interval_has_passed() -> No
         (lambda values: values.window(3, aggregate=increase()), "window of event time"),
         (lambda values: values.scan(time_weighted_mean()), "needs a window"),
         (lambda values: values.window(width="1s", slide="2s", aggregate=increase()), "without gaps"),
-        (lambda values: values.window(gap="1s", empty=True), "can be empty"),
+        (lambda values: values.window(gap="1s", empty=True), "does not use `empty`"),
         (lambda values: values.window(width="1s", empty=True, expire="30d"), "at most 100000"),
     ],
 )

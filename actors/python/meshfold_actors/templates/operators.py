@@ -21,6 +21,7 @@ from meshfold_actors.templates.program import record, require
 from meshfold_core.durations import event_ns
 from meshfold_core.errors import SchemaMismatch
 from meshfold_core.graph import Graph
+from meshfold_core.model.arguments import reject_unused
 from meshfold_core.model.route import Route, route
 from meshfold_core.operators import expressions
 from meshfold_core.operators.expression_check import path_of
@@ -151,6 +152,11 @@ def _aggregate(text: str) -> Aggregate[Any]:
     fix = f"use one of {', '.join(_AGGREGATES)}, alone or as in sum(value.cents)"
     require(match and match[1] in _AGGREGATES, f"there is no aggregate {text!r:.80}", fix)
     assert match is not None
+    require(
+        match[1] != "count" or not match[2],
+        "count does not use an expression",
+        "write count, and filter the values before the window",
+    )
     return _AGGREGATES[match[1]](of=expression(match[2]) if match[2] else None)
 
 
@@ -231,16 +237,20 @@ def window(  # noqa: PLR0917 - these are the settings of the template, which are
     """
     named = {"": aggregate} if isinstance(aggregate, str) else aggregate
     require(named, "a window needs an aggregate", "name one")
+    reject_unused(
+        "a window of `size`", "`width`, `every` or `gap`", results=size is not None and results is not None
+    )
     aggregates = tuple(map(_aggregate, named.values()))
     options: dict[str, Any] = {"width": width, "slide": slide, "every": every, "zone": zone, "gap": gap}
     options |= {"out_of_orderness": out_of_orderness, "grace": grace, "idle": idle}
     options |= {"empty": empty, "expire": expire}
 
     def build(values: Pipeline[Any], routes: _Routes) -> Pipeline[Any]:
+        late = routes["late"] if size is None else None
         if isinstance(aggregate, str):
-            windows = values.window(size, aggregate=aggregates[0], late=routes["late"], **options)
+            windows = values.window(size, aggregate=aggregates[0], late=late, **options)
         else:
-            windows = values.window(size, aggregate=aggregates, late=routes["late"], **options).map(
+            windows = values.window(size, aggregate=aggregates, late=late, **options).map(
                 record({name: value[place] for place, name in enumerate(named)})
             )
         return windows if results is None else windows.results(results)
@@ -287,6 +297,13 @@ def join(
     pair = record({"left": value[0], "right": value[1]})
     require(within or missing == "drop", "a left join needs an interval", "set within")
     require(within is None or expire is None, "a join with `within` keeps no key", "remove expire")
+    if within is None:
+        reject_unused(
+            "a join of the latest values",
+            "`within`",
+            out_of_orderness=event_ns(out_of_orderness, "out_of_orderness") > 0,
+            idle=idle is not None,
+        )
     is_by_expression = left_by is not None or right_by is not None
     require(by_key or not is_by_expression, "left_by and right_by are keys", "remove by_key = false")
     keys = (expression(left_by or "key"), expression(right_by or "key")) if is_by_expression else None

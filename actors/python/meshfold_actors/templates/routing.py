@@ -18,6 +18,7 @@ from meshfold_actors.templates.program import (
     record,
     require,
 )
+from meshfold_core.model.arguments import reject_unused
 from meshfold_core.operators.expressions import (
     Expr,
     expression,
@@ -61,6 +62,7 @@ def gate(open_: bool = True, invert: bool = False, paired: bool = False) -> Prog
     waits for its own control value.
     """
     if paired:
+        reject_unused("a paired gate", "paired = false", open=not open_)
         opened = Formula(0, value[0], when=value[1].to_bool() != invert, last=True)
         return formulas(opened, value[0], wait="zip")
     return Program("gate", {"open": open_, "opens": value.to_bool() != invert})

@@ -20,6 +20,7 @@ from meshfold_actors.templates.program import (
     require,
 )
 from meshfold_core.durations import positive_ns
+from meshfold_core.model.arguments import reject_unused
 from meshfold_core.operators.expression_form import DEPTH_MAX
 from meshfold_core.operators.expression_text import select
 from meshfold_core.operators.expressions import (
@@ -111,6 +112,13 @@ def convert(
     - `template` substitutes `{value}` and `{value.name}` in the string `template`. Other braces are left
       unchanged.
     """
+    reject_unused(
+        f"the conversion {do}",
+        "another `do`",
+        path=bool(path) and do not in ("field", "set"),
+        value=value_ is not None and do != "set",
+        template=template is not None and do != "template",
+    )
     if do == "set":
         return formulas(_with_field(_steps(path), data(value_)), outputs={"out": "object"})
     if do == "field":

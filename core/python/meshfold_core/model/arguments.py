@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable
 
 from meshfold_core.errors import TooLarge, WiringError
 
-__all__ = ("check_capacity", "check_choice", "check_size", "choices_text", "suggestion")
+__all__ = ("check_capacity", "check_choice", "check_size", "choices_text", "reject_unused", "suggestion")
 
 
 def suggestion(name: object, known: Iterable[str]) -> str:
@@ -27,6 +27,16 @@ def check_choice(name: str, value: object, choices: Collection[str]) -> None:
     """Raise WiringError unless `value`, the argument called `name`, is one of `choices`."""
     if value not in choices:
         raise WiringError(f"unknown {name} {value!r:.80}", fix=choices_text(value, choices), item=name)
+
+
+def reject_unused(what: str, needs: str, /, **is_given: bool) -> None:
+    """Raise `WiringError` for the first argument that is given, because `what` would ignore it.
+
+    :param needs: what these arguments have an effect with
+    """
+    for name, given in is_given.items():
+        if given:
+            raise WiringError(f"{what} does not use `{name}`", fix=f"remove it, or use {needs}", item=name)
 
 
 def check_capacity(capacity: int, of: str = "queue") -> int:

@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from meshfold_core.durations import Duration, event_ns, positive_ns
-from meshfold_core.model.arguments import check_choice
+from meshfold_core.model.arguments import check_choice, reject_unused
 from meshfold_core.model.policy import overflow_rule
 from meshfold_core.model.registry import Overflow
 from meshfold_core.model.route import Route
@@ -38,6 +38,11 @@ def capacitor(
         "demand": demand is not None,
         "immediate": immediate,
     }
+    reject_unused(
+        "a capacitor that accepts every new event",
+        'overflow="reject"',
+        rejected=sides.get("rejected") is not None and overflow in ("drop_oldest", "latest"),
+    )
     ports = () if demand is None else (Port(1, demand),)
     return Stage("capacitor", config, ports, {side: r for side, r in sides.items() if r is not None})
 
@@ -47,6 +52,7 @@ def resistor(
 ) -> Iterator[Stage]:
     """Yield the stages of `Graph.resistor`."""
     check_choice("repeat", repeat, ("once", "hold"))
+    reject_unused("this resistor", "`release`", repeat=repeat == "hold" and release is None)
     ports: list[Port] = [] if release is None else [Port(1, release)]
     if isinstance(gate, Route):
         ports.append(Port(2, gate, replay=True))

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshfold_core.durations import Duration, EventDuration, Instant, event_ns, positive_ns
 from meshfold_core.errors import WiringError
+from meshfold_core.model.arguments import reject_unused
 from meshfold_core.operators.expressions import Expr
 from meshfold_core.operators.stage import Fold, Stage, Stateful, computed
 from meshfold_native import plain_scalar
@@ -129,6 +130,11 @@ def event_clock(
         "out_of_orderness": event_ns(out_of_orderness, "out_of_orderness"),
         "grace": event_ns(grace, "grace"),
     }
+    reject_unused(
+        "a stage with a `watermark` route",
+        "`grace` instead",
+        out_of_orderness=watermark is not None and clock["out_of_orderness"] > 0,
+    )
     if idle is not None:
         clock["idle"] = positive_ns(idle, "idle")
     if ahead_max is not None:

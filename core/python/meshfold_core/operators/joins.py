@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 from meshfold_core.durations import Duration, EventDuration, event_ns
 from meshfold_core.errors import WiringError
+from meshfold_core.model.arguments import reject_unused
 from meshfold_core.operators.expressions import Expr
 
 if TYPE_CHECKING:
@@ -45,6 +46,9 @@ class IntervalOptions(TypedDict, total=False):
 
 def key_settings(partition_by: tuple[Expr, ...] | bool, keys_max: int | None) -> dict[str, Any]:
     """Return the settings for the keys of a join with latest values."""
+    reject_unused(
+        "a join without keys", "partition_by=True", keys_max=partition_by is False and keys_max is not None
+    )
     if isinstance(partition_by, bool):
         return {"keyed": partition_by, "keys_max": keys_max}
     return {"by": [expr.form for expr in partition_by], "keys_max": keys_max}

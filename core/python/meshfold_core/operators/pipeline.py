@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, Unpack,
 from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.durations import Duration, EventDuration, Instant, event_ns, positive_ns
 from meshfold_core.errors import WiringError
-from meshfold_core.model.arguments import check_choice
+from meshfold_core.model.arguments import check_choice, reject_unused
 from meshfold_core.model.position import ParsedPosition, Position, parse_position
 from meshfold_core.model.route import Route, require_same_schema
 from meshfold_core.operators.ends import ConsumerArguments, FinishedPipeline, PipelineEnds
@@ -52,6 +52,7 @@ from meshfold_core.operators.windows import (
     Aggregates,
     WindowOptions,
     WindowResult,
+    has_meter,
     result_stages,
     split_aggregate,
 )
@@ -74,6 +75,10 @@ A = TypeVar("A")
 B = TypeVar("B")
 #: Maximum number of routes of one `switch`.
 _CASES_MAX: Final = 16
+#: The defaults of the arguments with these names.
+_ITEMS_MAX: Final = 1 << 20
+_VERSIONS_MAX: Final = 1 << 16
+_WAITING_MAX: Final = 1024
 
 
 class Pipeline(Generic[T, End]):
@@ -600,14 +605,12 @@ class Pipeline(Generic[T, End]):
         :param out_of_orderness: see `process`. By default values are processed as they arrive
         :param keys_max: the number of partition keys for which an aggregate keeps state; see `map`
         :raises WiringError: if `initial` cannot be copied, `keys_max` is below 1 or given without an
-            aggregate, or `with_result` is given with one
+            aggregate, or `initial` or `with_result` is given with one
         """
+        if isinstance(f, Aggregate):
+            reject_unused("an aggregate", "a function", with_result=with_result, initial=initial is not None)
         values = self.stage(*sort_stages(None, out_of_orderness, None))
         if isinstance(f, Aggregate):
-            if with_result:
-                raise WiringError(
-                    "an aggregate does not accept `with_result`", fix="use a function", item="scan"
-                )
             return values.map(f, keys_max=keys_max, expire=expire)
         scan = computed("spread", Scan(f, initial, with_result=with_result), "scan", keys_max)
         if expire is not None:
@@ -866,7 +869,7 @@ class Pipeline(Generic[T, End]):
         ahead_max: EventDuration | None = None,
         late: Route[T] | None = None,
         idle: Duration | None = None,
-        items_max: int = 1 << 20,
+        items_max: int = _ITEMS_MAX,
         keys_max: int | None = None,
     ) -> Pipeline[Any, End]:
         """Group values into windows, separately for each partition key.
@@ -924,7 +927,8 @@ class Pipeline(Generic[T, End]):
         :param expire: forget a key after this much event time without values, from the end of its last window
             with values, or for a window of `size` from its last value. That ends its empty windows, and
             `increase` and `time_weighted_mean` start again. The default is never, or with `empty` 10,000
-            windows. It can be at most 100,000 empty windows
+            windows. It can be at most 100,000 empty windows. Other windows of event time keep no key, and
+            reject it
         :param partition_by: a function or expression for the partition key. The default is the event's key
         :param event_time: a function or expression that extracts the event time, as a `datetime` or in ns.
             The default is the event's timestamp
@@ -944,7 +948,8 @@ class Pipeline(Generic[T, End]):
         :param keys_max: the maximum number of partition keys, unlimited by default. A new key evicts the
             least recently used one, whose open windows fire immediately. If the evicted key returns, its next
             result is tainted DELIVERY_DROPPED. A producer with more than an equal share loses its keys first
-        :raises WiringError: unless exactly one of `size`, `width`, `every` and `gap` is given;
+        :raises WiringError: unless exactly one of `size`, `width`, `every` and `gap` is given, or for an
+            argument that this kind of window does not use;
             when the pipeline is installed, for invalid settings
         """
         if sum(kind is not None for kind in (size, width, every, gap)) != 1:
@@ -953,14 +958,36 @@ class Pipeline(Generic[T, End]):
                 fix="pass exactly one of size, width, every and gap",
                 item="window",
             )
-        if bounds and size is not None:
-            raise WiringError(
-                "a window of `size` has no bounds", fix="use width, every or gap", item="bounds"
+        if size is None:
+            reject_unused(
+                "a window of event time",
+                "`size`",
+                trigger=trigger is not None,
+                full_only=full_only,
+                flush=flush,
             )
-        if empty and width is None and every is None:
-            raise WiringError(
-                "only windows of `width` or `every` can be empty", fix="remove it", item="empty"
+            reject_unused(
+                "a window that keeps no key after its result",
+                "`empty`, increase() or time_weighted_mean()",
+                expire=expire is not None and not empty and not has_meter(aggregate),
             )
+        else:
+            reject_unused(
+                "a window of `size`",
+                "`width`, `every` or `gap`",
+                bounds=bounds,
+                event_time=event_time is not None,
+                watermark=watermark is not None,
+                out_of_orderness=event_ns(out_of_orderness, "out_of_orderness") > 0,
+                grace=event_ns(grace, "grace") > 0,
+                ahead_max=ahead_max is not None,
+                late=late is not None,
+                items_max=items_max != _ITEMS_MAX,
+            )
+        reject_unused("this window", "`trigger`", flush=flush and trigger is None)
+        reject_unused("this window", "`width`", slide=slide is not None and width is None)
+        reject_unused("this window", "`every`", zone=zone != "UTC" and every is None)
+        reject_unused("this window", "`width` or `every`", empty=empty and width is None and every is None)
         if every is not None and re.fullmatch(r"[\d.]+ ?(h|m|s|ms|us|ns)", str(every)):
             raise WiringError(
                 f"`every` takes days, weeks, months, quarters or years, and not {every!r}",
@@ -1161,8 +1188,8 @@ class Pipeline(Generic[T, End]):
         keys_max: int | None = None,
         expire: EventDuration | None = None,
         versioned: bool = True,
-        versions_max: int = 1 << 16,
-        waiting_max: int = 1024,
+        versions_max: int = _VERSIONS_MAX,
+        waiting_max: int = _WAITING_MAX,
     ) -> Pipeline[Any, End]:
         """Enrich each value with the value of `right` that has its key, as in a stream-table join.
 
@@ -1192,8 +1219,15 @@ class Pipeline(Generic[T, End]):
         :param versions_max: the maximum number of replaced versions of all keys. Each is kept for eight days
             at most. A value whose version is gone is dropped, and counted as `late`
         :param waiting_max: the maximum number of buffered values
-        :raises WiringError: when the pipeline is installed, if `missing` and `wait` contradict each other
+        :raises WiringError: for a limit that does not apply; when the pipeline is installed, if `missing` and
+            `wait` contradict each other
         """
+        reject_unused(
+            "this join", 'missing="wait"', waiting_max=waiting_max != _WAITING_MAX and missing != "wait"
+        )
+        reject_unused(
+            "this join", "versioned=True", versions_max=versions_max != _VERSIONS_MAX and not versioned
+        )
         config = {
             "missing": missing,
             "versioned": versioned,
@@ -1295,7 +1329,7 @@ class Pipeline(Generic[T, End]):
         ahead_max: EventDuration | None = None,
         idle: Duration | None = None,
         late: tuple[Route[Any], Route[Any]] | None = None,
-        items_max: int = 1 << 20,
+        items_max: int = _ITEMS_MAX,
     ) -> Pipeline[Any, End]:
         """Join values with equal keys whose event times are at most `within` apart.
 
@@ -1328,6 +1362,9 @@ class Pipeline(Generic[T, End]):
             invalid settings
         """
         check_choice("missing", missing, ("drop", "none"))
+        reject_unused(
+            "a cross join", "unsafe_cross=False", partition_by=unsafe_cross and partition_by is not None
+        )
         _, clock = event_clock(None, watermark, out_of_orderness, grace, idle, ahead_max)
         config: dict[str, Any] = {
             **interval_bounds(within, before, after),

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypedDict, TypeVar
 from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.durations import Duration, EventDuration, Instant
 from meshfold_core.errors import WiringError
+from meshfold_core.model.arguments import reject_unused
 from meshfold_core.operators.expressions import Aggregate, Expr
 from meshfold_core.operators.named_aggregates import NamedAggregates
 from meshfold_core.operators.stage import Stage, computed
@@ -16,7 +17,7 @@ from meshfold_core.operators.stage import Stage, computed
 if TYPE_CHECKING:
     from meshfold_core.model.route import Route
 
-__all__ = ("Aggregates", "WindowOptions", "WindowResult", "result_stages", "split_aggregate")
+__all__ = ("Aggregates", "WindowOptions", "WindowResult", "has_meter", "result_stages", "split_aggregate")
 
 T = TypeVar("T")
 
@@ -68,10 +69,24 @@ class WindowOptions(TypedDict, Generic[T], total=False):
     keys_max: int | None
 
 
+def has_meter(aggregate: Any) -> bool:
+    """Return whether an aggregate continues from the last value of the previous window."""
+    several: Any = aggregate.values() if isinstance(aggregate, Mapping) else aggregate
+    if isinstance(aggregate, Mapping | tuple):
+        return any(map(has_meter, several))
+    return isinstance(aggregate, Aggregate) and aggregate.needs_window and aggregate.by is None
+
+
+def _form(aggregate: Aggregate[Any]) -> dict[str, Any]:
+    has_size = aggregate.size is not None and aggregate.by is None
+    reject_unused(f"in a window, the aggregate {aggregate.what}", "it in map()", size=has_size)
+    return aggregate.form
+
+
 def split_aggregate(aggregate: Any) -> tuple[Any, Callable[[Any], Any] | None]:
     """Return what the engine computes, and the function that makes the result from that."""
     if isinstance(aggregate, Aggregate):
-        return aggregate.form, None
+        return _form(aggregate), None
     if aggregate is None or callable(aggregate):
         return None, aggregate
     several: Any = aggregate.values() if isinstance(aggregate, Mapping) else aggregate
@@ -81,7 +96,7 @@ def split_aggregate(aggregate: Any) -> tuple[Any, Callable[[Any], Any] | None]:
             fix="pass an aggregate such as mean(), a tuple or a dict of aggregates, or one function",
             item="aggregate",
         )
-    forms = [part.form for part in several]
+    forms = [_form(part) for part in several]
     return forms, None if isinstance(aggregate, tuple) else NamedAggregates(tuple(aggregate))
 
 

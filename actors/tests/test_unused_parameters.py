@@ -1,0 +1,34 @@
+"""A template rejects each parameter that would have no effect."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import meshfold as mf
+
+
+@pytest.mark.parametrize(
+    ("template", "used", "name", "given"),
+    [
+        ("window", {"aggregate": "sum", "size": 3}, "grace", "1s"),
+        ("window", {"aggregate": "sum", "size": 3}, "results", "first"),
+        ("window", {"aggregate": "sum", "width": "1d"}, "zone", "Europe/Berlin"),
+        ("window", {"aggregate": "count", "width": "1d"}, "aggregate", "count(value.cents)"),
+        ("join", {}, "out_of_orderness", "1s"),
+        ("join", {}, "idle", "1s"),
+        ("gate", {"paired": True}, "open", False),
+        ("convert", {"do": "upper"}, "path", "name"),
+        ("convert", {"do": "field", "path": "name"}, "value", 1),
+        ("convert", {"do": "to_json"}, "template", "{value}"),
+    ],
+)
+def test_a_template_rejects_a_parameter_that_its_other_parameters_disable(
+    template: str, used: dict[str, Any], name: str, given: object
+) -> None:
+    with mf.Graph() as graph:
+        net = mf.Network(graph, "net")
+        net.add("valid", mf.template(template, **used))
+        with pytest.raises(mf.MeshfoldError, match="does not use"):
+            net.add("invalid", mf.template(template, **{**used, name: given}))
