@@ -141,7 +141,7 @@ class NodeConsumers:
                 scope=session.scope,
                 share=self._routes.ensure_shared,
                 read=partial(self._routes.ensure_read, session=session),
-                check=session.check_durability,
+                check=session.presence.inputs,
                 store=session.store,
                 consumer_runtime=session.consumer_runtime,
             )

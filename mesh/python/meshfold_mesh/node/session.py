@@ -50,7 +50,7 @@ from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.dead_letter_log import DeadLetterLog
-from meshfold_mesh.node.durability_check import DurabilityCheck
+from meshfold_mesh.node.declaration_check import DeclarationCheck
 from meshfold_mesh.node.failure_log import FailureLog
 from meshfold_mesh.node.hints import Hints
 from meshfold_mesh.node.introspection.event_search import answer_event_search
@@ -137,7 +137,7 @@ class _Presence(NamedTuple):
     receiver: HeartbeatReceiver
     discovery: Discovery
     hints: Hints
-    durability: DurabilityCheck
+    inputs: DeclarationCheck
 
 
 class _Clients(NamedTuple):
@@ -317,9 +317,9 @@ class Session:
             receiver=receiver,
         )
         hints = Hints(me, trust, stages.handlers.child("hints"), voters, bridges)
-        durability = DurabilityCheck(stages.handlers.child("durability"), voters)
+        inputs = DeclarationCheck(me, stages.handlers.child("durability"), voters, self.diagnostics.problems)
         return _Presence(
-            clock_check, credentials, contacts, key_relay, heartbeats, receiver, discovery, hints, durability
+            clock_check, credentials, contacts, key_relay, heartbeats, receiver, discovery, hints, inputs
         )
 
     def _create_live_parts(self, bridge_scope: Scope) -> WriteClient:
@@ -548,13 +548,8 @@ class Session:
             self._checked(bridge)
 
     def _checked(self, bridge: B) -> B:
-        self.check_durability(bridge.route, lambda: bridge.state == "closed")
+        self.presence.inputs.add(bridge.route, lambda: bridge.state == "closed")
         return bridge
-
-    def check_durability(self, route: Route[Any], is_closed: Callable[[], bool]) -> None:
-        """See `DurabilityCheck.add`."""
-        if not self.me.quiet:
-            self.presence.durability.add(route, is_closed)
 
     def run_handler(
         self, route: Route[Any], spec: HandlerSpec, options: ConsumerOptions | None
@@ -577,7 +572,7 @@ class Session:
 
         self.presence.hints.look_soon()
         self.trust.require(Action.META_READ, route)
-        return LiveHandler(
+        handler = LiveHandler(
             me=self.me,
             bridges=self.bridges,
             recorder=self.diagnostics.recorder,
@@ -586,12 +581,15 @@ class Session:
             spec=spec,
             read=read,
         )
+        self.presence.inputs.add_consumer(spec.name, [route], lambda: handler.state == "closed")
+        return handler
 
     def start_handler(self, task: HandlerDefinition, *others: HandlerDefinition) -> Consumer:
         """Start a handler of a durable route, or a sink. It raises the errors of `Node.on`."""
         consumer = self.consumer_runtime.consumers.start(task.options, [task, *others])
         self.presence.hints.consuming(task.route)
-        self.check_durability(task.route, lambda: consumer.state == "closed")
+        self.presence.inputs.add(task.route, lambda: consumer.state == "closed")
+        self.presence.inputs.add_consumer(consumer.name, [task.route], lambda: consumer.state == "closed")
         return consumer
 
     def site_parts(self) -> LinkParts:

@@ -147,6 +147,8 @@ class FindDeclaration(Record, frozen=True):
     """
 
     route: RouteName
+    #: whether to compute `is_expected`
+    with_rules: bool = False
 
 
 class FoundDeclaration(Record, frozen=True):
@@ -155,6 +157,8 @@ class FoundDeclaration(Record, frozen=True):
     declared: DeclaredRoute | None
     #: a consumer that reads the route from the store, although the route is not declared as durable
     waiting_consumer: str = ""
+    #: whether the rules name a role or a link that provides the route, although it has no declaration
+    is_expected: bool = False
 
     def require_no_waiting_consumer(self, route: str) -> None:
         """Raise `WiringError` if a consumer would miss an event that is published live on the route."""

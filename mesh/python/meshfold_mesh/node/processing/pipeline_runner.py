@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.task_consumer import TaskConsumer
     from meshfold_mesh.log.options import ReadOptions
     from meshfold_mesh.log.subscriptions.graph_reader import GraphReader
+    from meshfold_mesh.node.declaration_check import DeclarationCheck
 
 __all__ = ("PipelineRunner", "is_private", "withhold_retained")
 
@@ -64,7 +65,7 @@ class PipelineRunner:
 
     :param share: shares a route, unless it is already shared
     :param read: reads a route into the node's graph, unless it is already read
-    :param check: compares the declaration of a durable input with the producer's declaration
+    :param check: compares the inputs with their declarations
     :param store: the durable log, which is loaded only if a pipeline has a durable input
     """
 
@@ -76,7 +77,7 @@ class PipelineRunner:
         scope: Scope,
         share: Callable[[Route[Any]], Bridge],
         read: Callable[[Route[Any]], object],
-        check: Callable[[Route[Any], Callable[[], bool]], None],
+        check: DeclarationCheck,
         store: LazyLog,
         consumer_runtime: ConsumerRuntime,
     ) -> None:
@@ -131,7 +132,10 @@ class PipelineRunner:
                 withhold_retained(self._share(port.route))
         consumer = self._consumer_runtime.consumers.start(options, tasks)
         for route in (*tasks[0].inputs, *(route for route in inputs if route.latest)):
-            self._check(route, lambda: consumer.state == "closed")
+            self._check.add(route, lambda: consumer.state == "closed")
+        self._check.add_consumer(
+            options.name, (*tasks[0].inputs, *inputs), lambda: consumer.state == "closed"
+        )
         return consumer
 
     def start_live(self, pipeline: FinishedPipeline, operator: Operator | None = None) -> Consumer:
@@ -147,7 +151,9 @@ class PipelineRunner:
         except BaseException:
             operator.close()
             raise
-        return LivePipeline(self._me.name, self._scope, pipeline.label, operator)
+        consumer = LivePipeline(self._me.name, self._scope, pipeline.label, operator)
+        self._check.add_consumer(pipeline.label, pipeline.inputs, lambda: consumer.state == "closed")
+        return consumer
 
     def _connect(self, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> None:
         """Share outputs now, and read inputs in the next turn of the event loop,
@@ -190,7 +196,7 @@ class PipelineRunner:
         scope = self._scope.child(label)
         scope.defer(graph.close)
         for route in stored:
-            self._check(route, lambda: scope.closing)
+            self._check.add(route, lambda: scope.closing)
         for route in live:
             scope.defer(self._me.graph.observe(route, partial(_push, graph), provisional=True).close)
         read_times = [route for route in routes if is_read_time(route)]

@@ -38,12 +38,14 @@ from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.store import DeclareRoute, WantedRetention
 from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_mesh.rpc.responder import Handlers
+from meshfold_mesh.voter.state.link_registry import LinkRegistry
 from meshfold_mesh.voter.store.consumer_inputs import ConsumerInputs
 from meshfold_mesh.voter.store.declaration_rules import DeclarationRules
+from meshfold_mesh.voter.store.expected_routes import is_expected
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas
 from meshfold_mesh.voter.store.store_catalog import LIVE, ROUTE_RECORD, RouteRecord, StoreCatalog
 from meshfold_security import GrantStore, Identity
-from meshfold_security.capability import pattern_covers
+from meshfold_security.capability import pattern_covers, pattern_overlap
 
 __all__ = ("DeclarationHandlers",)
 
@@ -158,6 +160,28 @@ class DeclarationHandlers:
             action = Action.META_READ if address.plane == "read" else Action.WRITE_REQUEST
             self._book.require(sender.tag, action, address)
         await self._catalog.lead()
+        found = await self._find(sender, address)
+        if found.declared is not None or not query.with_rules:
+            return found
+        return structs.replace(found, is_expected=await self._is_expected(sender, address))
+
+    async def _is_expected(self, sender: Identity, address: Address) -> bool:
+        rules = self._catalog.rules.current
+        await self._request_work.throttle(
+            sender, LIST_WORK * sum(len(role.permissions) for role in rules.roles)
+        )
+        visible = self._visible(sender)
+
+        def declared(pattern: str) -> set[str]:
+            # The response must not depend on routes that the sender may not see.
+            allowed = {overlap for own in visible if (overlap := pattern_overlap(own, pattern))}
+            matches = set[str]().union(*map(self._catalog.declared.matching, allowed))
+            self._request_work.add(sender, len(matches) + LIST_WORK * min(len(matches), COMPARED_MAX))
+            return matches
+
+        return is_expected(address, rules, LinkRegistry(self._log), declared)
+
+    async def _find(self, sender: Identity, address: Address) -> FoundDeclaration:
         if address.placeholders:
             return FoundDeclaration(await self._of_matches(sender, address))
         if (record := self._catalog.declaration(address.text)) is None:
