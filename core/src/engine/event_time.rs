@@ -262,7 +262,7 @@ impl Engine {
         open.sort_unstable_by_key(|(id, _)| (self.nodes[id].rank, *id));
         let mut places = HashMap::new();
         while !open.is_empty() {
-            let placed = places.len();
+            let count = places.len();
             open.retain(|(id, before)| {
                 let is_next = before.iter().all(|node| places.contains_key(node));
                 if is_next {
@@ -270,8 +270,8 @@ impl Engine {
                 }
                 !is_next
             });
-            if places.len() == placed {
-                places.insert(open.remove(0).0, placed);
+            if places.len() == count {
+                places.insert(open.remove(0).0, count);
             }
         }
         stages.sort_by_key(|(id, _)| places[id]);
