@@ -80,11 +80,12 @@ def test_one_trace_spans_edge_and_hub_with_right_parents_and_is_found_by_event_i
 ) -> None:
     published, derived, _ = events
     assert published[1] == derived[1]
-    by_name = named(whole(jaeger, published[1], 8))
+    by_name = named(whole(jaeger, published[1], 9))
     assert set(by_name) == {
         "edge: publish edge/thermal/raw",
         "edge: send edge/thermal/raw",
         "hub: process edge/thermal/raw",
+        "hub: map halve",
         "hub: pipe hub/thermal/mean",
         "hub: send hub/thermal/mean",
         "edge: process hub/thermal/mean",

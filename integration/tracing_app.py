@@ -20,6 +20,10 @@ WORST = route("hub", "thermal", "worst", schema=Schema.float("Celsius"))
 WAIT_S = 60.0
 
 
+def halve(value: float) -> float:
+    return value / 2
+
+
 def say(text: str) -> None:
     """Print a line for the test."""
     sys.stdout.write(f"{text}\n")
@@ -36,7 +40,7 @@ def hub() -> None:
             if newest is not None and two is not None:
                 node.graph.publish(WORST, max(newest.value, two.value), parents=(newest, two))
 
-        node.graph.pipe(RAW).map(lambda value: value / 2).into(MEAN)
+        node.graph.pipe(RAW).map(halve).into(MEAN)
         node.graph.observe(OTHER, both)
         for r in (MEAN, WORST):
             node.share(r).ready(WAIT_S).result(WAIT_S)

@@ -195,6 +195,9 @@ class Event(Generic[_T_co]):
     def traceparent(self) -> str:
         """The W3C trace context of the event, in the format of the `traceparent` header."""
     @property
+    def tracestate(self) -> str | None:
+        """The W3C `tracestate` of the event's trace, if it has one."""
+    @property
     def causality(self) -> str:
         """The id of the event at which the chain of causes began."""
     @property
@@ -313,6 +316,9 @@ class StepBase:
         inputs: list[tuple[Any, str, Route[Any], bool]],
         outputs: list[tuple[Any, str, Route[Any], bool]],
     ) -> Self: ...
+    @property
+    def is_traced(self) -> bool: ...
+    def span(self, tick: TickBase) -> Any: ...
     def first_tick(self) -> Tick[Any]: ...
     def lease(self, most: int) -> list[Tick[Any]]: ...
     def commit(self, tick: TickBase, timer: int | None = None) -> bool: ...
@@ -1002,9 +1008,25 @@ _SpanRow: TypeAlias = tuple[
     int,
     int,
     str | None,
+    str | None,
+    str | None,
+    str | None,
+    int,
+    tuple[int, int] | None,
+    str | None,
+    int,
 ]
 
-def trace_start(graph: GraphBase, bound: int, roots_max: int, records_max: int) -> None: ...
+def trace_start(
+    graph: GraphBase,
+    bound: int,
+    roots_max: int,
+    records_max: int,
+    salt: int,
+    open_span: Callable[[_SpanRow], object] | None,
+) -> None: ...
+def trace_event(event: Event[Any]) -> _SpanRow: ...
+def sampled_in_batch(meta: bytes) -> list[int]: ...
 def trace_stop(graph: GraphBase) -> None: ...
 def trace_counts(graph: GraphBase) -> tuple[int, int]: ...
 def trace_ignored(graph: GraphBase) -> int: ...

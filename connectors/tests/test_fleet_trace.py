@@ -18,6 +18,7 @@ from meshfold.connectors import Reading, Readings, Setup
 from meshfold.testing import SimulatedMesh
 from meshfold_connectors.gateway.plan import GatewayEnvironment
 from meshfold_connectors.gateway.runner import Gateway
+from meshfold_mesh.telemetry import TelemetrySettings
 
 pytestmark = pytest.mark.slow
 
@@ -94,7 +95,7 @@ async def test_a_corrected_fleet_total_is_in_the_trace_of_the_late_reading(
         fleet.window(width="20s", aggregate=sum, idle="5s").into(TOTALS, name="totals", failover=True)
         return node
 
-    monkeypatch.setenv("OTEL_TRACES_EXPORTER", "mesh")
+    monkeypatch.setattr(TelemetrySettings, "from_environ", lambda environ: TelemetrySettings(on=True))
     (tmp_path / "fuel.toml").write_text(GATEWAY)
     centre = simulated_mesh
     nodes = {"worker-1": await start_worker("worker-1"), "office": await centre.start("office")}

@@ -11,6 +11,7 @@ use crate::origin::{EXPLICIT, ORDERED, Origin, OriginId, SUCCESSOR, WRITERS_MAX}
 use crate::payload::Payload;
 use crate::rows::Events;
 use crate::taint;
+use crate::trace::{TraceContext, valid_state};
 use std::sync::Arc;
 
 pub mod scan;
@@ -42,7 +43,8 @@ const SAMPLED: u64 = 16_384;
 const HAS_ORIGIN: u64 = 32_768;
 const HAS_RESULT: u64 = 65_536;
 const PROVISIONAL: u64 = 131_072;
-const HAS_ALL: u64 = 262_143;
+const HAS_TRACE_STATE: u64 = 262_144;
+const HAS_ALL: u64 = 524_287;
 /// The fields of `Extra` that come before the taints.
 const HAS_EXTRA: u64 = HAS_TAINTS - 1;
 
@@ -173,6 +175,7 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
         (HAS_ORIGIN, origin.is_some()),
         (HAS_RESULT, e.result != 0),
         (PROVISIONAL, e.result != 0 && e.is_provisional),
+        (HAS_TRACE_STATE, e.trace_state().is_some()),
     ] {
         has |= if there { bit } else { 0 };
     }
@@ -238,6 +241,9 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
     }
     if e.result != 0 {
         out.extend_from_slice(&e.result.to_be_bytes());
+    }
+    if let Some(state) = e.trace_state() {
+        put_text(out, state);
     }
 }
 
@@ -426,6 +432,13 @@ fn decode_event(m: &mut Reader, e: &mut Event, previous: Times) -> Result<(), Ba
         if extra.result == 0 || has & HAS_RESULT == 0 {
             return Err(BatchError("result id"));
         }
+    }
+    if has & HAS_TRACE_STATE != 0 {
+        let state = m.text()?;
+        if valid_state(&state) != Some(&state) {
+            return Err(BatchError("tracestate"));
+        }
+        e.extra_mut().context = TraceContext::of_state(Some(state)).held();
     }
     Ok(())
 }

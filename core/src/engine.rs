@@ -62,6 +62,7 @@ mod routes;
 mod run;
 mod savepoint;
 mod sides;
+mod spans;
 mod templates;
 mod timers;
 mod transcript;
@@ -147,6 +148,8 @@ pub struct Input {
     pub payload_ref: Option<Arc<str>>,
     /// The span outside this mesh that caused the event. Its trace takes precedence over those of the parents.
     pub outside: Option<Outside>,
+    /// The `tracestate` that came with that span.
+    pub trace_state: Option<Arc<str>>,
     /// The caller passed an invalid trace context. The event starts a new trace, and this is counted.
     pub context_ignored: bool,
 }

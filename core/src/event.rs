@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::origin::Origin;
 use crate::payload::Payload;
+use crate::trace::TraceContext;
 
 /// Eight bytes that identify a producer, an incarnation or a route.
 pub type Tag = [u8; 8];
@@ -153,6 +154,8 @@ pub struct Extra {
     pub qos: u8,
     /// W3C trace id. None: the default trace.
     pub trace: Option<[u8; 16]>,
+    /// What else is known about the trace.
+    pub context: Option<Arc<TraceContext>>,
     /// The event at which the chain of causes began. None: this event.
     pub causality: Option<EventId>,
     /// Clock domain of `time`. None: the system clock.
@@ -186,6 +189,7 @@ static USUAL: Extra = Extra {
     epoch: 0,
     qos: 0,
     trace: None,
+    context: None,
     causality: None,
     clock: None,
     key: None,
@@ -293,6 +297,11 @@ impl Event {
     /// The W3C trace id.
     pub fn trace(&self) -> [u8; 16] {
         self.trace.unwrap_or_else(|| self.usual_trace())
+    }
+
+    /// The W3C `tracestate`.
+    pub fn trace_state(&self) -> Option<&Arc<str>> {
+        self.context.as_ref()?.state.as_ref()
     }
 
     /// The default trace: that of the event at which the chain of causes began.

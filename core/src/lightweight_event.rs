@@ -58,7 +58,8 @@ impl LightweightEvent {
     #[inline]
     pub(crate) fn fits(item: &Item, id: &EventId) -> bool {
         let lineage = &item.lineage;
-        let simple = lineage.parents.is_empty() && lineage.trace.is_none();
+        let simple =
+            lineage.parents.is_empty() && lineage.trace.is_none() && lineage.context.is_none();
         let local = item.id.seq != 0 && related(&item.id, id) && related(&lineage.causality, id);
         let is_lazy = matches!(item.value, Value::Forwarded(_));
         simple && local && !is_lazy && !lineage.sampled && item.key.is_none() && item.is_usual()

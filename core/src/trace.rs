@@ -3,16 +3,26 @@
 //! Rules
 //! - The root of a trace decides whether the trace is sampled. Every event of the trace carries this decision, so a
 //!   trace is recorded completely or not at all. An event that is not sampled costs only one check.
-//! - Span ids follow from event ids. So every node can refer to an event's span as a parent without having received the
-//!   span.
-//! - A result of an operator continues the trace of one input, which is its parent. All other inputs are links, if
-//!   their traces are still known. A span never has a link to its own parent.
+//! - The id of the span in which an event is published follows from the event's id. So every node can refer to it
+//!   without having received it. All other spans stand for one attempt, and have ids of their own.
+//! - A result of an operator continues the trace of one input, which is its parent. Other sampled inputs are links. A
+//!   span never has a link to its own parent.
+//! - An event beyond the rate limit is no longer sampled, so that nothing refers to its missing span.
 //! - Records wait in a bounded ring. If it is full, the oldest is dropped and counted.
 
-use std::collections::{HashMap, VecDeque};
+mod context;
+mod sampler;
+
+use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::event::{Event, EventId, ParentRange, Tag, mix, root_trace};
+use serde::{Deserialize, Serialize};
+
+use crate::event::{Event, EventId, ParentRange, mix};
+use crate::operator::Item;
+use crate::registry::LINEAGE_TRUNCATED;
+pub use context::{ITEM_LINKS_MAX, TraceContext, valid_state};
+use sampler::{Pace, Sampler};
 
 /// Maximum number of records that wait for the caller.
 pub const RECORDS_MAX: usize = 8192;
@@ -29,14 +39,16 @@ pub enum SpanKind {
     Publish,
     /// An operator derived the event here.
     Operator,
-    /// The event came from another node and was processed here.
+    /// One attempt to process an event of another graph.
     Process,
     /// The event was handed to the broker.
     Bridge,
+    /// One stage worked on the event: it called a function, or has failed.
+    Stage,
 }
 
 /// An input with another trace, or an additional input with the same trace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
     /// The trace of the input.
     pub trace: [u8; 16],
@@ -69,72 +81,109 @@ pub struct SpanRecord {
     pub taints: u64,
     /// Size of the payload in bytes.
     pub size: u64,
-    /// Start, in ns of the steady clock until it is exported with wall-clock time.
+    /// Start, in ns of the wall clock.
     pub start: i64,
     /// End on the same clock, not before `start`.
     pub end: i64,
-    /// The error message, if it failed.
+    /// The type of the error, if it failed. Never a message, which could contain a value.
     pub error: Option<Box<str>>,
+    /// The W3C `tracestate`.
+    pub state: Option<Arc<str>>,
+    /// The full key of the event.
+    pub key: Option<Arc<str>>,
+    /// The time of the event, ns.
+    pub time: i64,
+    /// See `TraceContext::window`.
+    pub window: Option<(i64, i64)>,
+    /// The name of the stage.
+    pub stage: Option<String>,
+    /// The number of the attempt, from 1. 0 if the span is not one.
+    pub attempt: u32,
 }
 
-const ROLE_EVENT: u64 = 0;
-const ROLE_PROCESS: u64 = 1;
-const ROLE_BRIDGE: u64 = 2;
+/// The error of a span whose stage has failed in the engine.
+const STAGE_FAILED: &str = "stage_failed";
 
 /// Return the id of the span in which an event was published or derived.
 pub fn event_span(id: &EventId) -> SpanId {
-    span_id(id, ROLE_EVENT, [0; 8])
-}
-
-/// Return the id of the span that an event has in the graph of `node`. For the graph that published it, that is
-/// `event_span`. Otherwise it is the span of its processing there.
-pub fn local_span(id: &EventId, node: Tag) -> SpanId {
-    if id.producer == node {
-        event_span(id)
-    } else {
-        span_id(id, ROLE_PROCESS, node)
-    }
+    span_id(id, 0)
 }
 
 /// Span ids must be unique within a trace, but need not be secret.
-fn span_id(id: &EventId, role: u64, node: Tag) -> SpanId {
+fn span_id(id: &EventId, salt: u64) -> SpanId {
     let words = [id.producer, id.incarnation, id.route].map(u64::from_be_bytes);
     let lane = words
         .into_iter()
-        .chain([id.seq, u64::from_be_bytes(node)])
-        .fold(role, |lane, word| mix(lane ^ word));
+        .chain([id.seq, salt])
+        .fold(0, |lane, word| mix(lane ^ word));
     // W3C does not allow a span id of all zeros.
     lane.max(1).to_be_bytes()
 }
 
+impl Link {
+    /// Refer to the span below which a graph works on an event.
+    pub(crate) fn new(trace: [u8; 16], id: &EventId, context: Option<&TraceContext>) -> Self {
+        let span = context.and_then(|context| context.span);
+        let span = span.unwrap_or_else(|| event_span(id));
+        Self { trace, span }
+    }
+
+    /// Like `new`. None if the event is not sampled.
+    pub fn of(event: &Event) -> Option<Self> {
+        (event.sampled).then(|| Self::new(event.trace(), &event.id(), event.context.as_deref()))
+    }
+}
+
 impl SpanRecord {
-    /// Create the record of an event in the graph of `node`, without times and causes.
-    pub fn of(kind: SpanKind, event: &Event, node: Tag) -> Self {
-        let id = event.id();
-        let (span, parent) = match kind {
-            SpanKind::Publish | SpanKind::Operator => (event_span(&id), None),
-            SpanKind::Process => (local_span(&id, node), Some(event_span(&id))),
-            SpanKind::Bridge => (span_id(&id, ROLE_BRIDGE, node), Some(local_span(&id, node))),
-        };
+    /// Create the record of some work on an event, without an id and times.
+    pub fn of(kind: SpanKind, event: &Event) -> Self {
+        let parent = Link::new(event.trace(), &event.id(), event.context.as_deref());
         Self {
             kind,
-            event: id,
-            trace: event.trace(),
-            span,
-            parent,
+            event: event.id(),
+            trace: parent.trace,
+            span: SpanId::default(),
+            parent: Some(parent.span),
             links: Vec::new(),
             inputs: 0,
             operator: event.operator.clone(),
             correlation: event.correlation.clone(),
             taints: event.taints,
             size: event.payload.as_ref().map_or(0, |payload| payload.len()) as u64,
-            start: event.ingest,
-            end: event.ingest,
+            start: 0,
+            end: 0,
             error: None,
+            state: event.trace_state().cloned(),
+            key: event.key.clone(),
+            time: event.time,
+            window: None,
+            stage: None,
+            attempt: 0,
         }
     }
 
-    /// Set the causes: the inputs, oldest first, each with its trace if that is still known.
+    /// Like `of`, for an item at a stage. None if it is not sampled.
+    #[cold]
+    fn of_item(item: &Item) -> Option<Box<Self>> {
+        let parent = item.link()?;
+        let context = item.lineage.context.as_deref().cloned().unwrap_or_default();
+        let mut record = Self {
+            event: item.id,
+            trace: parent.trace,
+            parent: Some(parent.span),
+            correlation: item.correlation.clone(),
+            taints: item.taints,
+            state: context.state,
+            key: item.key.clone(),
+            time: item.time,
+            window: context.window,
+            ..Self::of(SpanKind::Stage, &Event::default())
+        };
+        record.caused_by(context.links.into_iter());
+        Some(Box::new(record))
+    }
+
+    /// Set the causes: the sampled inputs, oldest first.
     fn caused_by(&mut self, inputs: impl DoubleEndedIterator<Item = Link>) {
         for input in inputs.rev() {
             if self.parent.is_none() && input.trace == self.trace {
@@ -203,72 +252,49 @@ fn hex<const N: usize>(text: &[u8]) -> Option<[u8; N]> {
     Some(out)
 }
 
-/// Counts events in one second.
-#[derive(Clone, Copy, Debug, Default)]
-struct Pace {
-    second: i64,
-    count: u32,
-}
-
-impl Pace {
-    /// Whether one more is allowed in the second of `now`, ns.
-    fn admits(&self, now: i64, max: u32) -> bool {
-        let second = now.div_euclid(1_000_000_000);
-        if second == self.second {
-            self.count < max
-        } else {
-            max > 0
-        }
-    }
-
-    /// Count one more in the second of `now`, ns, if it is allowed. Returns whether it was.
-    fn admit(&mut self, now: i64, max: u32) -> bool {
-        let second = now.div_euclid(1_000_000_000);
-        if second != self.second {
-            (self.second, self.count) = (second, 0);
-        }
-        let room = self.count < max;
-        self.count += u32::from(room);
-        room
-    }
-}
-
 /// Decides which traces are sampled, and keeps the records of one graph.
 #[derive(Debug, Default)]
 pub struct Tracer {
     on: bool,
     bound: u64,
-    roots_max: u32,
     records_max: u32,
-    roots: Pace,
-    records: Pace,
+    roots: Sampler,
+    /// The sampled events that have entered the graph, and those that it has derived.
+    inputs: Pace,
+    results: Pace,
     now: i64,
     open: Vec<SpanRecord>,
-    /// Spans that caused events whose own spans have not started: spans from outside, and inputs of operators.
-    causes: HashMap<EventId, SpanId>,
+    /// During a step: the spans of its results. After a rollback, other events get their ids.
+    uncommitted: Option<Vec<SpanRecord>>,
+    /// The last event that has failed, and its attempts.
+    failing: (EventId, u32),
     ring: VecDeque<SpanRecord>,
     recorded: u64,
     dropped: u64,
     /// Number of invalid trace contexts from outside.
     pub ignored: u64,
+    /// Reads the wall clock, ns. Without it, spans have the times of `tick`.
+    pub clock: Option<fn() -> i64>,
+    /// Makes the ids of attempts unique. It should start at a random number.
+    pub salt: u64,
 }
 
 impl Tracer {
-    /// Start recording. A root is sampled if the low half of its trace id is at most `bound`, up to `roots_max` in a
+    /// Start recording. A root is sampled if the low half of its trace id is at most `bound`, about `roots_max` in a
     /// second.
     ///
-    /// At most `records_max` records are kept in a second. This also limits events of other nodes, which arrive with
-    /// their own sampling decision. Exporting a span costs much more than sending an event.
+    /// At most `records_max` inputs and as many results stay sampled in a second. This also limits events of other
+    /// nodes, which arrive with their own sampling decision. Exporting a span costs much more than sending an event.
     pub fn start(&mut self, bound: u64, roots_max: u32, records_max: u32) {
         self.on = true;
-        (self.bound, self.roots_max, self.records_max) = (bound, roots_max, records_max);
+        (self.bound, self.records_max) = (bound, records_max);
+        self.roots = Sampler::new(roots_max);
     }
 
     /// Stop recording. Events keep their sampling decision.
     pub fn stop(&mut self) {
+        self.finish();
         self.on = false;
-        self.open.clear();
-        self.causes.clear();
     }
 
     /// Whether sampled events are recorded.
@@ -278,10 +304,7 @@ impl Tracer {
 
     /// Decide whether to sample a new trace.
     pub fn decide(&mut self, trace: &[u8; 16], now: i64) -> bool {
-        if !self.on {
-            return false;
-        }
-        self.chosen(trace) && self.roots.admit(now, self.roots_max)
+        self.on && self.chosen(trace) && self.roots.admit(now) && self.admit_input(now)
     }
 
     /// Whether a trace is selected, apart from the limits.
@@ -291,10 +314,39 @@ impl Tracer {
         u64::from_be_bytes(low) <= self.bound
     }
 
+    fn admit_input(&mut self, now: i64) -> bool {
+        let is_admitted = self.inputs.admit(now, self.records_max);
+        self.count_dropped(!is_admitted);
+        is_admitted
+    }
+
+    /// Decide whether a result of a sampled event is sampled, too.
+    pub(crate) fn admit_result(&mut self, now: i64) -> bool {
+        let is_admitted = !self.on || self.results.admit(now, self.records_max);
+        self.count_dropped(!is_admitted);
+        is_admitted
+    }
+
+    fn count_dropped(&mut self, is_dropped: bool) {
+        self.recorded += u64::from(is_dropped);
+        self.dropped += u64::from(is_dropped);
+    }
+
+    /// Count the events that `unsampled` has returned, when they are published.
+    pub(crate) fn pass_over(&mut self, events: usize, now: i64) {
+        if self.on && self.bound == u64::MAX {
+            self.roots.skip(events as u64, now);
+        }
+    }
+
     /// Return how many of the next `events` published events will not be sampled. `trace` returns the trace of each.
     pub fn unsampled(&self, events: usize, now: i64, trace: impl Fn(usize) -> [u8; 16]) -> usize {
-        if !self.on || !self.roots.admits(now, self.roots_max) {
+        if !self.on || self.bound == 0 || self.roots.is_off() {
             return events;
+        }
+        if self.bound == u64::MAX {
+            let mut ahead = self.roots;
+            return ahead.skip(events as u64, now) as usize;
         }
         (0..events)
             .find(|event| self.chosen(&trace(*event)))
@@ -303,78 +355,103 @@ impl Tracer {
 
     /// Decide whether to sample an event that was caused from outside. It follows the decision of its trace, but counts
     /// towards `roots_max`, because callers from outside could otherwise sample everything.
-    pub fn enter(&mut self, id: EventId, outside: &Outside, now: i64) -> bool {
-        if !self.on {
-            return outside.sampled;
-        }
-        let sampled = outside.sampled && self.roots.admit(now, self.roots_max);
-        if sampled && self.causes.len() < RECORDS_MAX {
-            self.causes.insert(id, outside.span);
-        }
-        sampled
+    pub fn enter(&mut self, outside: &Outside, now: i64) -> bool {
+        outside.sampled && (!self.on || (self.roots.admit(now) && self.admit_input(now)))
     }
 
-    /// Record that an operator derived the sampled event `id` when `input` arrived. `input` becomes the parent,
-    /// whatever the order of all inputs.
-    pub fn made(&mut self, id: EventId, input: &EventId) {
-        if self.on && self.causes.len() < RECORDS_MAX {
-            self.causes.insert(id, local_span(input, id.producer));
+    /// Give an event of another graph the id of this attempt to process it.
+    #[inline]
+    pub(crate) fn receive(&mut self, event: &mut Event) {
+        if event.sampled && self.on {
+            // The steady time pauses between attempts, so the limit would hide a retry.
+            event.sampled = self.failing.0 == event.id() || self.admit_input(event.ingest);
+            let context = TraceContext {
+                span: event.sampled.then(|| self.new_span(&event.id())),
+                ..TraceContext::of_state(event.trace_state().cloned())
+            };
+            event.extra_mut().context = context.held();
         }
     }
 
-    /// Whether a span is open. The caller must then call `tick` after each step.
+    /// Return the record of an item at a stage, if it is sampled and recording is on.
+    #[inline]
+    pub(crate) fn of_item(&self, item: &Item) -> Option<Box<SpanRecord>> {
+        (item.lineage.sampled && self.on).then(|| SpanRecord::of_item(item))?
+    }
+
+    /// Return a span id that was not used before.
+    pub fn new_span(&mut self, id: &EventId) -> SpanId {
+        self.salt = self.salt.wrapping_add(1).max(1);
+        span_id(id, self.salt)
+    }
+
+    /// Whether a span is open. Without a `clock`, the caller must then call `tick` after each step.
     pub fn is_open(&self) -> bool {
         !self.open.is_empty()
     }
 
-    /// Set the current time, ns.
+    /// Set the time of the wall clock, ns.
+    #[inline]
     pub fn tick(&mut self, now: i64) {
-        self.now = self.now.max(now);
+        self.now = now;
     }
 
-    /// Start the span of a sampled event. `trace_of` returns the trace of an input, if that is still known.
-    pub fn begin(
-        &mut self,
-        event: &Event,
-        node: Tag,
-        trace_of: impl Fn(&EventId) -> Option<[u8; 16]>,
-    ) {
-        if !self.on {
-            return;
-        }
-        let cause = self.causes.remove(&event.id());
+    fn now(&self) -> i64 {
+        self.clock.map_or(self.now, |clock| clock())
+    }
+
+    /// Start the span of a sampled event. `link_to` returns the span of an input, if that is sampled and still known.
+    pub fn begin(&mut self, event: &Event, link_to: impl Fn(&EventId) -> Option<Link>) {
         if self.open.len() >= RECORDS_MAX {
-            self.recorded += 1;
-            self.dropped += 1;
-            return;
+            return self.count_dropped(true);
         }
-        let kind = if event.producer != node {
-            SpanKind::Process
-        } else if event.operator.is_some() {
-            SpanKind::Operator
-        } else {
-            SpanKind::Publish
+        let id = event.id();
+        let context = event.context.as_deref().cloned().unwrap_or_default();
+        let mut record = SpanRecord::of(SpanKind::Process, event);
+        record.start = self.now();
+        if event.seq_link != 0 {
+            record.span = context.span.unwrap_or_else(|| self.new_span(&id));
+            record.parent = Some(event_span(&id));
+            record.attempt = 1 + if self.failing.0 == id {
+                self.failing.1
+            } else {
+                0
+            };
+            return self.open.push(record);
+        }
+        record.kind = match event.operator {
+            Some(_) => SpanKind::Operator,
+            None => SpanKind::Publish,
         };
-        self.tick(event.ingest);
-        let mut record = SpanRecord::of(kind, event, node);
-        record.parent = record.parent.or(cause);
-        if kind != SpanKind::Process {
-            let (inputs, count) = inputs_of(&event.parents);
-            // A published event continues a trace only if its parents share it. The inputs of an operator may differ.
-            let trace = event.trace();
-            let one = kind == SpanKind::Publish && trace != root_trace(&event.id());
-            let known = inputs.iter().filter_map(|id| {
-                let trace = trace_of(id).or_else(|| one.then_some(trace))?;
-                let span = local_span(id, node);
-                Some(Link { trace, span })
-            });
-            record.inputs = count;
-            record.caused_by(known);
-        }
-        if kind == SpanKind::Operator {
-            record.start = self.now;
+        (record.span, record.parent) = (event_span(&id), context.parent);
+        record.window = context.window;
+        let (inputs, count) = inputs_of(&event.parents);
+        record.inputs = count;
+        // The truncated parents of a window include the events of other keys.
+        let is_wide = record.kind == SpanKind::Operator && event.taints & LINEAGE_TRUNCATED != 0;
+        if context.links.is_empty() && !is_wide {
+            record.caused_by(inputs.iter().filter_map(link_to));
+        } else {
+            record.caused_by(context.links.into_iter());
         }
         self.open.push(record);
+    }
+
+    /// Record that this attempt to process an event has failed.
+    pub(crate) fn fail_attempt(&mut self, id: EventId) {
+        if let Some(record) = self.open.iter_mut().find(|record| record.event == id) {
+            record.error = Some(STAGE_FAILED.into());
+            self.failing = (id, record.attempt);
+        }
+    }
+
+    /// Record that a stage has failed now.
+    pub(crate) fn fail_stage(&mut self, mut record: SpanRecord) {
+        record.span = self.new_span(&record.event);
+        record.start = self.now();
+        record.end = record.start;
+        record.error = Some(STAGE_FAILED.into());
+        self.keep(record);
     }
 
     /// End all open spans.
@@ -382,8 +459,24 @@ impl Tracer {
         if self.open.is_empty() {
             return;
         }
+        let now = self.now();
         for mut record in std::mem::take(&mut self.open) {
-            record.end = self.now.max(record.start);
+            record.end = now.max(record.start);
+            match &mut self.uncommitted {
+                Some(results) if record.kind != SpanKind::Process => results.push(record),
+                _ => self.keep(record),
+            }
+        }
+    }
+
+    /// Begin a step, or forget the results of the current one.
+    pub(crate) fn savepoint(&mut self) {
+        self.uncommitted = Some(Vec::new());
+    }
+
+    /// End a step, and keep the spans of its results.
+    pub(crate) fn release(&mut self) {
+        for record in self.uncommitted.take().into_iter().flatten() {
             self.keep(record);
         }
     }
@@ -391,10 +484,6 @@ impl Tracer {
     /// Add a finished record.
     pub fn keep(&mut self, record: SpanRecord) {
         self.recorded += 1;
-        if !self.records.admit(record.end, self.records_max) {
-            self.dropped += 1;
-            return;
-        }
         if self.ring.len() >= RECORDS_MAX {
             self.ring.pop_front();
             self.dropped += 1;

@@ -35,12 +35,13 @@ prop_compose! {
         operator in text(), labels in prop::collection::vec("[a-z]{0,5}".prop_map(Into::into), 0..4),
         parents in prop::collection::vec((any::<[u8; 8]>(), 1u64..1000, 0u64..1000), 0..5), taints in any::<u64>(),
         payload in prop::option::of(prop::collection::vec(any::<u8>(), 0..40)), sampled in any::<bool>(),
-        origin in origin(), result in prop::option::of((1u64.., any::<bool>())),
+        state in prop::option::of("[a-z=,]{1,20}"), origin in origin(), result in prop::option::of((1u64.., any::<bool>())),
     ) -> Event {
         let (result, is_provisional) = result.unwrap_or_default();
         let extra = Extra {
             logical, epoch, qos, trace, origin, result, is_provisional,
             causality: cause.map(|seq| EventId { producer: PRODUCER, incarnation: LIFE, route: ROUTE, seq }),
+            context: meshfold_core::trace::TraceContext::of_state(state.map(Into::into)).held(),
             key, correlation, operator, labels,
             parents: parents.into_iter().map(|(tag, first, more)| ParentRange {
                 producer: tag, incarnation: tag, route: tag, first, last: first + more, step: if more > 0 && more % 3 == 0 { 3 } else { 1 },

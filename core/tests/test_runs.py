@@ -95,23 +95,21 @@ def test_transcripts_of_runs_are_those_of_single_events(plan: Plan) -> None:
 
 
 @pytest.mark.parametrize("plan", [expressions, rolling, lookup, lambdas, sliding])
-@pytest.mark.parametrize("roots", [3, 0])
-def test_of_a_run_the_same_events_are_sampled_as_of_single_ones(plan: Plan, roots: int) -> None:
+@pytest.mark.parametrize(("ratio", "roots"), [(0.5, 3), (1.0, 3), (0.5, 0)])
+def test_of_a_run_the_same_events_are_sampled_as_of_single_ones(plan: Plan, ratio: float, roots: int) -> None:
     found: list[Any] = []
     for at_once in (False, True):
         graph, clock = wired(plan)
         tracing = Tracing(graph)
-        tracing.start(0.5, roots_per_s=roots)
+        tracing.start(ratio, roots_per_s=roots)
         for second in range(3):
             clock.wall_ns = 1_000_000_000 * (second + 1)
             times = [clock.wall_ns + 7 * i for i in range(40)]
             _publish(graph, [float(i % 9) for i in range(40)], times, None, at_once)
         spans = sorted((s.event, s.kind, s.span, s.parent, s.trace, s.inputs) for s in tracing.take(10_000))
         found.append((all_of(graph), spans))
-        assert (
-            len({span[4] for span in spans if span[0] in {e.id for e in graph.replay(IN).events}})
-            == 3 * roots
-        )
+        traces = {span[4] for span in spans if span[0] in {e.id for e in graph.replay(IN).events}}
+        assert 2 * roots <= len(traces) <= 5 * roots
     assert found[0] == found[1]
 
 

@@ -283,3 +283,37 @@ def test_a_cause_that_waits_for_its_turn_is_a_cause_all_the_same() -> None:
     assert {record.trace for record in records.values()} == {root.trace}
     assert records[middle.text].parent == records[SOURCE.text].span
     assert records[SINK.text].parent == records[middle.text].span
+
+
+@pytest.mark.parametrize("extent", [{"width": "1000ns"}, {"size": 100}])
+def test_a_window_links_to_a_bounded_number_of_its_own_sampled_inputs(extent: dict[str, Any]) -> None:
+    graph, tracing = traced()
+    graph.pipe(SOURCE).window(aggregate=sum, **extent).into(SINK)
+    sampled: dict[str | None, set[tuple[bytes, bytes]]] = {key: set() for key in "abcdefghij"}
+    for time in range(100):
+        for key, own in sampled.items():
+            header = f"00-{time + 1:032x}-{'cd' * 8}-{time % 2:02x}"
+            if (event := graph.publish(SOURCE, 1.0, key=key, time=time, traceparent=header)).sampled:
+                own.add((event.trace, event_span(event.id)))
+    for key in sampled:
+        graph.publish(SOURCE, 1.0, key=key, time=10**12, traceparent=f"00-{'ab' * 16}-{'cd' * 8}-00")
+    windows = [span for span in tracing.take(8192) if span.inputs == 100]
+    assert [len(sampled[span.key].intersection(span.links)) for span in windows] == [31] * 10
+    assert {(len(span.links), span.window) for span in windows} == {
+        (31, (0, 1000) if "width" in extent else None)
+    }
+
+
+@pytest.mark.parametrize(
+    ("given", "kept"),
+    [("a=1,b=2", "a=1,b=2"), ("a=1,b=" + "x" * 600, "a=1"), ("a=1\r\nb: 2", None), ("", None)],
+)
+def test_a_tracestate_follows_an_unsampled_trace_within_its_limit(given: str, kept: str | None) -> None:
+    graph = Graph()
+    graph.pipe(SOURCE).map(lambda value: value).into(SINK)
+    event = graph.publish(SOURCE, 1.0, traceparent=f"00-{'ab' * 16}-{'cd' * 8}-00", tracestate=given)
+    derived = graph.latest(SINK)
+    assert derived is not None
+    assert (
+        event.tracestate == derived.tracestate == graph.publish(SINK, 1.0, parents=[event]).tracestate == kept
+    )

@@ -6,7 +6,7 @@ use meshfold_core::engine::{Engine, Input, Outcome, TurnAction};
 use meshfold_core::event::{Event, Extra};
 use meshfold_core::format_level::FormatLevel;
 use meshfold_core::trace::{
-    LINKS_MAX, Link, Outside, RECORDS_MAX, SpanKind, SpanRecord, event_span, local_span,
+    LINKS_MAX, Link, Outside, RECORDS_MAX, SpanKind, SpanRecord, event_span,
 };
 
 use meshfold_core::value::{Codec, Value};
@@ -125,6 +125,7 @@ fn an_event_of_another_node_is_processed_under_its_own_span_and_is_the_parent_of
     let mut incoming = engine
         .unpack(index, (&meta, Some(&payload)), THERE, LIFE, 0)
         .expect("a batch");
+    engine.tracer.tick(50);
     let receipt = engine.push(index, &mut incoming, 50).expect("room");
     assert_eq!((receipt.delivered, incoming.waiting()), (1, 0));
     run(&mut engine);
@@ -134,7 +135,6 @@ fn an_event_of_another_node_is_processed_under_its_own_span_and_is_the_parent_of
     let processed = span_of(&records, &remote);
     assert_eq!(processed.kind, SpanKind::Process);
     assert_eq!(processed.parent, Some(event_span(&remote.id())));
-    assert_eq!(processed.span, local_span(&remote.id(), HERE));
     assert_ne!(processed.span, event_span(&remote.id()));
     assert_eq!((processed.start, processed.end), (50, 50));
     assert_eq!(derived.trace(), remote.trace());
@@ -245,15 +245,24 @@ fn headers_that_are_no_trace_context_are_refused() {
 }
 
 #[test]
-fn at_most_so_many_traces_begin_in_a_second() {
-    let mut engine = Engine::new(HERE, LIFE);
-    engine.tracer.start(u64::MAX, 2, u32::MAX);
-    let second = 1_000_000_000;
-    let sampled: Vec<bool> = [0, 1, 2, second, second + 1, second + 2]
-        .into_iter()
-        .map(|ingest| publish(&mut engine, *b"route001", &[], ingest).sampled)
-        .collect();
-    assert_eq!(sampled, [true, true, false, true, true, false]);
+fn a_steady_rate_gets_the_limit_and_every_position_of_a_poll_is_sampled() {
+    for (period, most) in [(1, 100), (10, 300)] {
+        let mut engine = Engine::new(HERE, LIFE);
+        engine.tracer.start(u64::MAX, 100, u32::MAX);
+        let mut reached = [false; 1000];
+        for poll in 0..300 {
+            let mut count = 0;
+            for tag in &mut reached {
+                let sampled = engine
+                    .tracer
+                    .decide(&[1; 16], poll * period * 1_000_000_000);
+                *tag |= sampled;
+                count += u32::from(sampled);
+            }
+            assert!(poll == 0 || (100..=most).contains(&count), "{count}");
+        }
+        assert!(reached.iter().all(|tag| *tag));
+    }
 }
 
 #[test]
@@ -322,7 +331,10 @@ fn more_records_than_allowed_in_a_second_are_dropped_and_counted() {
     let mut engine = Engine::new(HERE, LIFE);
     engine.tracer.start(u64::MAX, u32::MAX, 2);
     for time in [0, 1, 2, 1_000_000_000] {
-        assert!(publish(&mut engine, *b"route001", &[], time).sampled);
+        assert_eq!(
+            publish(&mut engine, *b"route001", &[], time).sampled,
+            time != 2
+        );
         run(&mut engine);
     }
     assert_eq!(engine.tracer.counts(), (4, 1));

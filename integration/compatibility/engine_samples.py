@@ -68,6 +68,7 @@ def publish_events(graph: Graph) -> list[Event[str]]:
         clock="device",
         logical_time=3,
         traceparent=f"00-{'ab' * 16}-{'cd' * 8}-01",
+        tracestate="a=1",
     )
     return native.kept(graph, TEXTS)
 

@@ -64,3 +64,12 @@ pub(crate) fn filter_batch(
     .map_err(|_| invalid(py))?;
     Ok(indices)
 }
+
+/// Return the indices of the sampled events.
+#[pyfunction]
+pub(crate) fn sampled_in_batch(py: Python<'_>, meta: &[u8]) -> PyResult<Vec<usize>> {
+    let mut indices = Vec::new();
+    scan::each(meta, |row| indices.extend(row.sampled.then_some(row.index)))
+        .map_err(|_| invalid(py))?;
+    Ok(indices)
+}

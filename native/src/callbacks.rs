@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use meshfold_core::engine::{Outcome, SideItem};
 use meshfold_core::event::Event;
+use meshfold_core::operator::Item;
 use meshfold_core::value::{UNVALIDATED, Value};
 use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::gc::{PyTraverseError, PyVisit};
@@ -220,6 +221,27 @@ impl GraphBase {
 }
 
 impl Functions {
+    /// Like `run`, in a span if the item is sampled. `at` has the node and the stage.
+    #[inline]
+    pub(crate) fn run_item(
+        &self,
+        py: Python<'_>,
+        graph: &GraphBase,
+        function: Option<usize>,
+        at: (u32, usize),
+        item: &Item,
+    ) -> PyResult<Outcome> {
+        let run = || self.run(py, graph, function, &item.value);
+        if !item.lineage.sampled {
+            run()
+        } else if function.is_some() || self.observer.is_some() {
+            graph.in_span(py, at, item, run)
+        } else {
+            // Encoding a result is worth a span only if it fails.
+            run().or_else(|error| graph.in_span(py, at, item, || Err(error)))
+        }
+    }
+
     /// Run a function on a value. Without a function, encode the value for the sink or pass it to the observer. `Err`
     /// holds the exception.
     pub(crate) fn run(

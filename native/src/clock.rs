@@ -73,7 +73,7 @@ impl Dating {
     clippy::disallowed_methods,
     reason = "the binding is where the system's clocks enter"
 )]
-fn wall() -> i64 {
+pub(crate) fn wall() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| {
         (since.as_secs() * 1_000_000_000 + u64::from(since.subsec_nanos())).cast_signed()

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use meshfold_core::engine::{Input, Moment};
 use meshfold_core::event::ParentRange;
-use meshfold_core::trace::Outside;
+use meshfold_core::trace::{Outside, valid_state};
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyInt, PyString};
@@ -61,6 +61,9 @@ pub(crate) fn input(py: Python<'_>, given: Given<'_, '_>, now: Moment) -> PyResu
             "clock" => input.clock = Some(text(&name, &value)?),
             "logical_time" => input.logical = of(&name, &value)?,
             "traceparent" => header = Some(of(&name, &value)?),
+            "tracestate" => {
+                input.trace_state = valid_state(&of::<String>(&name, &value)?).map(Arc::from);
+            }
             _ => {
                 let what = format!("publish got an unexpected keyword argument '{name}'");
                 return Err(PyTypeError::new_err(what));

@@ -208,6 +208,11 @@ impl Event {
             u8::from(self.inner.sampled)
         )
     }
+    /// The W3C `tracestate` of the event's trace, if it has one.
+    #[getter]
+    fn tracestate(&self) -> Option<&str> {
+        self.inner.trace_state().map(|state| &**state)
+    }
     #[getter]
     fn causality(&self) -> String {
         id_text(&self.inner.causality.unwrap_or_else(|| self.inner.id()))

@@ -111,6 +111,8 @@ pub(crate) struct GraphBase {
     pub(crate) alarmed: AtomicBool,
     /// Called once, when the first operator waits for time.
     pub(crate) starter: Mutex<Option<Py<PyAny>>>,
+    /// Returns the context manager for a span around a function. See `trace_start`.
+    pub(crate) open_span: Mutex<Option<Py<PyAny>>>,
     pub(crate) clock: Clock,
     pub(crate) producer: Tag,
     pub(crate) incarnation: AtomicU64,
@@ -244,6 +246,7 @@ impl GraphBase {
             deferred_drops: DeferredDrops::default(),
             wakeup: Arc::default(),
             alarmed: AtomicBool::new(false),
+            open_span: Mutex::default(),
             starter: Mutex::default(),
             clock: Clock::of(py, clock)?,
             producer,
@@ -259,6 +262,7 @@ impl GraphBase {
             calls.iter().try_for_each(|call| visit.call(call))
         })?;
         show(&self.starter, |start| visit.call(start))?;
+        show(&self.open_span, |open| visit.call(open))?;
         visit.call(self.changed.host())?;
         match &self.clock {
             Clock::Given(clock, _) => visit.call(clock),
@@ -278,6 +282,7 @@ impl GraphBase {
         self.deferred_drops.clear();
         drop(std::mem::take(&mut *locked(&self.rooms)));
         drop(locked(&self.starter).take());
+        self.set_open_span(None);
     }
 
     /// The 8 bytes that identify this graph in the ids of its events.

@@ -71,7 +71,7 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::alarm::{Alarm, alarm_of, begin, now_ns, on_timed};
     #[pymodule_export]
-    use crate::batch_scan::{batch_keys, batch_times, filter_batch};
+    use crate::batch_scan::{batch_keys, batch_times, filter_batch, sampled_in_batch};
     #[pymodule_export]
     use crate::buffer::{PayloadDraft, PayloadView};
     #[pymodule_export]
@@ -171,8 +171,8 @@ mod meshfold_native {
     use crate::sealing::{EventFrame, RouteSeal, SectionKey, SigningKey, VerifyingKey};
     #[pymodule_export]
     use crate::spans::{
-        event_span, trace_bridge, trace_bridging, trace_counts, trace_ignored, trace_start,
-        trace_stop, trace_take,
+        event_span, trace_bridge, trace_bridging, trace_counts, trace_event, trace_ignored,
+        trace_start, trace_stop, trace_take,
     };
     #[pymodule_export]
     use crate::stores::{EventLogBase, KeyspaceBase, derive_all, pack_event, restore};

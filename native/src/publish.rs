@@ -124,14 +124,10 @@ impl GraphBase {
                 self.note(py, *edge, Err(failure), &mut interrupted);
             }
         }
-        // Only sampled events need the time. If the clock fails, the span loses its duration, but the event is
-        // delivered.
-        let sampled = event.get().inner.sampled;
-        let now = sampled.then(|| self.now(py).ok()).flatten();
-        let mut state = self.state();
-        if let Some(now) = now {
-            state.engine.tracer.tick(now);
+        if event.get().inner.sampled {
+            self.tick_spans(py);
         }
+        let mut state = self.state();
         state.engine.tracer.finish();
         if state.engine.idle() && !state.sleepers && interrupted.is_none() && !self.waits() {
             state.owner = 0;

@@ -88,6 +88,8 @@ pub(crate) fn renumber_batch(
     };
     let renumber = |mut event: Event| {
         event.seq = published(runs.get(&route), event.seq, event.seq)?;
+        // No span was recorded under its new id.
+        event.sampled = false;
         let parents: Vec<_> = event.parents.iter().map(translate).collect();
         event.extra_mut().parents = parents.into();
         Some(Arc::new(event))

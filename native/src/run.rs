@@ -200,7 +200,7 @@ impl GraphBase {
             |batch: &Batch| Made::Each((0..batch.len()).map(|_| Outcome::Discard).collect());
         let made = match callback {
             Some(Callback::Node(functions)) => {
-                let work = |batch| functions.run_batch(py, self, call.function, batch, interrupted);
+                let work = |batch| functions.run_batch(py, self, &call, batch, interrupted);
                 call.batches.iter().map(work).collect()
             }
             _ => call.batches.iter().map(discard).collect(),
@@ -215,25 +215,26 @@ impl Functions {
         &self,
         py: Python<'_>,
         graph: &GraphBase,
-        function: Option<usize>,
+        call: &RunCall,
         batch: &Batch,
         interrupted: &mut Option<PyErr>,
     ) -> Made {
+        let (function, at) = (call.function, (call.node, call.stage));
         let stage = function.and_then(|function| self.stages.get(function));
         if let (Batch::Chunk(chunk), Some(stage)) = (batch, stage)
             && let Some(columns) = columns(py, graph, chunk, stage)
         {
             return through(py, graph, stage, (&columns, chunk.len()), interrupted);
         }
-        let mut one = |value: &Value| {
-            let result = self.run(py, graph, function, value);
-            outcome_of(py, result, interrupted)
-        };
+        let mut one = |result| outcome_of(py, result, interrupted);
         Made::Each(match batch {
             Batch::Chunk(chunk) => (0..chunk.len())
-                .map(|row| one(&chunk.values.get(row)))
+                .map(|row| one(self.run(py, graph, function, &chunk.values.get(row))))
                 .collect(),
-            Batch::Items(items) => items.iter().map(|(_, item)| one(&item.value)).collect(),
+            Batch::Items(items) => items
+                .iter()
+                .map(|(_, item)| one(self.run_item(py, graph, function, at, item)))
+                .collect(),
             Batch::Mark(_) => Vec::new(),
         })
     }

@@ -1,12 +1,15 @@
 //! Span records of sampled events, for the thread that exports them.
 
 use meshfold_core::event::{Event, EventId};
+use meshfold_core::operator::Item;
 use meshfold_core::trace::{SpanKind, SpanRecord};
+use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyTuple};
 
+use crate::clock::{Clock, wall};
 use crate::event::{id_text, taint_names};
-use crate::graph::GraphBase;
+use crate::graph::{GraphBase, locked};
 use crate::queue::Batch;
 
 const fn kind_name(kind: SpanKind) -> &'static str {
@@ -15,28 +18,50 @@ const fn kind_name(kind: SpanKind) -> &'static str {
         SpanKind::Operator => "operator",
         SpanKind::Process => "process",
         SpanKind::Bridge => "bridge",
+        SpanKind::Stage => "stage",
     }
 }
 
 /// Start to record sampled events.
 ///
-/// A root event is sampled if the low half of its trace id is at most `bound`, up to `roots_max` in a second. At most
-/// `records_max` records are kept in a second.
+/// `Tracer::start` describes the limits. `salt` is a random number. `open_span` gets the row of a span around a function,
+/// and returns a context manager that times and records it. All spans then use the clock of the machine, because that
+/// of a graph may stand still during a step.
 #[pyfunction]
 pub(crate) fn trace_start(
-    graph: &Bound<'_, GraphBase>,
+    graph: &GraphBase,
     bound: u64,
     roots_max: u32,
     records_max: u32,
+    salt: u64,
+    open_span: Option<Py<PyAny>>,
 ) {
-    let tracer = &mut graph.get().state().engine.tracer;
+    let is_real = open_span.is_some() || matches!(graph.clock, Clock::System(..));
+    graph.set_open_span(open_span);
+    let tracer = &mut graph.state().engine.tracer;
     tracer.start(bound, roots_max, records_max);
+    tracer.salt = salt;
+    tracer.clock = (is_real && graph.changed.host().is_none()).then_some(wall);
 }
 
 /// Stop recording.
 #[pyfunction]
-pub(crate) fn trace_stop(graph: &Bound<'_, GraphBase>) {
-    graph.get().state().engine.tracer.stop();
+pub(crate) fn trace_stop(graph: &GraphBase) {
+    graph.state().engine.tracer.stop();
+    graph.set_open_span(None);
+}
+
+/// Return the row of some work on an event, without an id and times.
+#[pyfunction]
+pub(crate) fn trace_event<'py>(
+    py: Python<'py>,
+    event: &crate::event::Event,
+) -> PyResult<Bound<'py, PyTuple>> {
+    row(
+        py,
+        &event.route.get().text,
+        &SpanRecord::of(SpanKind::Stage, &event.inner),
+    )
 }
 
 /// Return how many records were made, and how many of these were dropped.
@@ -57,7 +82,11 @@ pub(crate) fn trace_take<'py>(
     graph: &Bound<'py, GraphBase>,
     max: usize,
 ) -> PyResult<Vec<Bound<'py, PyTuple>>> {
-    wall_rows(graph, || graph.get().state().engine.tracer.take(max))
+    let taken = graph.get().state().engine.tracer.take(max);
+    taken
+        .iter()
+        .map(|record| graph.get().span_row(graph.py(), record))
+        .collect()
 }
 
 /// Return copies of up to `max` records of a batch that is about to be sent.
@@ -67,24 +96,11 @@ pub(crate) fn trace_bridging<'py>(
     batch: &Bound<'_, Batch>,
     max: usize,
 ) -> PyResult<Vec<Bound<'py, PyTuple>>> {
-    wall_rows(graph, || {
-        batch.get().spans().iter().take(max).cloned().collect()
-    })
-}
-
-/// Return the rows of the records from `take`. It is not called if the clock fails.
-fn wall_rows<'py>(
-    graph: &Bound<'py, GraphBase>,
-    take: impl FnOnce() -> Vec<SpanRecord>,
-) -> PyResult<Vec<Bound<'py, PyTuple>>> {
-    let now = graph.get().clock.now(graph.py())?;
-    let mut taken = take();
-    for record in &mut taken {
-        // Use the wall clock, so that spans of several machines can be put in order.
-        record.start += now.wall - now.steady;
-        record.end += now.wall - now.steady;
-    }
-    taken.iter().map(|record| row(graph, record)).collect()
+    let copies: Vec<_> = batch.get().spans().iter().take(max).cloned().collect();
+    copies
+        .iter()
+        .map(|record| graph.get().span_row(graph.py(), record))
+        .collect()
 }
 
 /// Record that the sampled events of a batch were handed to the broker, or the reason why not.
@@ -95,7 +111,7 @@ pub(crate) fn trace_bridge(
     error: Option<&str>,
 ) -> PyResult<()> {
     let base = graph.get();
-    let end = base.now(graph.py())?;
+    let end = base.span_time(graph.py())?;
     let records = std::mem::take(&mut *batch.get().spans());
     let tracer = &mut base.state().engine.tracer;
     for mut record in records {
@@ -124,8 +140,7 @@ pub(crate) fn event_span(
     PyBytes::new(py, &meshfold_core::trace::event_span(&id))
 }
 
-fn row<'py>(graph: &Bound<'py, GraphBase>, r: &SpanRecord) -> PyResult<Bound<'py, PyTuple>> {
-    let py = graph.py();
+fn row<'py>(py: Python<'py>, route: &str, r: &SpanRecord) -> PyResult<Bound<'py, PyTuple>> {
     let links: Vec<_> = r
         .links
         .iter()
@@ -136,27 +151,120 @@ fn row<'py>(graph: &Bound<'py, GraphBase>, r: &SpanRecord) -> PyResult<Bound<'py
         kind_name(r.kind),
         id_text(&r.event),
         PyBytes::new(py, &r.event.producer),
-        graph.get().route_text(r.event.route),
+        route,
         PyBytes::new(py, &r.trace),
         PyBytes::new(py, &r.span),
         r.parent.map(|parent| PyBytes::new(py, &parent)),
         links,
         r.inputs,
-    );
-    let how = (
         r.operator.as_deref(),
         r.correlation.as_deref(),
+    );
+    let (device, key) = meshfold_core::key::split(r.key.as_deref());
+    let how = (
         taint_names(r.taints),
         r.size,
         r.start,
         r.end,
         r.error.as_deref(),
+        r.state.as_deref(),
+        device,
+        key,
+        r.time,
+        r.window,
+        r.stage.as_deref(),
+        r.attempt,
     );
     let (what, how) = (what.into_pyobject(py)?, how.into_pyobject(py)?);
     what.as_sequence().concat(how.as_sequence())?.to_tuple()
 }
 
 impl GraphBase {
+    fn span_row<'py>(&self, py: Python<'py>, record: &SpanRecord) -> PyResult<Bound<'py, PyTuple>> {
+        row(py, &self.route_text(record.event.route), record)
+    }
+
+    pub(crate) fn set_open_span(&self, open_span: Option<Py<PyAny>>) {
+        let before = std::mem::replace(&mut *locked(&self.open_span), open_span);
+        drop(before);
+    }
+
+    /// Return the time for a span, in ns of the wall clock. The engine must not be locked.
+    fn span_time(&self, py: Python<'_>) -> PyResult<i64> {
+        let clock = self.state().engine.tracer.clock;
+        match (clock, self.changed.host()) {
+            (Some(clock), _) => Ok(clock()),
+            (None, Some(host)) => Ok(host.call_method0(py, "now")?.extract::<(i64, i64)>(py)?.0),
+            (None, None) => Ok(self.clock.now(py)?.wall),
+        }
+    }
+
+    /// Tell the tracer the time. If the clock fails, a span loses its duration, but its event is delivered.
+    #[cold]
+    pub(crate) fn tick_spans(&self, py: Python<'_>) {
+        if let Ok(now) = self.span_time(py) {
+            self.state().engine.tracer.tick(now);
+        }
+    }
+
+    /// Return the context manager for the span of an item at a stage. None if it is not recorded.
+    #[cold]
+    pub(crate) fn stage_span<'py>(
+        &self,
+        py: Python<'py>,
+        (node, stage): (u32, usize),
+        item: &Item,
+        adjust: impl FnOnce(&mut SpanRecord),
+    ) -> PyResult<Option<Bound<'py, PyAny>>> {
+        let open = locked(&self.open_span)
+            .as_ref()
+            .map(|open| open.bind(py).clone());
+        let Some(open) = open else {
+            return Ok(None);
+        };
+        let Some(mut record) = self.state().engine.stage_span(node, stage, item) else {
+            return Ok(None);
+        };
+        adjust(&mut record);
+        open.call1((self.span_row(py, &record)?,)).map(Some)
+    }
+
+    /// Do the work of a stage in its span. A failure of the span itself does not change the result.
+    #[cold]
+    pub(crate) fn in_span<T>(
+        &self,
+        py: Python<'_>,
+        at: (u32, usize),
+        item: &Item,
+        work: impl FnOnce() -> PyResult<T>,
+    ) -> PyResult<T> {
+        let report = |error: PyErr| {
+            if !error.is_instance_of::<PyException>(py) {
+                return Err(error);
+            }
+            error.write_unraisable(py, None);
+            Ok(None)
+        };
+        let entered = self.stage_span(py, at, item, |_| {}).and_then(|span| {
+            span.map(|span| span.call_method0("__enter__").map(|_| span))
+                .transpose()
+        });
+        let Some(span) = entered.or_else(report)? else {
+            return work();
+        };
+        let result = work();
+        let error = result.as_ref().err();
+        let raised = (
+            error.map(|error| error.get_type(py)),
+            error.map(|error| error.value(py)),
+            error.and_then(|error| error.traceback(py)),
+        );
+        span.call_method1("__exit__", raised)
+            .map(Some)
+            .or_else(report)?;
+        result
+    }
+
     /// Start records for the sampled events of a batch that is about to be sent.
     pub(crate) fn bridge_spans<'a>(
         &self,
@@ -165,13 +273,17 @@ impl GraphBase {
     ) -> Vec<SpanRecord> {
         let mut records: Vec<_> = events
             .filter(|event| event.sampled)
-            .map(|event| SpanRecord::of(SpanKind::Bridge, event, self.producer))
+            .map(|event| SpanRecord::of(SpanKind::Bridge, event))
             .collect();
         if !records.is_empty() {
-            // If the clock fails, the span loses its duration, but the event is sent.
-            let now = self.now(py).unwrap_or(0);
+            // If the clock fails, the event is sent without a span.
+            let Ok(now) = self.span_time(py) else {
+                return Vec::new();
+            };
+            let tracer = &mut self.state().engine.tracer;
             for record in &mut records {
-                record.start = record.start.max(now);
+                (record.start, record.end) = (now, now);
+                record.span = tracer.new_span(&record.event);
             }
         }
         records

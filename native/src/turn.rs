@@ -194,13 +194,11 @@ impl GraphBase {
         // All observers of an event share one Python object.
         let mut last: Option<(Arc<Event>, Py<crate::event::Event>)> = None;
         loop {
-            // Only sampled events need the time after each step. If the clock fails, the span loses its duration, but
-            // the event is delivered.
-            let now = traced.then(|| self.now(py).ok()).flatten();
-            let mut state = held.take().unwrap_or_else(|| self.state());
-            if let Some(now) = now {
-                state.engine.tracer.tick(now);
+            // Only sampled events need the time after each step.
+            if traced && held.is_none() {
+                self.tick_spans(py);
             }
+            let mut state = held.take().unwrap_or_else(|| self.state());
             let step = state.engine.step();
             traced = state.engine.tracer.is_open();
             if let TurnAction::Idle = step {
@@ -328,7 +326,13 @@ impl GraphBase {
     ) -> Option<MutexGuard<'_, State>> {
         let outcome = match callback.as_deref() {
             Some(Callback::Node(functions)) => {
-                let result = functions.run(py, self, call.function, &call.item.value);
+                let result = functions.run_item(
+                    py,
+                    self,
+                    call.function,
+                    (call.node, call.stage),
+                    &call.item,
+                );
                 let result = result.inspect_err(|error| self.keep_exception(py, error));
                 outcome_of(py, result, interrupted)
             }

@@ -5,7 +5,8 @@
 use super::{
     BATCH_EVENTS_MAX, BatchError, HAS_ALL, HAS_CAUSALITY, HAS_CLOCK, HAS_CORRELATION, HAS_EPOCH,
     HAS_GUARDS, HAS_KEY, HAS_LABELS, HAS_LOGICAL, HAS_OPERATOR, HAS_ORIGIN, HAS_PARENTS, HAS_QOS,
-    HAS_REF, HAS_RESULT, HAS_TAINTS, HAS_TRACE, Reader, Times, decode_event, payloads, unzigzag,
+    HAS_REF, HAS_RESULT, HAS_TAINTS, HAS_TRACE, HAS_TRACE_STATE, Reader, SAMPLED, Times,
+    decode_event, payloads, unzigzag,
 };
 use crate::event::{Event, Tag};
 use crate::payload::Payload;
@@ -21,6 +22,8 @@ pub struct Row<'a> {
     pub time: i64,
     /// Its key.
     pub key: Option<&'a str>,
+    /// Whether its trace is recorded.
+    pub sampled: bool,
     seq: u64,
     record: &'a [u8],
     previous: Times,
@@ -48,6 +51,7 @@ pub fn each<'a>(meta: &'a [u8], mut visit: impl FnMut(Row<'a>)) -> Result<(), Ba
             index,
             time: times.device,
             key,
+            sampled: has & SAMPLED != 0,
             seq,
             record,
             previous,
@@ -127,6 +131,7 @@ fn key_among_fields<'a>(m: &mut Reader<'a>, has: u64) -> Result<Option<&'a str>,
         m.take((names as usize).saturating_mul(8))?;
     }
     m.take(8 * present(HAS_RESULT) as usize)?;
+    skip_texts(m, present(HAS_TRACE_STATE))?;
     Ok(key)
 }
 

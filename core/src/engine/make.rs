@@ -28,6 +28,8 @@ impl Engine {
     pub(super) fn make(&mut self, route: usize, input: &mut Input) -> Arc<Event> {
         let own = self.next_id(route);
         let (trace, causality, sampled) = self.chain(own, input);
+        let continued = trace.or_else(|| causality.as_ref().map(root_trace));
+        let context = continued.and_then(|trace| self.published_context(input, trace));
         let (parents, inherited) = self.inherit(input);
         let parents = input.parent_ranges.take().unwrap_or(parents);
         let (parents, truncated) = self.without_intermediate(parents.into());
@@ -50,6 +52,7 @@ impl Engine {
                 epoch: input.epoch,
                 qos: input.qos,
                 trace,
+                context,
                 causality,
                 clock: input.clock.take(),
                 key: input.key.take(),
@@ -77,6 +80,7 @@ impl Engine {
     ) -> Event {
         let own = self.next_id(route);
         let sampled = self.tracer.is_on() && self.tracer.decide(&root_trace(&own), now.steady);
+        self.tracer.tick(now.wall);
         let r = &mut self.routes[route];
         r.next_seq += 1;
         Event {
@@ -108,13 +112,13 @@ impl Engine {
         let trace = item.lineage.trace.filter(|_| caused);
         let causality = caused.then_some(item.lineage.causality);
         let sampled = if caused {
-            item.lineage.sampled
+            item.lineage.sampled && self.tracer.admit_result(self.now.max(self.clock))
         } else {
             self.tracer.is_on() && self.tracer.decide(&root_trace(&own), item.ingest)
         };
-        if sampled && caused {
-            self.tracer.made(own, &item.id);
-        }
+        let context = caused
+            .then(|| self.derived_context(&item, sampled))
+            .flatten();
         let parents = match std::mem::take(&mut item.lineage.parents) {
             parents if parents.is_empty() && caused => Parents::One([item.id.range()]),
             parents => parents.into(),
@@ -146,6 +150,7 @@ impl Engine {
                 epoch: item.epoch,
                 qos: item.qos,
                 trace,
+                context,
                 causality,
                 clock: item.clock.take(),
                 key: item.key.take(),
@@ -164,7 +169,7 @@ impl Engine {
     }
 
     /// Return an event that is retained or waits for its turn.
-    fn known(&mut self, id: EventId) -> Option<Arc<Event>> {
+    pub(super) fn known(&mut self, id: EventId) -> Option<Arc<Event>> {
         let retained = self.find(id).cloned();
         retained.or_else(|| self.input.find(id).cloned())
     }
@@ -200,7 +205,7 @@ impl Engine {
     fn chain(&mut self, own: EventId, input: &Input) -> (Option<[u8; 16]>, Option<EventId>, bool) {
         self.tracer.ignored += u64::from(input.context_ignored);
         if let Some(outside) = &input.outside {
-            let sampled = self.tracer.enter(own, outside, input.ingest);
+            let sampled = self.tracer.enter(outside, input.ingest);
             return (Some(outside.trace), input.parents.last().copied(), sampled);
         }
         let Some(last) = input.parents.last().copied() else {
@@ -218,6 +223,7 @@ impl Engine {
                 }
             }
         }
+        let sampled = sampled && self.tracer.admit_result(input.ingest);
         match found {
             Some((trace, causality)) if !mixed => {
                 let usual = trace == root_trace(&causality);

@@ -296,6 +296,7 @@ impl Engine {
                 self.reserved.insert(event.id(), spent);
             }
             if as_run {
+                self.tracer.receive(&mut event);
                 made.push(Arc::new(event));
             } else {
                 self.input.push_back((route, Arc::new(event)));

@@ -52,6 +52,7 @@ impl Engine {
             return None;
         }
         let input = input.take()?;
+        self.tracer.pass_over(input.len, input.ingest);
         self.now = self.now.max(input.ingest);
         let landing = self.landing(route, None, input.len);
         let mut common = Item::default();

@@ -162,6 +162,9 @@ impl Engine {
         };
         let cause = self.origin.filter(|_| supervision.has_cause).zip(stage);
         let blamed = cause.and_then(|(origin, stage)| self.blame(origin, id, stage));
+        if let Some(event) = blamed {
+            self.tracer.fail_attempt(event);
+        }
         if let Some(supervision) = &mut self.supervision {
             supervision.permits = 0;
             supervision.progress.failures.push(Failure {
@@ -205,6 +208,7 @@ impl Engine {
             });
         }
         self.routes.savepoint();
+        self.tracer.savepoint();
         let mut savepoint = Savepoint {
             nodes,
             ledgers: Vec::new(),
@@ -235,6 +239,7 @@ impl Engine {
             supervision.permits = 0;
         }
         self.routes.release();
+        self.tracer.release();
         for (id, node) in &mut self.nodes {
             for place in 0..node.stages.len() {
                 if let Some(operator) = node.operator(place) {
@@ -256,6 +261,7 @@ impl Engine {
             return Ok(());
         };
         self.routes.roll_back();
+        self.tracer.savepoint();
         for (id, added) in savepoint.taps {
             if let Some(ring) = self.ring(id) {
                 ring.take_back(added);
@@ -301,7 +307,10 @@ impl Engine {
         let node = self.nodes.get(&id)?;
         let (route, name) = (node.sides.get(output)?.2, node.name.clone());
         let result = self.inbox(id)?.take(output)?;
-        Some(self.derive(route, result.item, Some(result.payload), name))
+        let event = self.derive(route, result.item, Some(result.payload), name);
+        self.record(&event);
+        self.tracer.finish();
+        Some(event)
     }
 
     /// See `Operator::isolate`.

@@ -36,6 +36,7 @@ impl Engine {
     pub fn read_clocks(&mut self, now: Moment) {
         self.out.ahead = now.wall.saturating_sub(now.steady);
         (self.clock, self.out.now) = (now.steady, now.steady);
+        self.tracer.tick(now.wall);
     }
 
     /// Make sure that `advance` is called no later than `deadline`.

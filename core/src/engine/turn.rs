@@ -194,7 +194,7 @@ impl Engine {
                 if self.begin_run() {
                     continue;
                 }
-                let Some((route, event)) = self.input.pop_front() else {
+                let Some((route, mut event)) = self.input.pop_front() else {
                     if self.send_result() {
                         continue;
                     }
@@ -206,6 +206,9 @@ impl Engine {
                 };
                 if self.supervision.as_mut().is_some_and(|it| it.skips(&event)) {
                     continue;
+                }
+                if event.sampled && event.seq_link != 0 {
+                    self.tracer.receive(Arc::make_mut(&mut event));
                 }
                 if !self.reserved.is_empty() {
                     self.turn_reserved = self.reserved.remove(&event.id());
@@ -233,15 +236,6 @@ impl Engine {
             && self.failures.is_empty()
             && self.next.is_none()
             && self.execution.is_none()
-    }
-
-    /// Start the span of a sampled event.
-    pub(super) fn record(&mut self, event: &Event) {
-        if event.sampled && self.tracer.is_on() {
-            let mut tracer = std::mem::take(&mut self.tracer);
-            tracer.begin(event, self.producer, |id| self.find(*id).map(|e| e.trace()));
-            self.tracer = tracer;
-        }
     }
 
     /// Store an event and queue it for its readers.
@@ -490,11 +484,15 @@ impl Engine {
                     .iter()
                     .zip(&node.inputs)
                     .any(|(waiting, input)| *waiting > 0 && (input.1, input.2) != (stage, port));
+            let span = self.tracer.of_item(&item);
             operator.on_item(port, item, &mut self.out);
             if timed && let Some(deadline) = operator.deadline() {
                 self.due = self.due.min(deadline);
             }
             let Some(next) = self.out.take_one() else {
+                if let Some(span) = span.filter(|_| !self.out.failures.is_empty()) {
+                    self.record_failed_stage(id, stage, *span);
+                }
                 self.spill(id, stage);
                 return None;
             };

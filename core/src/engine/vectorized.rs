@@ -60,7 +60,8 @@ pub struct RunCall {
     pub function: Option<usize>,
     /// The items to call it with.
     pub batches: Vec<Batch>,
-    stage: usize,
+    /// The stage of the node.
+    pub stage: usize,
 }
 
 /// The results of a callback for a batch.
@@ -408,6 +409,7 @@ impl Engine {
         let mut out = std::mem::take(&mut self.out);
         out.more = false;
         let mut done = Outputs::default();
+        let mut failed_spans = Vec::new();
         let mut open: VecDeque<Batch> = batches.into();
         while let Some(batch) = open.pop_front() {
             let Some(node) = self.nodes.get_mut(&at.0) else {
@@ -454,7 +456,9 @@ impl Engine {
                 },
             };
             for (row, item) in items {
+                let span = self.tracer.of_item(&item);
                 operator.on_item(at.2, item, &mut out);
+                failed_spans.extend(span.filter(|_| !out.failures.is_empty()));
                 let before = done.sides.len();
                 out.emitted().for_each(|emitted| done.add(row, emitted));
                 // In the same order as `spill`: last item first.
@@ -478,6 +482,9 @@ impl Engine {
             for entry in out.moves.drain(..) {
                 self.account(at.0, entry);
             }
+        }
+        for span in failed_spans {
+            self.record_failed_stage(at.0, at.1, *span);
         }
         self.out = out;
         self.run_sides(execution, at, &done.sides);

@@ -420,6 +420,7 @@ impl Chunk {
                 && event.parents.is_empty()
                 && !event.sampled
                 && event.trace.is_none()
+                && event.context.is_none()
         };
         if !events.iter().enumerate().all(alike) {
             return None;
@@ -482,6 +483,7 @@ impl Chunk {
             lineage: Lineage {
                 trace: None,
                 sampled: false,
+                context: None,
                 causality: self.causality.at(row),
                 parents: match &self.parents {
                     Parents::Own if self.sources.is_none() => Vec::new(),
@@ -633,6 +635,7 @@ impl Chunk {
             epoch: self.common.epoch,
             qos: self.common.qos,
             trace: (!derived && causality != own).then(|| root_trace(&causality)),
+            context: None,
             causality: derived.then_some(causality),
             clock: self.common.clock.clone(),
             key: self.keys.as_ref().map(|keys| keys[row].clone()),

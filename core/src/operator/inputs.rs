@@ -64,6 +64,15 @@ impl Inputs {
         }
     }
 
+    /// The item of the tick, if its trace is recorded.
+    #[inline]
+    pub fn sampled(&self) -> Option<&Item> {
+        match self {
+            Self::Listed(item) if item.lineage.sampled => Some(item),
+            _ => None,
+        }
+    }
+
     /// The port whose event completed the tick.
     pub fn port(&self) -> Option<usize> {
         match self {

@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::event::{Event, EventId, ParentRange, add_range};
+use crate::event::{Event, EventId, ParentRange, add_range, root_trace};
 use crate::key;
 use crate::origin::{Origin, digest};
 use crate::registry::LINEAGE_TRUNCATED;
 use crate::taint;
+use crate::trace::{Link, TraceContext};
 use crate::value::Value;
 
 /// One record on its way through a node. It is a pointer, because items are moved between stages often.
@@ -88,6 +89,8 @@ pub struct Lineage {
     pub trace: Option<[u8; 16]>,
     /// Whether that trace is recorded.
     pub sampled: bool,
+    /// What else is known about that trace, and the sampled inputs.
+    pub context: Option<Arc<TraceContext>>,
     /// The event at which the chain of causes began.
     pub causality: EventId,
     /// The parents. Empty stands for the single event with the item's id, and the range of the default id for none.
@@ -95,11 +98,21 @@ pub struct Lineage {
 }
 
 impl Lineage {
-    /// Take the trace, the sampling decision and the causality of `other`. The parents stay.
+    /// Take the trace, the sampling decision and the causality of `other`. The parents and the links stay.
     pub(crate) fn continue_trace(&mut self, other: &Self) {
         self.trace = other.trace;
         self.sampled = other.sampled;
         self.causality = other.causality;
+        if self.context.is_some() || other.context.is_some() {
+            let (own, other) = (self.context_mut(), other.context.as_deref());
+            own.state = other.and_then(|other| other.state.clone());
+            own.span = other.and_then(|other| other.span);
+        }
+    }
+
+    /// Return the context to change it. Creates it if necessary.
+    pub(crate) fn context_mut(&mut self) -> &mut TraceContext {
+        Arc::make_mut(self.context.get_or_insert_default())
     }
 }
 
@@ -126,6 +139,7 @@ impl Item {
             lineage: Lineage {
                 trace: event.trace,
                 sampled: event.sampled,
+                context: event.context.as_deref().and_then(TraceContext::inherited),
                 causality: event.causality.unwrap_or(id),
                 parents: match (event.is_intermediate, &event.parents[..]) {
                     (false, _) => Vec::new(),
@@ -203,8 +217,40 @@ impl Item {
         self.inherit(other);
     }
 
+    /// Return the span below which this item is processed. None if it is not sampled.
+    pub(crate) fn link(&self) -> Option<Link> {
+        let lineage = &self.lineage;
+        lineage.sampled.then(|| {
+            let trace = lineage
+                .trace
+                .unwrap_or_else(|| root_trace(&lineage.causality));
+            Link::new(trace, &self.id, lineage.context.as_deref())
+        })
+    }
+
+    /// Keep the sampled inputs of both items, because either may become the parent of the result.
+    #[cold]
+    fn link_to(&mut self, other: &Self) {
+        let earlier = other
+            .lineage
+            .context
+            .iter()
+            .flat_map(|context| &context.links);
+        for link in self
+            .link()
+            .into_iter()
+            .chain(earlier.copied())
+            .chain(other.link())
+        {
+            self.lineage.context_mut().link(link);
+        }
+    }
+
     /// Like `also`, but without the parents.
     pub(super) fn inherit(&mut self, other: &Self) {
+        if self.lineage.sampled || other.lineage.sampled || other.lineage.context.is_some() {
+            self.link_to(other);
+        }
         let this = &mut *self.0;
         this.taints = taint::join(this.taints, other.taints);
         for label in &other.labels {

@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::chunk::Parents;
 use super::{Chunk, Item};
-use crate::event::{EventId, ParentRange, add_spaced_range};
+use crate::event::{EventId, ParentRange, add_spaced_range, root_trace};
 use crate::registry::LINEAGE_TRUNCATED;
 use crate::taint;
+use crate::trace::{ITEM_LINKS_MAX, Link, TraceContext};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Crumb {
@@ -20,6 +21,7 @@ struct Crumb {
     trace: Option<[u8; 16]>,
     causality: EventId,
     sampled: bool,
+    context: Option<Arc<TraceContext>>,
     taints: u64,
     parents: Vec<ParentRange>,
     labels: Vec<Arc<str>>,
@@ -38,6 +40,11 @@ pub struct Trail {
 impl Crumb {
     fn marked(&self) -> bool {
         self.taints != 0 || !self.labels.is_empty()
+    }
+
+    fn link(&self) -> Link {
+        let trace = self.trace.unwrap_or_else(|| root_trace(&self.causality));
+        Link::new(trace, &self.id, self.context.as_deref())
     }
 
     fn breaks(&self, next: &Self) -> bool {
@@ -78,6 +85,11 @@ impl Trail {
             trace: item.lineage.trace,
             causality: item.lineage.causality,
             sampled: item.lineage.sampled,
+            context: item
+                .lineage
+                .context
+                .as_deref()
+                .and_then(TraceContext::inherited),
             taints: item.taints,
             parents: item.lineage.parents.clone(),
             labels: item.labels.clone(),
@@ -148,6 +160,7 @@ impl Trail {
                 trace: None,
                 causality,
                 sampled: false,
+                context: None,
                 taints: 0,
                 parents: Vec::new(),
                 labels: Vec::new(),
@@ -170,6 +183,13 @@ impl Trail {
         item.lineage.trace = last.trace;
         item.lineage.causality = last.causality;
         item.lineage.sampled = last.sampled;
+        item.lineage.context.clone_from(&last.context);
+        if last.sampled {
+            let sampled = self.crumbs.iter().rev().filter(|crumb| crumb.sampled);
+            let links = &mut item.lineage.context_mut().links;
+            links.extend(sampled.take(ITEM_LINKS_MAX).map(Crumb::link));
+            links.reverse();
+        }
         item.taints = 0;
         item.labels = Vec::new();
         let mut whole = true;

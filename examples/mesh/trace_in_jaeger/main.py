@@ -28,9 +28,13 @@ def spans_of(event: str) -> list[str]:
     return sorted(f"{names[s['processID']]}: {s['operationName']}" for t in traces for s in t["spans"])
 
 
+def to_fahrenheit(degrees: float) -> float:
+    return degrees * 1.8 + 32
+
+
 async def convert_one() -> mf.Event[float]:
     async with mf.Node.open("kiln-7") as kiln, mf.Node.open("panel") as panel:
-        panel.pipe(celsius).map(lambda degrees: degrees * 1.8 + 32).into(fahrenheit)
+        panel.pipe(celsius).map(to_fahrenheit).into(fahrenheit)
         derived = panel.stream(fahrenheit)
         event = await kiln.publish(celsius, 871.5)
         print("derived:", (await anext(derived)).value)
@@ -38,6 +42,6 @@ async def convert_one() -> mf.Event[float]:
 
 
 event = asyncio.run(convert_one())
-while len(spans := spans_of(event.id)) < 7:
+while len(spans := spans_of(event.id)) < 8:
     time.sleep(0.2)  # Jaeger shows spans a moment after it has received them
 print("\n".join(spans))

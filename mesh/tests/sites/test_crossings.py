@@ -5,7 +5,6 @@ calls, write requests, payloads, revocations and spans.
 from __future__ import annotations
 
 import asyncio
-import time
 
 import pytest
 
@@ -17,11 +16,9 @@ from meshfold.testing import SimulatedMesh
 from meshfold_mesh.log import Retention
 from meshfold_mesh.protocol.links import LINK_REVOKED, ReportRevocations
 from meshfold_mesh.protocol.site_names import mirror_of
-from meshfold_mesh.protocol.traces import TraceQuery
 from meshfold_mesh.sites.folder import LinkFolder
 from meshfold_mesh.sites.journal import open_journal
 from meshfold_mesh.sites.mirror import wrap
-from meshfold_ops.lookup.traces import find_spans
 from meshfold_security.revocations import FormerProducer, Revocations
 
 pytestmark = pytest.mark.slow
@@ -187,25 +184,3 @@ async def test_the_revocations_of_a_site_hide_nothing_that_the_link_does(
     parts_of(voter).diagnostics.audit.record("link-1", "link", "thief", True, "fingerprint")
     await centre.advance(11)
     assert any('"thief"' in line for line in parts_of(voter).diagnostics.audit.tail(1000)[0])
-
-
-async def test_the_spans_of_a_site_that_was_offline_arrive_later_with_their_own_times(
-    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("OTEL_TRACES_EXPORTER", "mesh")
-    centre = simulated_mesh
-    edge = await edge_of(centre, "spans = true")
-    press = await edge.start("press")
-    office = await centre.start("office")
-    with centre.disconnect("relay"):
-        event = await press.publish(STROKES, 1, traceparent=f"00-{'ab' * 16}-{'cd' * 8}-01")
-        published_ns = time.time_ns()
-        await centre.advance(15)
-        await edge.stop("press")
-        await centre.advance(60)
-    await centre.advance(60)
-    await edge.stop("link-1")
-    spans = (await find_spans(office, TraceQuery(event.trace.hex()))).spans
-    (span,) = (span for span in spans if span.name.startswith("publish"))
-    assert (span.service, span.route) == ("press@edge", "press/ram/strokes@edge")
-    assert abs(span.start_ns - published_ns) < 10**9

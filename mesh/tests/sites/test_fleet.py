@@ -103,7 +103,7 @@ def test_a_route_of_another_site_has_an_address_of_its_own() -> None:
         ('interval = "1ms"', "at least"),
         ('retention_bytes = "1kB"', "at least 1MiB"),
         ('origins = { oslo = "abc" }', "not a fingerprint"),
-        ("blind = true\nspans = true", "blind link"),
+        ('blind = true\npayloads = ["press/>"]', "blind link"),
     ],
 )
 def test_an_invalid_link_is_refused_with_its_line(line: str, complaint: str) -> None:

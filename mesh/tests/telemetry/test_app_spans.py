@@ -58,17 +58,19 @@ async def test_a_request_its_call_a_handler_and_its_retry_are_one_trace(
     spans = exporter.get_finished_spans()
     assert len({span.context.trace_id for span in spans}) == 1
     if recorder == "node":
-        assert kinds == ["serve", "handle", "handle"]
+        assert kinds == ["serve", "wait", "wait", "handle", "handle"]
         return
     names = {span.context.span_id: span.name for span in spans}
     assert [
-        (span.name, span.parent and names.get(span.parent.span_id), span.status.is_ok) for span in spans
+        (span.name, span.parent and names.get(span.parent.span_id), span.status.is_ok)
+        for span in spans
+        if not span.name.startswith("publish")
     ] == [
         ("serve office/sales/quote", "call office/sales/quote", True),
         ("call office/sales/quote", "POST /orders", True),
         ("POST /orders", None, True),
         ("insert", "handle shop/sales/orders", True),
-        ("handle shop/sales/orders", None, False),
+        ("handle shop/sales/orders", "publish shop/sales/orders", False),
         ("insert", "handle shop/sales/orders", True),
-        ("handle shop/sales/orders", None, True),
+        ("handle shop/sales/orders", "publish shop/sales/orders", True),
     ]

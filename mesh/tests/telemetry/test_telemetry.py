@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from collections.abc import Sequence
 from typing import Any
@@ -106,12 +107,16 @@ async def test_one_trace_goes_from_the_edge_over_the_hub_and_back(mesh: LocalMes
 async def test_spans_carry_the_attributes_of_their_event(mesh: LocalMesh, sink: OtlpSink) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await joined(mesh, hub, edge, RAW)
-        event = edge.graph.publish(RAW, 1.0, correlation="batch-7", taints=("TIME_ESTIMATED",))
+        event = edge.graph.publish(
+            RAW, 1.0, correlation="batch-7", taints=("TIME_ESTIMATED",), time=10**9, key="a"
+        )
         spans = await waited(sink, "edge publish edge/thermal/raw", "hub process edge/thermal/raw")
         subject = parts_of(hub).connection.subjects.route("d", RAW.addr)
     published = spans["edge publish edge/thermal/raw"]
     assert published.attributes == {
         "meshfold.event.id": event.id,
+        "meshfold.event.time": "1970-01-01T00:00:01+00:00",
+        "meshfold.node": "edge",
         "meshfold.route": "edge/thermal/raw",
         "meshfold.taints": ("TIME_ESTIMATED",),
         "messaging.system": "nats",
@@ -275,6 +280,8 @@ def test_spans_that_a_receiver_refuses_are_counted() -> None:
 class Stuck:
     """An exporter that waits for its shutdown."""
 
+    has_receiver = True
+
     def __init__(self) -> None:
         self.released = threading.Event()
         self.entered = threading.Event()
@@ -291,7 +298,7 @@ class Stuck:
 def test_a_stuck_exporter_costs_spans_and_not_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshfold_mesh.telemetry.recorder.FLUSH_S", 0.05)
     stuck = Stuck()
-    graph, running = recorder("http://127.0.0.1:9", exporter=lambda url: stuck)
+    graph, running = recorder("http://127.0.0.1:9", exporter=lambda settings, warn: stuck)
     running.start()
     graph.publish(RAW, 0.0)
     assert stuck.entered.wait(WAIT_S)
@@ -317,32 +324,20 @@ def test_refusals_above_the_limit_are_only_counted() -> None:
 @pytest.mark.parametrize(
     ("environ", "expected"),
     [
-        ({}, {"on": False, "endpoint": None}),
+        ({}, {"on": False, "follows_provider": True}),
+        ({"OTEL_EXPORTER_OTLP_TRACES_ENDPOINT": "https://c/x"}, {"on": True, "exporters": ("otlp",)}),
+        ({"OTEL_TRACES_EXPORTER": "otlp, console"}, {"on": True, "exporters": ("otlp", "console")}),
         (
-            {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://c:4318/"},
-            {"on": True, "endpoint": "http://c:4318/v1/traces"},
+            {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://c", "OTEL_SDK_DISABLED": "true"},
+            {"on": False, "follows_provider": False},
         ),
-        ({"OTEL_EXPORTER_OTLP_TRACES_ENDPOINT": "https://c/x"}, {"endpoint": "https://c/x"}),
-        (
-            {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://c:4318", "OTEL_SDK_DISABLED": "true"},
-            {"on": False, "endpoint": None},
-        ),
-        (
-            {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://c:4318", "OTEL_TRACES_EXPORTER": "none"},
-            {"on": False, "endpoint": None},
-        ),
+        ({"OTEL_EXPORTER_OTLP_ENDPOINT": "http://c", "OTEL_TRACES_EXPORTER": "none"}, {"on": False}),
         ({"OTEL_TRACES_SAMPLER": "always_on"}, {"ratio": 1.0, "roots_per_s": None}),
         ({"OTEL_TRACES_SAMPLER": "parentbased_always_off"}, {"ratio": 0.0}),
         (
             {"OTEL_TRACES_SAMPLER": "parentbased_traceidratio", "OTEL_TRACES_SAMPLER_ARG": "0.25"},
             {"ratio": 0.25, "roots_per_s": None},
         ),
-        ({"OTEL_SERVICE_NAME": "kiln"}, {"service": "kiln"}),
-        (
-            {"OTEL_RESOURCE_ATTRIBUTES": "a=1, b=x%20y"},
-            {"resource": {"a": "1", "b": "x y"}},
-        ),
-        ({"OTEL_BSP_SCHEDULE_DELAY": "250"}, {"interval_s": 0.25}),
     ],
 )
 def test_the_standard_variables_are_the_settings(environ: dict[str, str], expected: dict[str, Any]) -> None:
@@ -353,32 +348,31 @@ def test_the_standard_variables_are_the_settings(environ: dict[str, str], expect
 @pytest.mark.parametrize(
     ("variable", "value"),
     [
-        ("OTEL_EXPORTER_OTLP_ENDPOINT", "collector:4318"),
-        ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://"),
-        ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:99999"),
-        ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://user:secret@c:4318"),
-        ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "ftp://c/x"),
-        ("OTEL_TRACES_SAMPLER", "sometimes"),
-        ("OTEL_TRACES_EXPORTER", "zipkin"),
-        ("OTEL_RESOURCE_ATTRIBUTES", "novalue"),
-        ("OTEL_BSP_SCHEDULE_DELAY", "soon"),
-        ("OTEL_BSP_SCHEDULE_DELAY", "nan"),
-        ("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "0"),
+        ("OTEL_TRACES_SAMPLER", "parentbased_jaeger_remote"),
+        ("OTEL_TRACES_SAMPLER_ARG", "nan"),
+        ("OTEL_TRACES_EXPORTER", "zipkin,otlp"),
+        ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json"),
+        ("OTEL_BSP_SCHEDULE_DELAY", "250"),
     ],
 )
-def test_a_variable_that_cannot_be_used_is_named(variable: str, value: str) -> None:
-    with pytest.raises(ConfigError, match=variable):
-        TelemetrySettings.from_environ({variable: value})
+def test_a_variable_that_cannot_be_used_is_a_warning_and_the_others_apply(
+    sink: OtlpSink, monkeypatch: pytest.MonkeyPatch, variable: str, value: str
+) -> None:
+    monkeypatch.setenv("OTEL_RESOURCE_ATTRIBUTES", "service.name=kiln, hall=x%20y")
+    monkeypatch.setenv("OTEL_TRACES_SAMPLER", "traceidratio")
+    monkeypatch.setenv("MESHFOLD_TRACE_KEYS", "true")
+    monkeypatch.setenv(variable, value)
+    graph = Graph(name="rig")
+    running = Recorder(graph, TelemetrySettings.from_environ(os.environ), node="rig", mesh="test")
+    running.start()
+    graph.publish(RAW, 1.0, key="a")
+    running.close()
+    (warning,) = running.warnings
+    (span,) = sink.spans
+    assert variable in warning
+    assert (span.service, span.resource["hall"], span.attributes["meshfold.key"]) == ("kiln", "x y", "a")
 
 
-def test_a_ratio_that_is_none_and_a_protocol_there_is_not_are_named() -> None:
-    with pytest.raises(ConfigError, match="OTEL_TRACES_SAMPLER_ARG"):
-        TelemetrySettings.from_environ(
-            {"OTEL_TRACES_SAMPLER": "traceidratio", "OTEL_TRACES_SAMPLER_ARG": "2"}
-        )
-    with pytest.raises(ConfigError, match="OTEL_EXPORTER_OTLP_PROTOCOL"):
-        TelemetrySettings.from_environ(
-            {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://c:4317", "OTEL_EXPORTER_OTLP_PROTOCOL": "http/json"}
-        )
+def test_an_option_that_is_not_a_url_is_named() -> None:
     with pytest.raises(ConfigError, match="--otlp"):
         TelemetrySettings().with_endpoint("nonsense", "--otlp")

@@ -71,9 +71,14 @@ fn run(
     (fields.cause, fields.refused, fields.over) = (Cause::Events, refused, false);
     fields.results = take(&mut spare.results);
     drop(fields);
-    let args = slice::from_ref(tick.as_any());
-    let raised = match FreshContext::new(py).and_then(|context| context.call(&step.get().run, args))
-    {
+    let result = FreshContext::new(py).and_then(|context| {
+        if inputs.sampled().is_none() {
+            return context.call(&step.get().run, slice::from_ref(tick.as_any()));
+        }
+        let args = [step.get().run.bind(py).clone(), tick.as_any().clone()];
+        context.call(step.getattr("run_in_span")?.as_unbound(), &args)
+    });
+    let raised = match result {
         Err(error) if !error.is_instance_of::<PyException>(py) => {
             tick.try_borrow_mut()?.over = true;
             return Err(error);

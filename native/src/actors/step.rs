@@ -265,6 +265,32 @@ impl StepBase {
         drop(before);
     }
 
+    /// Whether the graph records spans around functions.
+    #[getter]
+    fn is_traced(&self) -> PyResult<bool> {
+        Ok(locked(&self.graph()?.open_span).is_some())
+    }
+
+    /// Return the context manager for the span of a tick. None if it is not recorded.
+    fn span<'py>(&self, tick: &Bound<'py, TickBase>) -> PyResult<Option<Bound<'py, PyAny>>> {
+        let Some(item) = tick.try_borrow()?.inputs.sampled().cloned() else {
+            return Ok(None);
+        };
+        let this = tick.try_borrow()?;
+        // A tick without a lease is retried together with its step, whose span has the number.
+        let attempt = if this.lease == 0 {
+            0
+        } else {
+            this.failures + 1
+        };
+        drop(this);
+        self.graph()?
+            .stage_span(tick.py(), (self.number(), 0), &item, |record| {
+                record.stage = record.operator.as_ref().map(|name| format!("tick {name}"));
+                record.attempt = attempt;
+            })
+    }
+
     /// Return a tick for the method `start`.
     fn first_tick<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, TickBase>> {
         Self::tick(slf, TickBase::default())

@@ -30,7 +30,7 @@ def test_a_receiver_that_listens_is_named() -> None:
         url = f"http://127.0.0.1:{server.getsockname()[1]}"
         check = exporter_check({"OTEL_EXPORTER_OTLP_ENDPOINT": url})
     assert check.ok
-    assert check.detail == f"OTLP to {url}/v1/traces"
+    assert check.detail == f"OTLP to {url}"
 
 
 def test_a_receiver_that_does_not_listen_fails() -> None:
@@ -41,9 +41,9 @@ def test_a_receiver_that_does_not_listen_fails() -> None:
     assert str(port) in check.detail
 
 
-def test_a_variable_that_cannot_be_used_fails() -> None:
-    check = exporter_check({"OTEL_TRACES_SAMPLER": "sometimes"})
-    assert not check.ok
+def test_a_variable_that_cannot_be_used_is_a_warning() -> None:
+    check = exporter_check({"OTEL_TRACES_SAMPLER": "sometimes", "OTEL_TRACES_EXPORTER": "console"})
+    assert check.ok
     assert "OTEL_TRACES_SAMPLER" in check.detail
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any
 
 import pytest
@@ -9,7 +10,9 @@ from msgspec.structs import replace
 
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import WiringError
+from meshfold_core.kernel.active_span import TraceContext
 from meshfold_mesh.protocol.traces import Span, SpanLink, Trace, TraceQuery
+from meshfold_ops.cli.support import configure_logs
 from meshfold_ops.cli.trace import trace_query, tree
 
 RAW = route("edge", "thermal", "raw", schema=Schema.float())
@@ -74,3 +77,16 @@ def test_spans_that_name_each_other_as_parents_are_each_told_once() -> None:
     parents = {"a": "b", "b": "a", "c": "c", "d": None, "e": "d"}
     spans = [span("n", "s", span_id, parent, 0.0) for span_id, parent in parents.items()]
     assert len(tree(Trace("t", None, spans))) == 1 + len(spans)
+
+
+@pytest.mark.parametrize("form", ["text", "json"])
+def test_a_log_record_has_the_id_of_the_active_trace(
+    form: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logging, "root", logging.RootLogger(logging.WARNING))
+    configure_logs(None, form)
+    restore = TraceContext(b"\xab" * 16, b"\xcd" * 8).activate()
+    logging.root.warning("inside")
+    restore()
+    logging.root.warning("outside")
+    assert ["ab" * 16 in line for line in capsys.readouterr().err.splitlines()] == [True, False]

@@ -151,7 +151,11 @@ def serve(
             return
         while (batch := pipe.recv()) is not None:
             step.results.reuse()
-            all(step.answer(packed) for packed in batch)
+            ticks, span = batch
+            restore = span and span.activate()
+            all(step.answer(packed) for packed in ticks)
+            if restore:
+                restore()
         try:
             actor.stop()
         except Exception as error:  # noqa: BLE001 - the parent reports it

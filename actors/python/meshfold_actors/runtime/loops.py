@@ -14,6 +14,7 @@ from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any
 
 from meshfold_actors.report import reason_of
+from meshfold_actors.runtime.step import error_type_of
 from meshfold_actors.runtime.threads import GRACE_S
 from meshfold_actors.runtime.worker import Worker, WorkerThread
 
@@ -94,12 +95,16 @@ class LoopWorker(Worker):
     async def _run(self, tick: Tick[Any]) -> None:
         error: BaseException | None = None
         limit = asyncio.timeout(self._member.spec.deadline)
+        span = self._step.span(tick)
         try:
-            async with limit:
-                if not self._alive:
-                    await self._astart_actor()
-                self._step.report_tick(tick)
-                await _finish(getattr(self._step.actor, tick.method)(tick))
+            with span or contextlib.nullcontext():
+                async with limit:
+                    if not self._alive:
+                        await self._astart_actor()
+                    self._step.report_tick(tick)
+                    await _finish(getattr(self._step.actor, tick.method)(tick))
+                if span is not None:
+                    span.error = error_type_of(tick)
         except BaseException as raised:  # noqa: BLE001 - the policy decides
             error = raised
         ending = tick.end(error)

@@ -25,6 +25,7 @@ from meshfold_actors.runtime.shared_memory import Packed, SharedMemory
 from meshfold_actors.runtime.threads import GRACE_S, ThreadWorker, WorkerSlot
 from meshfold_actors.tick import TickOutcome
 from meshfold_core.errors import WiringError, WouldBlock
+from meshfold_core.kernel.active_span import TraceContext
 
 if TYPE_CHECKING:
     from meshfold_actors.actor import Actor
@@ -81,15 +82,15 @@ class _Child:
                 self._process.start()
             unless_started.pop_all()
 
-    def give(self, ticks: list[Tick[Any]]) -> None:
-        """Send ticks. If the process has ended, `wait` says so."""
+    def give(self, ticks: list[Tick[Any]], span: TraceContext | None = None) -> None:
+        """Send ticks, and the span in which they run. If the process has ended, `wait` says so."""
         self._ticks.reuse()
         packed: list[Packed] = []
         for tick in ticks:
             self._step.pack(tick, self._ticks.room)
             packed.append(self._ticks.last)
         with contextlib.suppress(OSError):
-            self._pipe.send(packed)
+            self._pipe.send((packed, span))
 
     def has_result(self) -> bool:
         """Return whether the next tick has ended, so that `wait` returns immediately."""
@@ -263,9 +264,8 @@ class ProcessWorker(ThreadWorker):
             child = self._child(slot)
             for tick in rest:
                 self._step.report_tick(tick)
-            child.give(rest)
             while rest and failure is None:
-                failure = self._settle_ended(child, rest)
+                failure = self._run_next(child, rest)
         except Exception as error:  # noqa: BLE001 - whatever went wrong, the process is replaced
             failure = TickOutcome(reason_of(error))
             lost = True
@@ -280,6 +280,23 @@ class ProcessWorker(ThreadWorker):
             self._step.reject(tick, "return")
         if lost:
             self._dismiss(slot)
+
+    def _run_next(self, child: _Child, rest: list[Tick[Any]]) -> TickOutcome | None:
+        """Run one sampled tick in its span, or the ticks up to the next sampled one. See `_settle_ended`."""
+        step = self._step
+        if (span := step.span(rest[0])) is not None:
+            with span as context:
+                child.give(rest[:1], context)
+                ending = child.wait(rest[0], self._member.spec.deadline)
+                # A reason begins with the class of its exception.
+                span.error = ending.failure and ending.failure.partition(":")[0]
+            return self._settle_first(rest, ending)
+        later = len(rest) - next((at for at, tick in enumerate(rest) if step.span(tick)), len(rest))
+        child.give(rest[: len(rest) - later])
+        failure = None
+        while len(rest) > later and failure is None:
+            failure = self._settle_ended(child, rest)
+        return failure
 
     def _settle_ended(self, child: _Child, rest: list[Tick[Any]]) -> TickOutcome | None:
         """Wait for the first tick, and settle it together with those behind it that have ended, too.
@@ -297,6 +314,9 @@ class ProcessWorker(ThreadWorker):
             self._step.commit_all(rest[:count])
             self._step.changed()
             del rest[:count]
+        return self._settle_first(rest, ending)
+
+    def _settle_first(self, rest: list[Tick[Any]], ending: TickOutcome) -> TickOutcome | None:
         if ending.failure is None:
             self._supervisor.settle(rest[0], ending)
             del rest[0]

@@ -31,10 +31,11 @@ if TYPE_CHECKING:
     from meshfold_actors.streams.writer import StreamWriter
     from meshfold_core.graph import Graph
     from meshfold_core.kernel.kernel import Kernel
+    from meshfold_core.kernel.tracing import FunctionSpan
     from meshfold_core.model.event import Event
     from meshfold_core.model.problems import Problems
 
-__all__ = ("ActorStep", "Checkpointed", "LocalStep")
+__all__ = ("ActorStep", "Checkpointed", "LocalStep", "error_type_of")
 
 
 class ActorStep(StepBase, ABC):
@@ -235,6 +236,16 @@ class LocalStep(ActorStep):
             self.credit(tick, result[0], min(left, 1.0))
         self.changed()
 
+    def run_in_span(self, method: Callable[[Tick[Any]], object], tick: Tick[Any]) -> None:
+        """Call a method of the actor, in a span if the tick is sampled. The engine calls this, too."""
+        span: FunctionSpan | None = self.span(tick)
+        if span is None:
+            method(tick)
+            return
+        with span:
+            method(tick)
+            span.error = error_type_of(tick)
+
     def conclude(self, tick: Tick[Any], error: Exception | None) -> bool:
         """End a tick that ran in the turn of its events, and return whether its results count.
 
@@ -267,6 +278,13 @@ class LocalStep(ActorStep):
         self.count_failure(reason)
         self.reports.add(event)
         return event
+
+
+def error_type_of(tick: Tick[Any]) -> str | None:
+    """Return the type of the error of a tick whose method has returned, if it has failed."""
+    ending = tick._extras  # pyright: ignore[reportPrivateUsage] # the step runs the tick
+    is_unresolved = tick.method == "run" and not tick._over  # pyright: ignore[reportPrivateUsage] # the same
+    return Failed.__name__ if is_unresolved or (ending is not None and ending.failure) else None
 
 
 def _tick_report(actor: str, tick: Tick[Any]) -> NetworkEvent:

@@ -104,7 +104,8 @@ class Worker:
 
         Return what the actor raised.
         """
-        run = self._step.actor.run if self._alive and not self._step.reports.ticks else None
+        step = self._step
+        run = step.actor.run if self._alive and not (step.reports.ticks or step.is_traced) else None
         try:
             for tick in leases:
                 if run is None:
@@ -132,7 +133,7 @@ class Worker:
         if not self._alive:
             self._start_actor()
         self._step.report_tick(tick)
-        copy_context().run(getattr(self._step.actor, tick.method), tick)
+        copy_context().run(self._step.run_in_span, getattr(self._step.actor, tick.method), tick)
 
     def _start_actor(self) -> None:
         tick = self._renew()

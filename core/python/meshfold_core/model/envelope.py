@@ -42,3 +42,5 @@ class Envelope(TypedDict, total=False):
     logical_time: int | None
     #: a W3C `traceparent` header; the event continues this trace instead of that of its `parents`
     traceparent: str | None
+    #: the W3C `tracestate` header that came with `traceparent`. Entries beyond 512 characters are dropped
+    tracestate: str | None

@@ -206,7 +206,10 @@ impl Summary {
         bounds: (i64, i64),
         before: &Before,
     ) -> Result<Item, Fault> {
-        let item = self.causes.latest;
+        let mut item = self.causes.latest;
+        if item.lineage.sampled {
+            item.lineage.context_mut().window = Some((bounds.0, bounds.1.saturating_add(1)));
+        }
         Ok(item.with(content.result(self.partials, bounds, before)?))
     }
 }

@@ -26,7 +26,7 @@ import dataclasses
 import errno
 import hashlib
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, Literal, NoReturn, TypeVar
 
@@ -65,6 +65,7 @@ from meshfold_mesh.protocol.supersessions import Supersession
 __all__ = ("SinkDefinition",)
 
 T = TypeVar("T")
+_OpenSpan = Callable[[], contextlib.AbstractContextManager[object]]
 
 
 class _PeerOffset(msgspec.Struct, array_like=True):
@@ -199,15 +200,15 @@ class _SinkConnection:
             _PeerOffset.decode(stored)
         return stored
 
-    async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
-        """Write events.
+    async def write(self, events: Sequence[Event[Any]], offset: bytes, span: _OpenSpan) -> None:
+        """Write events in a span.
 
         :raises Rejected: the same as for `Sink.write`
         :raises OSError: for any other failure; the caller must then `connect` again
         """
         task = self._task
         try:
-            await self._attempt(task.sink.write(events, offset), task.timeout_s, may_reject=True)
+            await self._attempt(task.sink.write(events, offset), task.timeout_s, may_reject=True, span=span)
         except Rejected as error:
             self._recover()
             task.tally["rejected"] += len(events) == 1
@@ -227,11 +228,19 @@ class _SinkConnection:
                 await self.connect()
         self._recover()
 
-    async def _attempt(self, call: Awaitable[T], timeout_s: float, *, may_reject: bool = False) -> T:
+    async def _attempt(
+        self,
+        call: Awaitable[T],
+        timeout_s: float,
+        *,
+        may_reject: bool = False,
+        span: _OpenSpan = contextlib.nullcontext,
+    ) -> T:
         what = f"the sink {self._task.name.consumer}"
         try:
-            async with asyncio.timeout(timeout_s):
-                return await call
+            with span():
+                async with asyncio.timeout(timeout_s):
+                    return await call
         except Exception as error:
             if is_cancelled():
                 # Some libraries turn a cancellation into an error.
@@ -426,7 +435,7 @@ class SinkRunner(HandlerRunner):
         offset = self._offset_after_call(redriven)
         while True:
             try:
-                await self._connection.write(events, offset)
+                await self._connection.write(events, offset, lambda: self._calls.span(self._calls.taken))
                 break
             except OSError:
                 stored, was_up = await self._connection.connect()

@@ -152,6 +152,8 @@ class DeadLetters:
         #: Called after each change. See `DeadLetterAccounts`.
         self.on_added: Callable[[DeadLetterRecord], None] = lambda letter: None
         self.on_removed: Callable[[DeadLetterRecord, Removal], None] = lambda letter, removal: None
+        #: Called with the event of each new letter, and its attempts.
+        self.on_event: Callable[[Event[Any], int], None] = lambda event, attempts: None
         self._unsaved = _Changes()
         self._load(saved.get(_PART, b""))
         #: the size of the part in the last checkpoint
@@ -263,6 +265,7 @@ class DeadLetters:
         """
         producer = self._shares.party_of(event.producer, event.route.addr) if is_invalid else ""
         letter = self._new_letter(event.id, group, event.route.address, 1, attempts, reason)
+        self.on_event(event, attempts)
         packed = pack_events([event if self._keeps_payload(event) else redact(event)])
         schema = hashlib.sha256(description).digest()[:8]
         self._retain(

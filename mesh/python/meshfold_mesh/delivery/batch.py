@@ -5,6 +5,7 @@ Readers of live routes, durable routes and other sites all use this type.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from typing import Any
 
 import msgspec
@@ -58,6 +59,14 @@ class Batch(msgspec.Struct, frozen=True):
     stored_ns: int = 0
     #: Whether it was stored again, and so has lost its place among the batches of other routes and producers.
     is_refilled: bool = False
+    #: If it was joined from several frames and has sampled events: the last sequence number, `hlc` and
+    #: `stored_ns` of each frame.
+    frame_times: tuple[tuple[int, int, int], ...] = ()
+
+    def times_of(self, seq: int) -> tuple[int, int]:
+        """Return `hlc` and `stored_ns` of the frame that had a sampled event."""
+        at = bisect_left(self.frame_times, (seq, 0, 0))
+        return self.frame_times[at][1:] if at < len(self.frame_times) else (self.hlc, self.stored_ns)
 
     @property
     def is_progress(self) -> bool:

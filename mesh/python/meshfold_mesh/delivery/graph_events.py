@@ -63,6 +63,9 @@ class GraphEvents:
         """Count the event as dropped."""
         self.discarded_events += 1
 
+    def stored_batch(self, ticket: int) -> None:
+        """A live event was not stored."""
+
     def guard(self, event: Event[Any]) -> None:
         """Return None, because only consumers of durable routes track crashes."""
 

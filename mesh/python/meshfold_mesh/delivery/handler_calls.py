@@ -13,7 +13,7 @@ import asyncio
 import inspect
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Final, Generic, Protocol, TypeVar
@@ -23,15 +23,18 @@ from meshfold_core.concurrency.scope import Scope, error_text
 from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.errors import Rejected
 from meshfold_core.graph import Graph
+from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import Retry
 from meshfold_mesh.base.shutdown import Shutdown
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.call_threads import CallThreads
 from meshfold_mesh.delivery.current_inputs import CurrentInputs
 from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.delivery.keyed_queue import KeyedQueue, WaitingEvent
+from meshfold_mesh.delivery.waits import record_waits
 from meshfold_mesh.telemetry import Recorder
-from meshfold_mesh.telemetry.app_spans import handler_span
+from meshfold_mesh.telemetry.app_spans import NO_SPAN, handler_span
 from meshfold_native import note_failure, with_payload
 
 __all__ = ("RETRY_FOREVER", "EventSource", "HandlerCalls")
@@ -60,6 +63,10 @@ class EventSource(Protocol[T]):
         """Record that an event will not be retried."""
         ...
 
+    def stored_batch(self, ticket: T) -> Batch | None:
+        """Return the batch in which an event was read, unless it is live or redriven."""
+        ...
+
     def guard(self, event: Event[Any]) -> AbstractAsyncContextManager[None] | None:
         """Return a context manager if the event must be handled in isolation, and otherwise None.
 
@@ -75,7 +82,7 @@ class HandlerCalls(Generic[T]):
     :param counters: counts the `handled` events and the `failed` calls
     """
 
-    #: False if the function reports its exceptions itself, and has its own timeout
+    #: False if the function reports its exceptions itself, and has its own timeout and spans
     is_observed = True
 
     def __init__(
@@ -226,7 +233,7 @@ class HandlerCalls(Generic[T]):
             events = [waiting.event for waiting in taken]
             items = events if spec.takes_events else [event.value for event in events]
             argument = items if spec.batch else items[0]
-            with handler_span(self._recorder, spec.name, events), CurrentInputs(events):
+            with self.span(taken) if self.is_observed else NO_SPAN, CurrentInputs(events):
                 result = spec.function(argument) if spec.is_async else await self._threads.call(argument)
                 while inspect.isawaitable(result):
                     result = await result
@@ -239,6 +246,18 @@ class HandlerCalls(Generic[T]):
             # The handler awaited something that was cancelled. This task itself was not.
             return error
         return None
+
+    def span(self, taken: Sequence[WaitingEvent[T]]) -> AbstractContextManager[object]:
+        """Return the context manager for the span of one attempt. Enter it at once."""
+        name = self._spec.name
+        sampled: list[tuple[Event[Any], int]] = []
+        for waiting in taken:
+            if waiting.event.sampled:
+                if not waiting.spans and (batch := self._source.stored_batch(waiting.ticket)) is not None:
+                    record_waits(self._recorder, name, waiting.event, batch, SystemClock.wall_ns())
+                waiting.spans += 1
+                sampled.append((waiting.event, waiting.spans))
+        return handler_span(self._recorder, name, taken[0].event, sampled)
 
     def _failed(self, taken: list[WaitingEvent[T]], error: BaseException) -> None:
         reason = error_text(error)

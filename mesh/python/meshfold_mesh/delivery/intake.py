@@ -17,14 +17,16 @@ from typing import Any, NamedTuple
 
 from meshfold_core.errors import MeshfoldError, SchemaMismatch
 from meshfold_core.links.inlet import Inlet, InletReceipt
+from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
 from meshfold_core.schema import rewrite_payloads
 from meshfold_mesh.base.converters import Converters
 from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.waits import record_waits
 from meshfold_mesh.member.refusals import Refusals
-from meshfold_native import batch_events, invalid_events, invalid_payloads
+from meshfold_native import batch_events, invalid_events, invalid_payloads, sampled_in_batch
 
 __all__ = ("Intake", "ValidatedEvents")
 
@@ -53,6 +55,10 @@ class Intake:
         It raises the errors of `payloads` and `Inlet.push`.
         """
         payload, invalid = self.payloads(batch)
+        recorder = self._refusals.recorder
+        if batch.stored_ns and recorder.is_on and (sampled := sampled_in_batch(batch.meta)):
+            for event in self._events(batch, None, taints, [at for at in sampled if at >= batch.seen]):
+                record_waits(recorder, None, event, batch, SystemClock.wall_ns())
         return inlet.push(
             batch.meta,
             payload,

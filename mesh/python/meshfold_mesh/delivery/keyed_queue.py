@@ -40,6 +40,8 @@ class WaitingEvent(Generic[T]):
     #: that causes the failure.
     most: int
     attempts: int = 0
+    #: For a sampled event: the attempts that have begun, including those that a sink repeats by itself.
+    spans: int = 0
 
 
 class KeyedQueue(Generic[T]):

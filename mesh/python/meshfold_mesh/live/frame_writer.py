@@ -83,11 +83,6 @@ class FrameWriter:
             self._tracing.bridged(batch, error)
         return error is None
 
-    def skip(self, batch: Any) -> None:
-        """End the spans of a batch that has no live reader."""
-        if batch.sampled:
-            self._tracing.bridged(batch, None)
-
     def repeat(self, frames: list[SentFrame]) -> None:
         """Publish frames again."""
         for frame in frames:

@@ -264,11 +264,7 @@ class OutgoingBridge(Publisher):
                 self._credit.credit.record_wait()
             return False
         self._pacer.alone = False
-        if self._on_demand:
-            self._writer.skip(batch)
-            sent = True
-        else:
-            sent = self._writer.write(batch, stamp)
+        sent = self._on_demand or self._writer.write(batch, stamp)
         self._queue.done(batch.last_seq, sent=sent)
         self._activity.changed.add(self._address)
         if self._credit is not None:

@@ -66,7 +66,7 @@ class Refusals:
         self._node = node
         self._directory = directory
         self._audit = audit
-        self._recorder = recorder
+        self.recorder = recorder
         self._producers = producers
         #: rejected frames by reason
         self.rejected: Counter[str] = Counter()
@@ -79,7 +79,7 @@ class Refusals:
         """Record that a frame was rejected."""
         self.rejected[reason] += 1
         self._audit.record("", "frame", where, False, reason)
-        self._recorder.rejected(reason, where)
+        self.recorder.rejected(reason, where)
 
     def reject_values(self, producer: bytes, route: str, mismatch: str = "") -> None:
         """Record that a frame of a producer has values that fail validation.
@@ -95,13 +95,13 @@ class Refusals:
         """Record that this node was denied an action."""
         self.recent.append(Denial(self._node, route, action, error))
         self.denials += 1
-        self._recorder.denied(action, route, self._node)
+        self.recorder.denied(action, route, self._node)
 
     def denied_by_us(self, error: GrantDenied) -> None:
         """Record that this node denied another one an action."""
         self.denials += 1
         fields = {name: str(error.fields.get(name, "")) for name in ("action", "route", "principal")}
-        self._recorder.denied(**fields)
+        self.recorder.denied(**fields)
 
     def on_decision(self, principal: bytes, action: Action, address: Address, decision: Decision) -> None:
         """Write a decision of the grant store to the audit log."""

@@ -29,7 +29,7 @@ from meshfold_mesh.live.base import LEVELS, Bridge, Level, OriginKind, Publisher
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.node.processing.pipeline_runner import is_private
 from meshfold_mesh.node.session import Session
-from meshfold_mesh.telemetry.app_spans import active_traceparent
+from meshfold_mesh.telemetry.app_spans import in_active_trace
 
 if TYPE_CHECKING:
     from meshfold_mesh.log.subscriptions.follower import StreamBatch
@@ -103,8 +103,8 @@ class NodeRoutes:
         is_stored = stored is not None
         if until is not None:
             _require_level(r, until, is_stored=is_stored)
-        if not envelope.get("parents") and not envelope.get("traceparent"):
-            envelope["traceparent"] = active_traceparent()
+        if not envelope.get("parents"):
+            envelope = in_active_trace(session.diagnostics.recorder, envelope)
         envelope = with_current_inputs(envelope)
         publisher = session.me.graph if stored is None else stored.attribution.publisher()
         # Publishing before the coroutine starts keeps the events in call order.
@@ -150,8 +150,8 @@ class NodeRoutes:
         session = self._lifecycle.running()
         check_append(r, len(records), producer, sequence)
         timeout_s = to_seconds(timeout, "timeout")
-        if traceparent := active_traceparent():
-            records = [(value, {"traceparent": traceparent, **envelope}) for value, envelope in records]
+        if traced := in_active_trace(session.diagnostics.recorder, {}):
+            records = [(value, own if "traceparent" in own else traced | own) for value, own in records]
         records = [(value, with_current_inputs(envelope)) for value, envelope in records]
 
         async def append() -> list[Event[T]]:

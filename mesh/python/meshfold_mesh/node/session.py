@@ -189,7 +189,7 @@ class Session:
         stages.work.defer(self._end_use)
         bridges = self.bridges = Bridges()
         diagnostics.recorder.attributes = span_attributes(
-            context, directory, trust.book, connection.subjects, bridges
+            diagnostics.recorder.attributes, context, directory, trust.book, connection.subjects, bridges
         )
 
         requester = self.requester = Requester(me, trust, sealing, connection)
@@ -632,6 +632,8 @@ class Session:
             diagnostics.audit.record(me.name, "start", "", True, f"life {me.graph.incarnation.hex()}")
             diagnostics.audit.start(stages.state.child("audit log"))
         diagnostics.recorder.start()
+        for number, warning in enumerate(diagnostics.recorder.warnings):
+            diagnostics.problems.report(f"trace setting {number}", warning, severity="warning")
         if not me.quiet:
             dead_letters = DeadLetterLog(me.name, self.consumer_runtime.dead_letter_rows)
             # The last check needs the tasks, which close before the services.
@@ -672,7 +674,7 @@ class Session:
     async def _trace_hops(self) -> None:
         connection = self.connection
         recorder = self.diagnostics.recorder
-        if recorder.settings.endpoint is not None:
+        if recorder.is_exporting:
             await recorder.hops.start(connection.transport, connection.subjects.inbox(self.me.identity.tag))
 
     async def _answer(self) -> None:

@@ -7,7 +7,7 @@ from fnmatch import fnmatchcase
 from typing import Final
 
 from meshfold_mesh.protocol.call import Record
-from meshfold_mesh.protocol.site_names import MIRRORS, SPANS
+from meshfold_mesh.protocol.site_names import MIRRORS
 from meshfold_mesh.protocol.store import SIZE_BYTES
 from meshfold_security.capability import pattern_covers
 
@@ -41,7 +41,6 @@ class LinkTable(Record, frozen=True, kw_only=True, omit_defaults=True):
     #: and the routes whose lazy payloads they may fetch
     serves: tuple[str, ...] = ()
     payloads: tuple[str, ...] = ()
-    spans: bool = False
     #: by name, the fingerprints of the third sites whose routes they may forward
     origins: dict[str, str] = {}
     #: the quota of each site in this site's store
@@ -62,11 +61,6 @@ class LinkTable(Record, frozen=True, kw_only=True, omit_defaults=True):
     def has(self, site: str) -> bool:
         """Whether a site may belong to this link."""
         return any(fnmatchcase(site, name) for name in self.sites)
-
-    @property
-    def leaving(self) -> tuple[str, ...]:
-        """The patterns of all routes that are sent."""
-        return (*self.sends, SPANS.text) if self.spans else self.sends
 
     @property
     def entering(self) -> tuple[str, ...]:

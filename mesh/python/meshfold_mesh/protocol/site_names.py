@@ -13,7 +13,6 @@ __all__ = (
     "LINK_PREFIX",
     "METADATA",
     "MIRRORS",
-    "SPANS",
     "account_of",
     "address_of",
     "is_mirror",
@@ -27,8 +26,6 @@ LINKS_ELECTION: Final = "links"
 METADATA: Final = "#metadata"
 #: The address prefix of the routes that were received from other sites.
 MIRRORS: Final = "read.site"
-#: The durable route on which a site sends its spans.
-SPANS: Final = Address.parse("link-spans/trace/spans")
 
 
 def address_of(channel: str) -> str:

@@ -12,17 +12,13 @@ from meshfold_mesh.protocol.field_types import Int64, Name
 from meshfold_mesh.protocol.lineage import DEPTH_MAX
 
 __all__ = (
-    "NEW_SPANS",
     "NO_TRACE",
     "TRACE",
-    "NewSpans",
-    "NewSpansQuery",
     "Span",
     "SpanKind",
     "SpanLink",
     "Trace",
     "TraceQuery",
-    "TracedSpan",
     "merge_spans",
 )
 
@@ -52,7 +48,7 @@ class Span(Record, frozen=True, kw_only=True):
     event: Name | None
     route: Name
     error: str | None
-    attributes: dict[Name, str | int | tuple[str, ...]]
+    attributes: dict[Name, str | bool | int | tuple[str, ...]]
 
 
 class Trace(Record, frozen=True):
@@ -88,45 +84,6 @@ TRACE: Final = Call(
     repeatable=True,
     changes_mesh=False,
     about_routes=True,
-)
-
-
-class TracedSpan(Record, frozen=True):
-    """A span, with the id of its trace."""
-
-    trace_id: Name
-    span: Span
-
-
-class NewSpansQuery(Record, frozen=True):
-    """Requests the spans that a node has recorded since an earlier response."""
-
-    #: by `run`, the last `place` of each node
-    places: dict[Name, Int64] = {}
-
-
-class NewSpans(Record, frozen=True):
-    """The next spans of a node.
-
-    `place` is the number of spans that this run of the node has recorded, up to the last one in this
-    response.
-    """
-
-    run: Name
-    place: Int64
-    spans: list[TracedSpan]
-    #: the number of spans that the node has already evicted
-    missed: Int64 = 0
-
-
-NEW_SPANS: Final = Call(
-    "new_spans",
-    NewSpansQuery,
-    NewSpans,
-    answered_by="node",
-    timeout_s=5.0,
-    repeatable=True,
-    changes_mesh=False,
 )
 
 

@@ -29,7 +29,7 @@ from meshfold_mesh.rpc.link_runner import LinkRunner
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.telemetry import Recorder
-from meshfold_mesh.telemetry.app_spans import app_span
+from meshfold_mesh.telemetry.app_spans import call_span
 from meshfold_security import Identity
 
 __all__ = ("CallClient",)
@@ -126,14 +126,14 @@ class CallClient:
 
         :param parent: the `traceparent` of the caller's span
         """
-        with app_span(self._recorder, "call", route.request.text, route.text, parent) as traceparent:
+        with call_span(self._recorder, "call", route.request.text, route.text, parent) as span:
             if not self._serves(route.request.address):
                 self._trust.require(Action.WRITE_REQUEST, route.request)
             is_granted = self._trust.allows(Action.WRITE_REQUEST, route.request)
             if is_granted and route.request.addr.site is None:
                 self._seek_owner(route.request.addr)
             end_s = asyncio.get_running_loop().time() + timeout_s
-            request = _Request(route, value, traceparent or "", end_s, is_granted)
+            request = _Request(route, value, span.traceparent if span else "", end_s, is_granted)
             called = self._called_of(route)
             try:
                 async with asyncio.timeout_at(end_s):

@@ -21,7 +21,7 @@ __all__ = ("parse_link",)
 
 _PERIODS_S: Final = {"s": 1, "minute": 60, "hour": 3600, "day": 86_400, "week": 604_800}
 _ROUTE_KEYS: Final = ("sends", "accepts", "payloads", "priority", "newest_first", "metadata_first")
-_FLAG_KEYS: Final = ("spans", "blind")
+_FLAG_KEYS: Final = ("blind",)
 INTERVAL_S_MIN: Final = 0.05
 INTERVAL_S_MAX: Final = 3600
 TIME_S_MAX: Final = 100 * 366 * 86_400.0
@@ -132,6 +132,6 @@ def parse_link(document: Document, name: str, value: object) -> LinkTable:
         },
         **fields,
     )
-    if link.blind and (link.payloads or link.spans):
-        raise document.error((*place, "blind"), "a blind link can send neither payloads nor spans")
+    if link.blind and link.payloads:
+        raise document.error((*place, "blind"), "a blind link cannot send payloads")
     return link

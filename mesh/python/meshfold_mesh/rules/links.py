@@ -31,7 +31,7 @@ def carrying_permissions(table: LinkTable) -> Iterator[Capability]:
     """
     forwarding = Action.REPLAY_READ | Action.META_READ | Action.PAYLOAD_OPEN
     sending = Action.REPLAY_READ if table.blind else Action.REPLAY_READ | Action.META_READ
-    for pattern in _for_all(table.leaving):
+    for pattern in _for_all(table.sends):
         yield Capability(forwarding if is_mirror(pattern) else sending, pattern)
 
 
@@ -52,7 +52,7 @@ def _for_all(patterns: tuple[str, ...]) -> Iterator[str]:
 def link_phrases(table: LinkTable) -> Iterator[str]:
     """Yield a phrase for each thing that a table allows."""
     sites = ", ".join(table.sites)
-    yield from (f"sends {spell(pattern)} to {sites}" for pattern in table.leaving)
+    yield from (f"sends {spell(pattern)} to {sites}" for pattern in table.sends)
     yield from (f"accepts {spell(pattern)} from {sites}" for pattern in table.entering)
     yield from (f"serves {spell(pattern)} for {sites}" for pattern in table.serves)
     yield from (f"sends the payloads of {spell(pattern)} to {sites}" for pattern in table.payloads)

@@ -165,7 +165,7 @@ class MeshRules:
     def sent_to(self, site: str, link: str) -> tuple[str, ...]:
         """Return the patterns of the routes that are sent to a site on a link."""
         table = self.link_to(site, link)
-        return () if table is None else for_site(table.leaving, site)
+        return () if table is None else for_site(table.sends, site)
 
     def _links_of(self, node: str) -> tuple[LinkTable, ...]:
         return self.links if node.startswith(LINK_PREFIX) else ()

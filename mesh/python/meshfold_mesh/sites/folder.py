@@ -50,7 +50,7 @@ class LinkSettings(msgspec.Struct, frozen=True):
         """Return the settings for one site of the voters' plan."""
         table = link.table
         rules = LinkRules(
-            routes=for_site(table.leaving, site.name),
+            routes=for_site(table.sends, site.name),
             accept=for_site(table.entering, site.name),
             priority=for_site(table.priority, site.name),
             budget=None if table.budget is None else Budget(*table.budget),

@@ -70,14 +70,6 @@ class LinkNode(Protocol):
         """Return an election."""
         ...
 
-    def publish(self, r: Route[bytes], value: bytes) -> Awaitable[object]:
-        """Publish a value."""
-        ...
-
-    def on(self, r: Route[bytes], *, name: str) -> Callable[[Any], Any]:
-        """Decorate a handler."""
-        ...
-
 
 @dataclass(frozen=True, slots=True)
 class LinkParts:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Generator, Mapping
 from functools import partial
 from typing import Final
 
@@ -32,7 +32,7 @@ from meshfold_mesh.protocol.lineage import (
     unknown_event,
 )
 from meshfold_mesh.protocol.site_names import is_mirror, mirror_of
-from meshfold_mesh.protocol.traces import NO_TRACE, TRACE, Span, Trace, TracedSpan, TraceQuery, merge_spans
+from meshfold_mesh.protocol.traces import NO_TRACE, TRACE, Span, Trace, TraceQuery, merge_spans
 from meshfold_mesh.sites.exchange import SiteCall
 from meshfold_mesh.sites.link import SiteLink
 from meshfold_mesh.sites.parts import LinkNode, LinkParts
@@ -65,7 +65,6 @@ class SiteQueries:
     """Serves the members of this mesh as soon as it is created.
 
     :param links: a live mapping from site name to link
-    :param arrived: returns the spans of a trace that other sites have already replicated
     """
 
     def __init__(
@@ -73,13 +72,11 @@ class SiteQueries:
         parts: LinkParts,
         node: LinkNode,
         links: Mapping[str, SiteLink],
-        arrived: Callable[[str], list[TracedSpan]],
     ) -> None:
         self._me = parts.me
         self._book = parts.trust.book
         self._node = node
         self._links = links
-        self._arrived = arrived
         #: by site and subject: the number of forwarded queries that are pending
         self._open: Counter[tuple[str, str]] = Counter()
         parts.responder.serve(SITE_WHY, self._why)
@@ -175,8 +172,6 @@ class SiteQueries:
         traces = [
             trace for trace in await all_of(self._trace_at(link, asked) for link in links) if trace.spans
         ]
-        if arrived := self._arrived(asked.trace):
-            traces.append(Trace(asked.trace, None, [traced.span for traced in arrived]))
         traces = [trace for trace in traces if trace.trace_id == traces[0].trace_id]
         spans = [span for span in merge_spans(traces) if self._may_read(sender, span.route)]
         return structs.replace(traces[0], spans=spans) if spans else NO_TRACE

@@ -20,7 +20,6 @@ from meshfold_mesh.protocol.links import LINK_PLAN, LINK_SHOW, LinkPlan, LinkPla
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.sites.crossing_calls import CrossingCalls
-from meshfold_mesh.sites.crossing_spans import CrossingSpans
 from meshfold_mesh.sites.fleet import LinkFleet
 from meshfold_mesh.sites.format_levels import SiteLevels
 from meshfold_mesh.sites.link import RETRY_S, SiteLink
@@ -73,8 +72,7 @@ class LinkServer:
         self._fleet = LinkFleet(parts, scope.child("fleet"), access, self._on_start, self._ask_now.set)
         links = self._fleet.links
         self._calls = CrossingCalls(parts, links)
-        self._spans = CrossingSpans(parts, node, scope.child("spans"), links)
-        self._queries = SiteQueries(parts, node, links, self._spans.of_trace)
+        self._queries = SiteQueries(parts, node, links)
         self._levels = SiteLevels(parts)
         self._revocations = CrossingRevocations(parts)
         parts.responder.serve(LINK_SHOW, self._show)
@@ -125,7 +123,6 @@ class LinkServer:
             if plan is not self._followed:
                 self._followed = plan
                 await self._fleet.follow(plan)
-                await self._spans.follow(leads=leads)
 
     def _summaries(self, sender: Identity) -> list[LinkSummary]:
         book = self._parts.trust.book

@@ -1,198 +1,168 @@
-"""Spans around application code: handlers, served functions and calls.
+"""Spans around application code: handlers, sinks, functions of pipelines, ticks, served functions and calls.
 
-If the application has configured OpenTelemetry, its tracer creates the spans. Otherwise the node's recorder
-does, if tracing is enabled. In both cases the span is active within its block, so that `publish`, `call` and
-the application's own spans continue its trace.
+If the application has a tracer provider, its tracer creates the spans, so that the function can add to them.
+Otherwise the node's recorder does, if tracing is enabled. In both cases the span is active within its block,
+so that `publish`, `call` and the application's own spans continue its trace.
 
-OpenTelemetry is used only if the process has already imported it.
+A span has the type of an exception, but never its text, which may contain a value.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
-import re
-import sys
-from collections.abc import Generator, Sequence
-from contextvars import ContextVar
+from collections.abc import Sequence
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Protocol
 
+from meshfold_core.kernel.active_span import TraceContext, active_span, has_opentelemetry
 from meshfold_core.kernel.tracing import SpanRecord
 from meshfold_core.model.clocks import SystemClock
+from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
-from meshfold_mesh.telemetry.recorder import Recorder
+from meshfold_mesh.telemetry.provider import application_tracer
+from meshfold_mesh.telemetry.records import blank_record, event_record
 from meshfold_mesh.telemetry.spans import SpanAttributes, describe
 
-__all__ = ("active_traceparent", "app_span", "handler_span")
+__all__ = ("NO_SPAN", "AppSpan", "active_traceparent", "call_span", "handler_span", "in_active_trace")
 
-_API: Final = "opentelemetry.trace"
-_TRACEPARENT: Final = re.compile(r"00-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})")
 #: The maximum further events of a batch that its span links to, and the maximum further traces with a span.
 LINKS_MAX: Final = 128
-_NO_SPAN: Final = contextlib.nullcontext()
-
-#: The active span of a process without OpenTelemetry.
-_active: ContextVar[str | None] = ContextVar("meshfold span", default=None)
+NO_SPAN: Final = contextlib.nullcontext()
 
 
-class _SpanId(NamedTuple):
-    trace: bytes
-    span: bytes
-    is_sampled: bool
+class _SpanRecorder(Protocol):
+    """The members of `Recorder` that these spans use."""
 
-    @classmethod
-    def parse(cls, traceparent: str | None) -> _SpanId | None:
-        """Parse a W3C `traceparent`. Return None if it is invalid."""
-        match = _TRACEPARENT.fullmatch(traceparent or "")
-        if match is None:
-            return None
-        return cls(bytes.fromhex(match[1]), bytes.fromhex(match[2]), bool(int(match[3], 16) & 1))
+    attributes: SpanAttributes
 
     @property
-    def traceparent(self) -> str:
-        return f"00-{self.trace.hex()}-{self.span.hex()}-{self.is_sampled:02x}"
+    def is_on(self) -> bool: ...
 
-    def context(self) -> Any:
-        from opentelemetry.trace import SpanContext, TraceFlags
+    def follow_provider(self) -> None: ...
 
-        return SpanContext(
-            int.from_bytes(self.trace), int.from_bytes(self.span), True, TraceFlags(self.is_sampled)
+    def admits(self, kind: str) -> bool: ...
+
+    def add(self, record: SpanRecord, *, is_exported: bool) -> None: ...
+
+
+class AppSpan:
+    """A `FunctionSpan`. If nothing records it, its parent is the active span.
+
+    :param record: the span, without an id and times
+    """
+
+    def __init__(self, recorder: _SpanRecorder, record: SpanRecord, *, is_sampled: bool = True) -> None:
+        self.error: str | None = None
+        self._recorder = recorder
+        self._record = record
+        self._is_sampled = is_sampled
+        self._exits = contextlib.ExitStack()
+
+    def __enter__(self) -> TraceContext | None:
+        record = self._record
+        tracer = application_tracer() if self._is_sampled else None
+        if record.parent is not None:
+            context = TraceContext(record.trace, record.parent, self._is_sampled, record.state)
+            if tracer is None and self._is_sampled and self._recorder.admits(record.kind):
+                context = context._replace(span=os.urandom(8))
+                self._exits.callback(self._add, context, SystemClock.wall_ns(), is_exported=False)
+            self._exits.callback(context.activate())
+        if tracer is not None:
+            self._start_with(tracer)
+        return active_span()
+
+    def __exit__(self, kind: type[BaseException] | None, error: object, traceback: object, /) -> None:
+        if kind is not None:
+            self.error = kind.__name__
+        # OpenTelemetry does not get the exception, because it would record the text.
+        self._exits.close()
+
+    def _start_with(self, tracer: Any) -> None:
+        from opentelemetry.trace import Link, SpanKind
+
+        self._recorder.follow_provider()
+        view = describe(self._record, self._recorder.attributes)
+        links = [Link(TraceContext(*link).span_context()) for link in self._record.links]
+        span = self._exits.enter_context(
+            tracer.start_as_current_span(
+                view.name, kind=SpanKind[view.kind], attributes=view.attributes, links=links
+            )
         )
+        self._exits.callback(self._set_status, span)
+        if self._recorder.is_on and (context := active_span()) is not None and context.is_sampled:
+            self._exits.callback(self._add, context, SystemClock.wall_ns(), is_exported=True)
+
+    def _set_status(self, span: Any) -> None:
+        from opentelemetry.trace import StatusCode
+
+        if self.error:
+            span.set_attribute("error.type", self.error)
+            span.set_status(StatusCode.ERROR, self.error)
+
+    def _add(self, context: TraceContext, start: int, *, is_exported: bool) -> None:
+        end = max(start, SystemClock.wall_ns())
+        record = self._record._replace(
+            trace=context.trace, span=context.span, start=start, end=end, error=self.error
+        )
+        self._recorder.add(record, is_exported=is_exported)
 
 
 def active_traceparent() -> str | None:
     """Return the active span as a W3C `traceparent`, or None."""
-    if _API not in sys.modules:
-        return _active.get()
-    from opentelemetry.trace import get_current_span
+    span = active_span()
+    return None if span is None else span.traceparent
 
-    context = get_current_span().get_span_context()
-    if not context.is_valid:
-        return None
-    return f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags.sampled:02x}"
+
+def in_active_trace(recorder: _SpanRecorder, envelope: Envelope) -> Envelope:
+    """Return an envelope that continues the active span, unless it has a `traceparent`."""
+    if envelope.get("traceparent") or (span := active_span()) is None:
+        return envelope
+    if span.is_sampled:
+        recorder.follow_provider()
+    return {**envelope, "traceparent": span.traceparent, "tracestate": span.state}
 
 
 def handler_span(
-    recorder: Recorder, name: str, events: Sequence[Event[Any]]
+    recorder: _SpanRecorder, name: str, first: Event[Any], sampled: Sequence[tuple[Event[Any], int]]
 ) -> contextlib.AbstractContextManager[object]:
-    """Return a context manager for the span in which a handler processes events.
+    """Return a context manager for the span in which a handler processes events. Enter it at once.
 
     The span's parent is the first sampled event, and it links to the others. Each other sampled trace gets a
     span, too, because it would otherwise end before the handler.
+
+    :param first: the first event of the call
+    :param sampled: its sampled events, each with the number of its attempt
     """
-    sampled = [event for event in events if event.sampled]
-    if not sampled and _API not in sys.modules:
-        return _NO_SPAN
-    return _batch_spans(recorder, name, sampled or events[:1])
-
-
-@contextlib.contextmanager
-def _batch_spans(recorder: Recorder, name: str, events: Sequence[Event[Any]]) -> Generator[None]:
-    first, *others = events
-    links = [event.traceparent for event in others[:LINKS_MAX]]
-    by_trace = {event.trace: event for event in others if event.trace != first.trace}
+    if not sampled:
+        if not has_opentelemetry() and first.tracestate is None:
+            return NO_SPAN
+        return AppSpan(recorder, event_record("handle", first, name), is_sampled=False)
+    main, *others = (
+        event_record("handle", event, name)._replace(attempt=attempt) for event, attempt in sampled
+    )
+    links = [(record.trace, record.parent) for record in others[:LINKS_MAX] if record.parent]
+    by_trace = {record.trace: record for record in others if record.trace != main.trace}
     with contextlib.ExitStack() as stack:
-        for event in islice(by_trace.values(), LINKS_MAX):
-            stack.enter_context(
-                app_span(recorder, "handle", event.route.text, name, event.traceparent, event.id)
-            )
-        with app_span(recorder, "handle", first.route.text, name, first.traceparent, first.id, links):
-            yield
+        for record in (*islice(by_trace.values(), LINKS_MAX), main._replace(links=links)):
+            stack.enter_context(AppSpan(recorder, record))
+        return stack.pop_all()
 
 
-@contextlib.contextmanager
-def app_span(
-    recorder: Recorder,
-    kind: str,
-    route: str,
-    name: str,
-    parent: str | None,
-    event: str = "",
-    links: Sequence[str] = (),
-) -> Generator[str | None]:
-    """Run a block in a new span, and yield the span's `traceparent`.
+def call_span(
+    recorder: _SpanRecorder, kind: str, route: str, name: str, parent: str | None
+) -> contextlib.AbstractContextManager[TraceContext | None]:
+    """Return a context manager for the span of a call, which yields the active span.
 
-    If nothing records the span, the parent remains the active span.
-
-    :param kind: `call`, `serve` or `handle`
-    :param name: the name of the call or the handler
+    :param kind: `call` or `serve`
     :param parent: a `traceparent`. An invalid one, which another node could send, is treated as None
     """
-    above = _SpanId.parse(parent)
-    if above is None and _API not in sys.modules:
-        yield None
-        return
-    record = SpanRecord(
-        kind=kind,
-        event=event,
-        producer=b"",
-        route=route,
-        trace=b"" if above is None else above.trace,
-        span=b"",
-        parent=None if above is None else above.span,
-        links=[(link.trace, link.span) for link in map(_SpanId.parse, links) if link is not None],
-        inputs=1 + len(links),
-        operator=name,
-        correlation=None,
-        taints=[],
-        size=0,
-        start=0,
-        end=0,
-        error=None,
+    above = TraceContext.parse(parent)
+    if above is None and not has_opentelemetry():
+        return NO_SPAN
+    record = blank_record(kind, route)._replace(operator=name)
+    if above is None:
+        return AppSpan(recorder, record)
+    return AppSpan(
+        recorder, record._replace(trace=above.trace, parent=above.span), is_sampled=above.is_sampled
     )
-    with contextlib.ExitStack() as stack:
-        if above is not None:
-            stack.enter_context(_activated(above))
-        if above is None or above.is_sampled:
-            stack.enter_context(_span_of_app(record) or _span_of_node(recorder, record))
-        yield active_traceparent()
-
-
-@contextlib.contextmanager
-def _activated(span: _SpanId) -> Generator[None]:
-    if _API in sys.modules:
-        from opentelemetry.trace import NonRecordingSpan, use_span
-
-        with use_span(NonRecordingSpan(span.context())):
-            yield
-        return
-    token = _active.set(span.traceparent)
-    try:
-        yield
-    finally:
-        _active.reset(token)
-
-
-def _span_of_app(record: SpanRecord) -> contextlib.AbstractContextManager[object] | None:
-    """Return a span from the application's tracer, or None if it has no tracer."""
-    if _API not in sys.modules:
-        return None
-    from opentelemetry import trace
-
-    if isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider | trace.NoOpTracerProvider):
-        return None
-    view = describe(record, SpanAttributes())
-    return trace.get_tracer("meshfold").start_as_current_span(
-        view.name,
-        kind=trace.SpanKind[view.kind],
-        attributes=view.attributes,
-        links=[trace.Link(_SpanId(*link, is_sampled=True).context()) for link in record.links],
-    )
-
-
-@contextlib.contextmanager
-def _span_of_node(recorder: Recorder, record: SpanRecord) -> Generator[None]:
-    """Record a span with the node's recorder, which continues traces but never starts one."""
-    if record.parent is None or not recorder.is_on:
-        yield
-        return
-    record = record._replace(span=os.urandom(8), start=SystemClock.wall_ns())
-    try:
-        with _activated(_SpanId(record.trace, record.span, is_sampled=True)):
-            yield
-    except BaseException as error:
-        record = record._replace(error=type(error).__name__)
-        raise
-    finally:
-        recorder.add(record._replace(end=SystemClock.wall_ns()))

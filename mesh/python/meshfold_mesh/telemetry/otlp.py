@@ -1,35 +1,40 @@
-"""Converts span records to OpenTelemetry spans, and exports them over OTLP.
+"""Converts span records to OpenTelemetry spans, and exports them.
 
-Records are converted directly to `ReadableSpan` objects, because the SDK's tracer costs ten times as much per
-span, and its processor drops spans without counting them. The exporter is the standard one, which reads the
-`OTEL_EXPORTER_OTLP_*` variables.
+Records are converted directly to `ReadableSpan` objects, because their ids are given, and the SDK's tracer
+costs ten times as much per span. They go to the span processors of the process's provider. Without one, the
+SDK's exporters get them directly, because its batch processor drops spans without counting them.
 """
 
 from __future__ import annotations
 
-import contextlib
 import importlib
-import re
+import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Any, Protocol
+from importlib import metadata
+from typing import Any, Final, Protocol
 
 from meshfold_core.errors import ConfigError
 from meshfold_core.extras import install_hint
+from meshfold_core.kernel.active_span import TraceContext
 from meshfold_core.kernel.tracing import SpanRecord
-from meshfold_core.logs import get_logger
-from meshfold_mesh.protocol.traces import Span, TracedSpan
-from meshfold_mesh.telemetry.settings import GRPC, TelemetrySettings
+from meshfold_mesh.telemetry.provider import sdk_tracer
+from meshfold_mesh.telemetry.settings import TelemetrySettings, otlp_variable
 from meshfold_mesh.telemetry.spans import SpanAttributes, Value, describe
 
-__all__ = ("OtlpExporter", "SpanFactory", "otlp_exporter", "require_exporter")
+__all__ = ("SdkExporter", "SpanExporter", "SpanFactory", "require_exporter")
 
-log = get_logger("meshfold.telemetry")
+_OTLP: Final = {"http/protobuf": "otlp_proto_http", "grpc": "otlp_proto_grpc"}
 
 
-class OtlpExporter(Protocol):
+class SpanExporter(Protocol):
     """Exports spans. `export` is called by one thread and may block for seconds."""
+
+    @property
+    def has_receiver(self) -> bool:
+        """Whether there is anything to export to."""
+        ...
 
     def export(self, spans: Sequence[Any]) -> bool:
         """Export spans. Return whether the receiver accepted them."""
@@ -40,20 +45,64 @@ class OtlpExporter(Protocol):
         ...
 
 
-class _Otlp:
-    def __init__(self, settings: TelemetrySettings) -> None:
-        from opentelemetry.sdk.trace.export import SpanExportResult
+class SdkExporter:
+    """Exports to the endpoint of the settings, or else to the provider, or else as the variables say.
 
-        package = "grpc" if settings.protocol == GRPC else "http"
-        module = importlib.import_module(f"opentelemetry.exporter.otlp.proto.{package}.trace_exporter")
-        self._exporter = module.OTLPSpanExporter(endpoint=settings.endpoint)
-        self._success = SpanExportResult.SUCCESS
+    :param warn: gets the reason for each setting that is ignored
+    """
+
+    def __init__(self, settings: TelemetrySettings, warn: Callable[[str], object]) -> None:
+        self._warn = warn
+        self._has_endpoint = settings.endpoint is not None
+        self._exporters: list[Any] = []
+        if self._has_endpoint:
+            self._add(_OTLP["http/protobuf"], endpoint=settings.endpoint)
+        elif sdk_tracer() is None:
+            for name in settings.exporters:
+                self._add(self._otlp_name() if name == "otlp" else name)
+        if self._exporters and (
+            unused := sorted(name for name in os.environ if name.startswith("OTEL_BSP_"))
+        ):
+            warn(f"the node batches its own spans, and ignores {', '.join(unused)}")
+
+    def _otlp_name(self) -> str:
+        protocol = otlp_variable(os.environ, "PROTOCOL")
+        if protocol and protocol not in _OTLP:
+            self._warn(f"OTEL_EXPORTER_OTLP_PROTOCOL={protocol!r} is not supported, so http/protobuf is used")
+        return _OTLP.get(protocol, _OTLP["http/protobuf"])
+
+    def _add(self, name: str, **options: object) -> None:
+        points = metadata.entry_points(group="opentelemetry_traces_exporter")
+        if name not in points.names:
+            self._warn(
+                f"the trace exporter {name!r} is not installed: install it, or set OTEL_TRACES_EXPORTER"
+            )
+            return
+        try:
+            self._exporters.append(points[name].load()(**options))
+        except Exception as error:  # noqa: BLE001 - a plugin can raise anything, and must not stop the node
+            self._warn(f"cannot create the trace exporter {name!r}: {error}; check its OTEL_* variables")
+
+    @property
+    def has_receiver(self) -> bool:
+        """See `SpanExporter.has_receiver`."""
+        return bool(self._exporters) or (not self._has_endpoint and sdk_tracer() is not None)
 
     def export(self, spans: Sequence[Any]) -> bool:
-        return self._exporter.export(spans) is self._success
+        """See `SpanExporter.export`."""
+        from opentelemetry.sdk.trace.export import SpanExportResult
+
+        # An application may set its provider after the node has started.
+        if not self._has_endpoint and (tracer := sdk_tracer()) is not None:
+            for span in spans:
+                tracer.span_processor.on_end(span)
+            return True
+        return {exporter.export(spans) for exporter in self._exporters} == {SpanExportResult.SUCCESS}
 
     def shutdown(self) -> None:
-        self._exporter.shutdown()
+        """See `SpanExporter.shutdown`. The provider belongs to the application, and keeps running."""
+        for exporter in self._exporters:
+            exporter.shutdown()
 
 
 def _missing(error: ImportError) -> ConfigError:
@@ -74,23 +123,10 @@ def require_exporter() -> None:
             raise _missing(error) from error
 
 
-def otlp_exporter(settings: TelemetrySettings) -> OtlpExporter:
-    """Create an OTLP exporter.
-
-    :raises ConfigError: if OpenTelemetry is not installed, or one of its variables cannot be used
-    """
-    try:
-        return _Otlp(settings)
-    except ImportError as error:
-        raise _missing(error) from error
-    except (OSError, ValueError) as error:
-        raise ConfigError(
-            f"cannot create the OTLP exporter: {error}", fix="check the OTEL_EXPORTER_OTLP_* variables"
-        ) from error
-
-
 class SpanFactory:
     """Converts records of a node to `ReadableSpan` objects.
+
+    Their resource is that of the process's provider. Without one, the variables override these defaults:
 
     :param node: `service.instance.id`, and `service.name` unless the settings have one
     :param namespace: `service.namespace`, the name of the mesh
@@ -108,7 +144,7 @@ class SpanFactory:
         incarnation: str,
     ) -> None:
         try:
-            from opentelemetry.sdk.resources import Resource
+            from opentelemetry.sdk.resources import OTELResourceDetector, Resource
             from opentelemetry.sdk.util.instrumentation import InstrumentationScope
         except ImportError as error:
             raise _missing(error) from error
@@ -119,22 +155,22 @@ class SpanFactory:
             "service.instance.id": node,
             "meshfold.incarnation": incarnation,
             "host.name": socket.gethostname(),
-            **settings.resource,
             "service.name": settings.service or node,
         }
-        self._resource = Resource.create(attributes)
+        self._resource = Resource.create(attributes).merge(OTELResourceDetector().detect())
         self._scope = InstrumentationScope("meshfold")
 
     def spans(self, records: Sequence[SpanRecord]) -> list[Any]:
         """Return a span for each record."""
         from opentelemetry.sdk.resources import Resource
         from opentelemetry.sdk.trace import ReadableSpan
-        from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags
+        from opentelemetry.trace import Link, SpanKind, Status, StatusCode
 
-        sampled = TraceFlags(TraceFlags.SAMPLED)
+        tracer = sdk_tracer()
+        resource = self._resource if tracer is None else tracer.resource
 
-        def context(trace: bytes, span: bytes, *, remote: bool) -> SpanContext:
-            return SpanContext(int.from_bytes(trace), int.from_bytes(span), remote, sampled)
+        def context(trace: bytes, span: bytes, state: str | None = None, *, remote: bool) -> Any:
+            return TraceContext(trace, span, state=state).span_context(is_remote=remote)
 
         @lru_cache
         def of_server(name: str) -> Resource:
@@ -147,9 +183,9 @@ class SpanFactory:
             remote = record.kind == "process"
             return ReadableSpan(
                 seen.name,
-                context=context(record.trace, record.span, remote=False),
+                context=context(record.trace, record.span, record.state, remote=False),
                 parent=None if record.parent is None else context(record.trace, record.parent, remote=remote),
-                resource=self._resource if seen.server is None else of_server(seen.server),
+                resource=resource if seen.server is None else of_server(seen.server),
                 attributes=seen.attributes,
                 links=[Link(context(trace, span, remote=False)) for trace, span in record.links],
                 kind=SpanKind[seen.kind],
@@ -160,37 +196,3 @@ class SpanFactory:
             )
 
         return [build(record) for record in records]
-
-    def foreign(self, spans: Sequence[TracedSpan]) -> list[Any]:
-        """Convert the spans of another site, keeping their times. Spans with invalid ids are omitted."""
-        from opentelemetry.sdk.resources import Resource
-        from opentelemetry.sdk.trace import ReadableSpan
-        from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags
-
-        def context(trace: str, span: str) -> SpanContext:
-            if not (re.fullmatch("[0-9a-f]{32}", trace) and re.fullmatch("[0-9a-f]{16}", span)):
-                raise ValueError(trace)
-            return SpanContext(int(trace, 16), int(span, 16), False, TraceFlags(TraceFlags.SAMPLED))
-
-        def build(trace: str, span: Span) -> ReadableSpan:
-            node, _, site = span.service.rpartition("@")
-            names = {"service.namespace": site, "service.name": node, "service.instance.id": span.service}
-            return ReadableSpan(
-                span.name,
-                context=context(trace, span.span_id),
-                parent=None if span.parent is None else context(trace, span.parent),
-                resource=Resource(names),
-                attributes=span.attributes,
-                links=[Link(context(link.trace_id, link.span_id)) for link in span.links],
-                kind=SpanKind[span.kind],
-                status=Status(StatusCode.ERROR, span.error) if span.error else Status(),
-                start_time=span.start_ns,
-                end_time=span.end_ns,
-                instrumentation_scope=self._scope,
-            )
-
-        built: list[Any] = []
-        for traced in spans:
-            with contextlib.suppress(ValueError):
-                built.append(build(traced.trace_id, traced.span))
-        return built

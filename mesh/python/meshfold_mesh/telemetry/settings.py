@@ -1,34 +1,25 @@
-"""The tracing settings, from the standard `OTEL_*` variables.
+"""The tracing settings: whether to record spans, and how the engine samples.
 
-Tracing is enabled if an endpoint is set. The exporter reads further variables itself (headers, timeout,
-compression, certificates).
+The SDK of OpenTelemetry reads all other `OTEL_*` variables. A setting that cannot be honoured is a warning.
 """
 
 from __future__ import annotations
 
-import math
+import contextlib
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Final, Self
-from urllib.parse import unquote, urlsplit
+from urllib.parse import urlsplit
 
 from meshfold_core.errors import ConfigError
 
-__all__ = ("ROOTS_PER_S", "SPANS_PER_S", "TelemetrySettings")
+__all__ = ("ROOTS_PER_S", "SPANS_PER_S", "TelemetrySettings", "otlp_variable")
 
-#: The maximum traces started per second if `OTEL_TRACES_SAMPLER` is not set.
+#: The traces started per second if `OTEL_TRACES_SAMPLER` is not set.
 ROOTS_PER_S: Final = 100
-#: Maximum number of spans of a node in a second. Exporting a span costs as much as sending many events.
+#: Maximum number of spans of one kind in a second. Exporting a span costs as much as sending many events.
 SPANS_PER_S: Final = 2000
-#: How often records are read from the ring buffer if `OTEL_BSP_SCHEDULE_DELAY` is not set.
-INTERVAL_S: Final = 0.1
-BATCH_SPANS: Final = 512
-ATTRIBUTES_MAX: Final = 128
-HTTP: Final = "http/protobuf"
-GRPC: Final = "grpc"
 
-_ENDPOINTS: Final = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT")
-_PROTOCOLS: Final = ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL")
 _SAMPLERS: Final = ("always_on", "always_off", "traceidratio")
 
 
@@ -38,47 +29,59 @@ class TelemetrySettings:
 
     #: whether to record traces
     on: bool = False
-    #: URL to which spans are posted; None: they are only kept for the `trace` query
+    #: whether to record them if the process has a tracer provider
+    follows_provider: bool = False
+    #: the names of the SDK's exporters for a process without a provider. Without any, spans are only kept for
+    #: the `trace` query
+    exporters: tuple[str, ...] = ()
+    #: an OTLP/HTTP URL that is used instead of both
     endpoint: str | None = None
-    #: `http/protobuf` or `grpc`
-    protocol: str = HTTP
-    #: sampling ratio of the traces that begin here, 0 to 1
-    ratio: float = 1.0
-    #: the maximum traces started here per second; None means no limit
+    #: sampling ratio of the traces that begin here, 0 to 1; None: that of the provider, or 1
+    ratio: float | None = None
+    #: the traces started here per second; None means no limit
     roots_per_s: int | None = ROOTS_PER_S
-    #: the maximum spans per second, including those of traces that started elsewhere
+    #: the maximum spans of one kind per second, including those of traces that started elsewhere
     spans_per_s: int | None = SPANS_PER_S
-    #: `service.name`; None: the node's name
+    #: the default of `service.name`; None: the node's name
     service: str | None = None
-    #: additional resource attributes
-    resource: Mapping[str, str] = field(default_factory=dict[str, str])
-    interval_s: float = INTERVAL_S
-    batch_spans: int = BATCH_SPANS
+    #: whether spans have the keys of events
+    keys: bool = False
+    #: the variables that are ignored, each with the reason
+    warnings: tuple[str, ...] = ()
 
     @classmethod
     def from_environ(cls, environ: Mapping[str, str]) -> Self:
-        """Read the settings from environment variables.
+        """Read the settings from environment variables."""
+        chosen = environ.get("OTEL_TRACES_EXPORTER", "").strip().lower()
+        follows_provider = chosen != "none" and not _is_true(environ, "OTEL_SDK_DISABLED")
+        default = "otlp" if otlp_variable(environ, "ENDPOINT") else ""
+        names = (chosen or default).split(",") if follows_provider else []
+        exporters = tuple(dict.fromkeys(filter(None, map(str.strip, names))))
+        keys = _is_true(environ, "MESHFOLD_TRACE_KEYS")
+        settings = cls(on=bool(exporters), follows_provider=follows_provider, exporters=exporters, keys=keys)
+        return settings._with_sampler(environ)
 
-        :raises ConfigError: for an invalid variable
-        """
-        ratio, roots_per_s = _sampler(environ)
-        chosen = environ.get("OTEL_TRACES_EXPORTER", "otlp").strip() or "otlp"
-        if chosen not in ("otlp", "mesh", "none"):
-            raise _refused("OTEL_TRACES_EXPORTER", chosen, "otlp, mesh or none")
-        disabled = environ.get("OTEL_SDK_DISABLED", "").strip().lower() == "true" or chosen == "none"
-        endpoint = None if disabled or chosen == "mesh" else _endpoint(environ)
-        delay_ms = _number(environ, "OTEL_BSP_SCHEDULE_DELAY", INTERVAL_S * 1000, 1, 60_000)
-        return cls(
-            on=endpoint is not None or (chosen == "mesh" and not disabled),
-            endpoint=endpoint,
-            protocol=_protocol(environ) if endpoint else HTTP,
-            ratio=ratio,
-            roots_per_s=roots_per_s,
-            service=environ.get("OTEL_SERVICE_NAME") or None,
-            resource=_resource(environ.get("OTEL_RESOURCE_ATTRIBUTES", "")),
-            interval_s=delay_ms / 1000,
-            batch_spans=int(_number(environ, "OTEL_BSP_MAX_EXPORT_BATCH_SIZE", BATCH_SPANS, 1, 8192)),
-        )
+    def _with_sampler(self, environ: Mapping[str, str]) -> Self:
+        """Every sampler is parent-based: all nodes follow the decision at the start of a trace."""
+        name = environ.get("OTEL_TRACES_SAMPLER", "").strip().lower()
+        if not name:
+            return self
+        plain = name.removeprefix("parentbased_")
+        if plain not in _SAMPLERS:
+            return self._ignoring(f"OTEL_TRACES_SAMPLER={name!r}", "one of " + ", ".join(_SAMPLERS))
+        if plain != "traceidratio":
+            return replace(
+                self, ratio=float(plain == "always_on"), roots_per_s=0 if name == "always_off" else None
+            )
+        text = environ.get("OTEL_TRACES_SAMPLER_ARG", "").strip() or "1"
+        with contextlib.suppress(ValueError):
+            if 0 <= (ratio := float(text)) <= 1:
+                return replace(self, ratio=ratio, roots_per_s=None)
+        return self._ignoring(f"OTEL_TRACES_SAMPLER_ARG={text!r}", "a number from 0 to 1")
+
+    def _ignoring(self, setting: str, allowed: str) -> Self:
+        warning = f"{setting} is not supported, so events are sampled at the default rate: use {allowed}"
+        return replace(self, warnings=(warning,))
 
     def with_endpoint(self, base: str, option: str) -> Self:
         """Return a copy that exports to the OTLP/HTTP receiver at `base`, such as http://127.0.0.1:4318.
@@ -86,7 +89,17 @@ class TelemetrySettings:
         :param option: where the URL was given, for the error
         :raises ConfigError: if it is not a URL
         """
-        return replace(self, on=True, protocol=HTTP, endpoint=_url(base, option).rstrip("/") + "/v1/traces")
+        return replace(self, on=True, endpoint=_url(base, option).rstrip("/") + "/v1/traces")
+
+
+def otlp_variable(environ: Mapping[str, str], name: str) -> str:
+    """Return `OTEL_EXPORTER_OTLP_TRACES_NAME`, or else `OTEL_EXPORTER_OTLP_NAME`, or an empty string."""
+    own, common = (environ.get(f"OTEL_EXPORTER_OTLP_{part}{name}", "").strip() for part in ("TRACES_", ""))
+    return own or common
+
+
+def _is_true(environ: Mapping[str, str], name: str) -> bool:
+    return environ.get(name, "").strip().lower() == "true"
 
 
 def _refused(variable: str, value: str, allowed: str) -> ConfigError:
@@ -104,67 +117,3 @@ def _url(value: str, name: str) -> str:
     if not usable:
         raise _refused(name, value, "the URL of an OTLP/HTTP receiver, such as http://127.0.0.1:4318")
     return value
-
-
-def _endpoint(environ: Mapping[str, str]) -> str | None:
-    traces, base = (environ.get(name, "").strip() for name in _ENDPOINTS)
-    if not traces and not base:
-        return None
-    path = "" if _protocol(environ) == GRPC else "/v1/traces"
-    return _url(traces, _ENDPOINTS[0]) if traces else _url(base, _ENDPOINTS[1]).rstrip("/") + path
-
-
-def _protocol(environ: Mapping[str, str]) -> str:
-    for name in _PROTOCOLS:
-        if protocol := environ.get(name, "").strip():
-            if protocol not in (HTTP, GRPC):
-                raise _refused(name, protocol, f"{HTTP} (usually port 4318) or {GRPC} (usually port 4317)")
-            return protocol
-    return HTTP
-
-
-def _sampler(environ: Mapping[str, str]) -> tuple[float, int | None]:
-    """Return the sampling ratio, and the maximum number of traces started per second.
-
-    Every sampler is parent-based: all nodes follow the decision that was made where the trace started.
-    """
-    variable = "OTEL_TRACES_SAMPLER"
-    name = environ.get(variable, "").strip()
-    if not name:
-        return 1.0, ROOTS_PER_S
-    plain = name.removeprefix("parentbased_")
-    if plain not in _SAMPLERS:
-        raise _refused(
-            variable, name, "one of " + ", ".join(f"[parentbased_]{sampler}" for sampler in _SAMPLERS)
-        )
-    if plain == "traceidratio":
-        return _number(environ, "OTEL_TRACES_SAMPLER_ARG", 1.0, 0, 1), None
-    return (1.0 if plain == "always_on" else 0.0), None
-
-
-def _number(environ: Mapping[str, str], variable: str, default: float, low: float, high: float) -> float:
-    text = environ.get(variable, "").strip()
-    if not text:
-        return default
-    try:
-        value = float(text)
-    except ValueError:
-        value = math.nan
-    if not low <= value <= high:
-        raise _refused(variable, text, f"a number from {low:g} to {high:g}")
-    return value
-
-
-def _resource(text: str) -> dict[str, str]:
-    """Parse `key=value,key=value`. Values are percent-encoded."""
-    attributes: dict[str, str] = {}
-    for pair in filter(None, (part.strip() for part in text.split(","))):
-        key, equals, value = pair.partition("=")
-        if not equals or not key.strip():
-            raise _refused("OTEL_RESOURCE_ATTRIBUTES", pair, "key=value pairs joined by commas")
-        attributes[key.strip()] = unquote(value.strip())
-    if len(attributes) > ATTRIBUTES_MAX:
-        raise _refused(
-            "OTEL_RESOURCE_ATTRIBUTES", f"{len(attributes)} attributes", f"at most {ATTRIBUTES_MAX}"
-        )
-    return attributes

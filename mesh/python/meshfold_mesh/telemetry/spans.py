@@ -8,6 +8,9 @@
 | broker | `forward ROUTE` | SERVER | the `send` span, or that of the server before |
 | process | `process ROUTE` | CONSUMER | the event's span where it was made |
 | handle | `handle ROUTE` | CONSUMER | the event's span where it was made |
+| stage | `map FUNCTION`, `tick ACTOR` | INTERNAL | the event's span here |
+| wait | `wait PLACE ROUTE` | INTERNAL | the event's span where it was made |
+| dead_letter | `dead letter ROUTE` | INTERNAL, error | the same |
 | call | `call NAME` | CLIENT | the application's active span |
 | serve | `serve NAME` | SERVER | the `call` span |
 | denied | `deny ACTION` | INTERNAL, error | none |
@@ -20,6 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from meshfold_core.kernel.tracing import SpanRecord
@@ -31,8 +35,9 @@ _KINDS: Final = {
     "publish": ("PRODUCER", "publish", "create"),
     "bridge": ("CLIENT", "send", "send"),
     "process": ("CONSUMER", "process", "process"),
+    "handle": ("CONSUMER", "handle", "process"),
 }
-Value = str | int | tuple[str, ...]
+Value = str | bool | int | tuple[str, ...]
 
 
 def _nothing(*_: Any) -> dict[str, Value]:
@@ -41,12 +46,16 @@ def _nothing(*_: Any) -> dict[str, Value]:
 
 @dataclass(frozen=True)
 class SpanAttributes:
-    """Functions of the node that return further attributes."""
+    """What a node adds to the attributes."""
 
     #: for a route: its subject and cipher
     of_route: Callable[[str], dict[str, Value]] = _nothing
     #: for a sender's tag and a route: the sender's name and grant
     of_sender: Callable[[bytes, str], dict[str, Value]] = _nothing
+    #: the name of the node, because several nodes can share the resource of one process
+    node: str | None = None
+    #: whether spans have the keys of events
+    keys: bool = False
 
 
 @dataclass(frozen=True)
@@ -63,19 +72,13 @@ class SpanView:
 
 def describe(record: SpanRecord, extra: SpanAttributes) -> SpanView:
     """Return the span of a record, with the node's extra attributes."""
-    attributes: dict[str, Value] = {
-        "meshfold.event.id": record.event,
-        "meshfold.route": record.route,
-        "meshfold.taints": tuple(record.taints),
-    }
-    kind = "INTERNAL"
-    name = f"{_operator(record)} {record.route}"
     if record.kind in ("denied", "rejected"):
         return _refusal(record)
     if record.kind in ("call", "serve"):
         return _call(record)
-    if record.kind == "handle":
-        return _handling(record)
+    attributes = _of_event(record, keys=extra.keys)
+    kind = "INTERNAL"
+    name = _internal_name(record)
     if record.kind == "broker":
         return SpanView(f"forward {record.route}", "SERVER", attributes, record.error, record.operator)
     if record.kind in _KINDS:
@@ -89,16 +92,21 @@ def describe(record: SpanRecord, extra: SpanAttributes) -> SpanView:
             "messaging.message.id": record.event,
             "messaging.message.body.size": record.size,
         }
-    if record.kind in ("bridge", "process"):
+    if record.kind in ("bridge", "process", "handle"):
         attributes |= extra.of_route(record.route)
-    if record.kind == "process":
+    if kind == "CONSUMER":
         attributes |= extra.of_sender(record.producer, record.route)
-    optional = {
+    optional: dict[str, Value | None] = {
+        "meshfold.node": extra.node,
         "meshfold.operator": record.operator,
+        "meshfold.wait" if record.kind == "wait" else "meshfold.stage": record.stage,
+        "meshfold.attempt": record.attempt,
+        "meshfold.dead_letter": record.kind == "dead_letter",
+        "messaging.consumer.group.name": record.consumer,
         "messaging.message.conversation_id": record.correlation,
         "error.type": record.error,
     }
-    attributes |= {key: value for key, value in optional.items() if value is not None}
+    attributes |= {key: value for key, value in optional.items() if value}
     if record.inputs > 1:
         attributes["meshfold.inputs"] = record.inputs
     return SpanView(name, kind, attributes, record.error)
@@ -111,14 +119,25 @@ def _call(record: SpanRecord) -> SpanView:
     return SpanView(f"{record.kind} {record.operator}", kind, attributes, record.error)
 
 
-def _handling(record: SpanRecord) -> SpanView:
-    """Describe a handler invocation. The record's `operator` holds the name of the handler."""
+def _of_event(record: SpanRecord, *, keys: bool) -> dict[str, Value]:
     attributes: dict[str, Value] = {
         "meshfold.event.id": record.event,
+        "meshfold.event.time": _instant(record.time),
         "meshfold.route": record.route,
-        "meshfold.handler": record.operator or "",
+        "meshfold.taints": tuple(record.taints),
     }
-    return SpanView(f"handle {record.route}", "CONSUMER", attributes, record.error)
+    if record.device is not None:
+        attributes["meshfold.device"] = record.device
+    if keys and record.key is not None:
+        attributes["meshfold.key"] = record.key
+    if record.window is not None:
+        attributes["meshfold.window.start"] = _instant(record.window[0])
+        attributes["meshfold.window.end"] = _instant(record.window[1])
+    return attributes
+
+
+def _instant(time_ns: int) -> str:
+    return (datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=time_ns // 1000)).isoformat()
 
 
 def _refusal(record: SpanRecord) -> SpanView:
@@ -137,6 +156,10 @@ def _refusal(record: SpanRecord) -> SpanView:
     return SpanView(name, "INTERNAL", attributes, record.error or "refused")
 
 
-def _operator(record: SpanRecord) -> str:
-    """Return the first word of the operator's name. The full name may contain routes and is an attribute."""
-    return (record.operator or record.kind).partition(" ")[0]
+def _internal_name(record: SpanRecord) -> str:
+    if record.kind == "wait":
+        return f"wait {record.stage} {record.route}"
+    if record.kind == "dead_letter":
+        return f"dead letter {record.route}"
+    # The full name of an operator may contain routes, and is an attribute.
+    return record.stage or f"{(record.operator or record.kind).partition(' ')[0]} {record.route}"

@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.protocol.findings import DISK_BYTES_MIN
 from meshfold_mesh.telemetry import TelemetrySettings, require_exporter
+from meshfold_mesh.telemetry.settings import otlp_variable
 from meshfold_mesh.transport.broker import find_server, server_version
 from meshfold_ops.cli.check import CheckResult, check
 from meshfold_ops.cli.mesh_checks import (
@@ -86,17 +87,22 @@ def _port_check() -> CheckResult:
 def exporter_check(environ: Mapping[str, str]) -> CheckResult:
     """Check that the `OTEL_*` variables are valid and that the trace collector accepts connections."""
     name = "exporter"
+    settings = TelemetrySettings.from_environ(environ)
+    endpoint = otlp_variable(environ, "ENDPOINT")
+    if not settings.on:
+        return check(name, True, "disabled: OTEL_EXPORTER_OTLP_ENDPOINT is not set")
     try:
-        endpoint = TelemetrySettings.from_environ(environ).endpoint
-        if endpoint is None:
-            return check(name, True, "disabled: OTEL_EXPORTER_OTLP_ENDPOINT is not set")
         require_exporter()
     except MeshfoldError as error:
         return check(name, False, error.what, error.fix)
-    parts = urlsplit(endpoint)
-    port = parts.port or (443 if parts.scheme == "https" else 80)
+    detail = f"exporters: {', '.join(settings.exporters)}"
     try:
-        socket.create_connection((parts.hostname or "", port), EXPORTER_S).close()
-    except OSError as error:
+        if endpoint and "otlp" in settings.exporters:
+            detail = f"OTLP to {endpoint}"
+            # The endpoint of gRPC needs no scheme.
+            parts = urlsplit(endpoint if "//" in endpoint else f"//{endpoint}")
+            port = parts.port or (443 if parts.scheme == "https" else 80)
+            socket.create_connection((parts.hostname or "", port), EXPORTER_S).close()
+    except (OSError, ValueError) as error:
         return check(name, False, f"cannot connect to {endpoint}: {error}", "start the trace collector")
-    return check(name, True, f"OTLP to {endpoint}")
+    return check(name, True, "; ".join((detail, *settings.warnings)), warn=bool(settings.warnings))

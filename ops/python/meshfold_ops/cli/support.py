@@ -14,6 +14,7 @@ from typing import TypeVar
 import msgspec
 
 from meshfold_core.errors import ConfigError, GrantDenied, GrantExpired, GrantRevoked, MeshfoldError
+from meshfold_core.kernel.active_span import active_span
 from meshfold_core.logs import escape_record, printable
 from meshfold_core.model.registry import ExitCode
 from meshfold_mesh.base.durations import parse_duration
@@ -99,7 +100,7 @@ def exit_code_of(error: MeshfoldError) -> ExitCode:
 
 
 class _JsonLines(logging.Formatter):
-    """Formats log records as JSON lines with time, level, logger and message."""
+    """Formats log records as JSON lines with time, level, logger, message and the active span."""
 
     def format(self, record: logging.LogRecord) -> str:
         document = {
@@ -109,9 +110,19 @@ class _JsonLines(logging.Formatter):
             "logger": record.name,
             "message": record.getMessage(),
         }
+        if (span := active_span()) is not None:
+            document |= {"trace_id": span.trace.hex(), "span_id": span.span.hex()}
         if record.exc_info:
             document["exception"] = self.formatException(record.exc_info)
         return json.dumps(document)
+
+
+class _TextLines(logging.Formatter):
+    """Appends the id of the active trace to the message."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        span = active_span()
+        return super().formatMessage(record) + ("" if span is None else f" trace_id={span.trace.hex()}")
 
 
 def configure_logs(level: str | None, form: str | None) -> None:
@@ -129,6 +140,6 @@ def configure_logs(level: str | None, form: str | None) -> None:
     handler = logging.StreamHandler(sys.stderr)
     # Escape the records of apps and libraries too, because they can quote other nodes.
     handler.addFilter(escape_record)
-    text = logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
+    text = _TextLines("%(asctime)s %(levelname)s %(name)s: %(message)s")
     handler.setFormatter(_JsonLines() if form == "json" else text)
     logging.basicConfig(level=(level or "warning").upper(), handlers=[handler], force=True)

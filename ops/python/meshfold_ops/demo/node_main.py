@@ -139,7 +139,9 @@ async def run(name: str, context: Path, marks: dict[str, str] | None) -> None:
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, stop.set)
     # `up` shows a trace, so spans are recorded without a receiver, too. Each node is its own service.
-    telemetry = replace(TelemetrySettings.from_environ(os.environ), on=True, service=None)
+    # Each node of the demo is a service of its own.
+    os.environ.pop("OTEL_SERVICE_NAME", None)
+    telemetry = replace(TelemetrySettings.from_environ(os.environ), on=True)
     async with Node(name, Context.load(context), telemetry=telemetry) as node:
         notify_parent("identity", name=name, id=node.id, incarnation=node.incarnation)
         if marks is None:

@@ -81,6 +81,7 @@ impl<S: Shape> Windowed<S> {
         }
         let mut blank = summary.latest().clone().with(Value::None);
         blank.lineage.parents = blank.lineage.parents.pop().into_iter().collect();
+        blank.lineage.context = blank.lineage.context.take().and_then(|all| all.inherited());
         blank.taints = 0;
         let until = (self.memory.expire).map_or(NOTHING, |ns| pane.end.saturating_add(ns));
         Some(Box::new(Known {

@@ -12,6 +12,7 @@ import contextlib
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn
 
 from meshfold_core.concurrency.scope import Scope
@@ -34,6 +35,7 @@ from meshfold_mesh.consumers.partitions.assignment import task_names
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.supervisor import is_transient
+from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.handler_calls import RETRY_FOREVER, HandlerCalls
 from meshfold_mesh.delivery.handler_spec import HandlerSpec
 from meshfold_mesh.delivery.keyed_queue import WaitingEvent
@@ -188,6 +190,7 @@ class HandlerRunner(TaskRunner):
         self._guard = CrashLoopDetector(
             self._state.head.crashes, self._state.commit, has_survived=has_survived
         )
+        self.dead.on_event = partial(context.diagnostics.recorder.dead_letter, definition.name.consumer)
         scope.defer(self._state.end)
         #: Owns the reading and the calls, so that both stop before the final checkpoint.
         self._working = scope.child("working")
@@ -388,6 +391,10 @@ class HandlerRunner(TaskRunner):
             self._renew_letter(ticket, reason, attempts)
         else:
             self._dead_letter(_FailedEvent(ticket, waiting.event.seq, reason, attempts))
+
+    def stored_batch(self, ticket: Ticket) -> Batch | None:
+        """See `EventSource.stored_batch`."""
+        return None if isinstance(ticket, DeadLetterRecord) else ticket.opened.batch
 
     def guard(self, event: Event[Any]) -> AbstractAsyncContextManager[None] | None:
         """See `CrashLoopDetector.isolated`."""

@@ -229,11 +229,15 @@ class GraphDefinition(TaskDefinition):
             )
         )
         context.me.apply_format_level(graph.graph)
+        recorder = context.diagnostics.recorder
+        graph.dead.on_event = partial(recorder.dead_letter, spec.name.consumer)
         async with (
+            contextlib.AsyncExitStack() as recording,
             _closing(graph),
             contextlib.aclosing(self._follow(context, checkpoints, graph)) as inputs,
             context.scope.child("run") as scope,
         ):
+            recording.enter_context(recorder.including(graph.graph, consumer=spec.name.consumer))
             # A rewind that publishes nothing would lose the results of live events.
             if self.live_inputs and not (graph.rewind is not None and graph.rewind.is_silent):
                 streams = self._subscribe(context, scope) if self._streams is None else self._streams
@@ -242,7 +246,12 @@ class GraphDefinition(TaskDefinition):
                 )
             inputs.start(scope)
             steps = StepRunner(
-                context.scope, context.scheduler, graph, inputs, self._judge_probe(head, checkpoints)
+                context.scope,
+                context.scheduler,
+                graph,
+                inputs,
+                self._judge_probe(head, checkpoints),
+                recorder,
             )
             graph.task.windows = [
                 ReaderWindow(context, scope, graph.graph, port.route, *port.window)
@@ -252,10 +261,7 @@ class GraphDefinition(TaskDefinition):
             await _start(graph, steps, scope)
             error = ""
             try:
-                with (
-                    context.diagnostics.recorder.including(graph.graph),
-                    context.me.graph.payloads.including(graph.graph, spec.outputs),
-                ):
+                with context.me.graph.payloads.including(graph.graph, spec.outputs):
                     yield GraphRunner(context, self, checkpoints, graph, inputs, steps)
             except TooLarge as too_large:
                 error = too_large.what if too_large.fields.get("because") == "step" else ""

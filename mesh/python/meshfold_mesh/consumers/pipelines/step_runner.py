@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar, cast
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import Subtasks
+from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.event import Event
 from meshfold_mesh.consumers.fair_scheduler import FairScheduler
 from meshfold_mesh.consumers.pipelines.step_planner import SLOW_S, TRIES_MAX, StepPlanner
@@ -18,6 +19,8 @@ from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.delivery.call_threads import CallThreads
+from meshfold_mesh.delivery.waits import record_waits
+from meshfold_mesh.telemetry import Recorder
 
 __all__ = ("StepRunner",)
 
@@ -36,7 +39,13 @@ class StepRunner:
     """
 
     def __init__(
-        self, scope: Scope, scheduler: FairScheduler, graph: TaskGraph, inputs: TaskInputs, last_error: str
+        self,
+        scope: Scope,
+        scheduler: FairScheduler,
+        graph: TaskGraph,
+        inputs: TaskInputs,
+        last_error: str,
+        recorder: Recorder,
     ) -> None:
         #: held while a step runs
         self.between_steps = asyncio.Lock()
@@ -58,6 +67,9 @@ class StepRunner:
         self._graph = graph
         self._inputs = inputs
         self._last_error = last_error
+        self._recorder = recorder
+        #: the id of the last event whose waits were recorded, which a retry must not repeat
+        self._waited = ""
         self._planner = StepPlanner(graph.head.probe)
 
     @property
@@ -228,10 +240,19 @@ class StepRunner:
         self._is_in_step = True
         graph.set_input_time(self._inputs.stored_ns)
         stored_ns = self._inputs.stored_times()
+        begun_ns = SystemClock.wall_ns()
         count = graph.task.take(events[0].route, events, stored_ns)
+        if self._recorder.is_on and (count or graph.paused_s):
+            self._record_waits(events[: max(1, count)], begun_ns)
         if stored_ns:
             graph.set_input_time(stored_ns[max(0, count - 1)])
         return count, self._scope.loop.time() - begun_s, graph.output_bytes - output_bytes
+
+    def _record_waits(self, events: list[Event[Any]], until_ns: int) -> None:
+        for event, batch in zip(events, self._inputs.stored_batches(), strict=False):
+            if event.sampled and event.id != self._waited:
+                self._waited = event.id
+                record_waits(self._recorder, self._graph.spec.name.consumer, event, batch, until_ns)
 
     def _done(self, count: int, seconds: float, output_bytes: int) -> None:
         self._graph.head.probe = None

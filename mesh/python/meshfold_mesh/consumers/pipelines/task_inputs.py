@@ -16,9 +16,9 @@ import contextlib
 import math
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from itertools import takewhile
+from itertools import repeat, takewhile
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.concurrency.scope import Scope
@@ -198,6 +198,12 @@ class TaskInputs(ABC):
     def stored_times(self) -> list[int]:
         """Return when each event of the last work item was stored, if it has several batches."""
         return [current.batch.stored_ns for current in self._joined for _ in current.plain_events]
+
+    def stored_batches(self) -> Iterable[Batch]:
+        """Return the batch of each event of the last work item. Live and redriven events have none."""
+        if self._joined:
+            return [current.batch for current in self._joined for _ in current.plain_events]
+        return repeat(self._batches[0].batch) if self.stored_ns else ()
 
     def _push_report(self, batch: Batch, content: bytes) -> None:
         """Deliver progress of a batch's producer."""

@@ -200,7 +200,7 @@ class BrokerBatches:
             return None
         first = run.frames[0]
         last = run.frames[-1]
-        batch = self._add(last.entry, last.route, run.opened, run.description)
+        batch = run.with_times(self._add(last.entry, last.route, run.opened, run.description))
         self.missing.reach(first.route, first.entry.seq)
         self._frames.pass_over(len(run.frames))
         return batch and self.missing.recover(batch)

@@ -6,14 +6,16 @@ ends the run, and then takes the normal path.
 
 from __future__ import annotations
 
-from itertools import takewhile
+from itertools import accumulate, takewhile
 from typing import Final, NamedTuple, Protocol
+
+from msgspec.structs import replace
 
 from meshfold_core.errors import DecodeError, FrameRejected, KeyMissing
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.log.reading.frames import StoredFrame
-from meshfold_native import batch_times, join_batches
+from meshfold_native import batch_times, join_batches, sampled_in_batch
 from meshfold_security import Opened
 from meshfold_security.frame import Flags
 from meshfold_security.linked_frames import LINKED_BYTES_MAX
@@ -36,6 +38,12 @@ class CoalescedFrames(NamedTuple):
     frames: list[StoredFrame]
     opened: Opened
     description: bytes
+    #: See `Batch.frame_times`.
+    times: tuple[tuple[int, int, int], ...]
+
+    def with_times(self, batch: Batch | None) -> Batch | None:
+        """Add the times of the frames to their batch."""
+        return replace(batch, frame_times=self.times) if batch and self.times else batch
 
 
 class _Upcoming(Protocol):
@@ -110,8 +118,14 @@ class FrameCoalescer:
         header = last.opened.header._replace(
             first_seq=batch.last_seq + 1, n_events=events, hlc=linked[-1].hlc
         )
+        counts = accumulate(frame.n_events for frame in linked) if sampled_in_batch(meta) else ()
+        times = tuple(
+            (batch.last_seq + count, own.hlc, frame.entry.time_ns)
+            for count, own, frame in zip(counts, linked, frames, strict=False)
+        )
         return CoalescedFrames(
             frames[: len(linked)],
             Opened(header, last.opened.sender, envelope + meta, payload),
             batch.description,
+            times,
         )

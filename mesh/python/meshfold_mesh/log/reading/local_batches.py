@@ -278,7 +278,7 @@ class LocalBatches:
         action = self._broker.action_for(route)
         self._opener.require(action, route)
         if join and reader is self._last and (run := self._runs.next()) is not None:
-            batch = self._add(run.frames, run.opened, run.description)
+            batch = run.with_times(self._add(run.frames, run.opened, run.description))
             for _ in run.frames:
                 reader.advance()
             return batch

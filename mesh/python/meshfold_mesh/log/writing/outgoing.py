@@ -37,7 +37,6 @@ from meshfold_mesh.log.writing.writer import CONFIRM_S, IDLE_S, RouteWriter
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.acknowledgements import AcknowledgingPartitions
-from meshfold_mesh.protocol.site_names import SPANS
 from meshfold_native import running_turn, stamps_events
 from meshfold_security import Keyring
 
@@ -166,7 +165,7 @@ class DurablePublisher(Publisher):
                 add=self.writer.add,
             )
             self._storing.spawn("writing snapshots", self._compact(snapshots))
-        elif self.route.addr != SPANS:
+        else:
             self._storing.spawn("reporting progress", self._report_progress())
         await self.outbox.until(lambda: self._is_ready() or self.writer.refusal)
         self._show_state()
@@ -183,7 +182,7 @@ class DurablePublisher(Publisher):
 
     def _record_events(self) -> None:
         graph = self._me.graph
-        if self.options.delivery != "latest" and self.route.addr != SPANS:
+        if self.options.delivery != "latest":
             self._reporter.record_events(
                 is_stamped=stamps_events(graph, self.route)
                 or self.stamped_by_sources == graph.flow.published(self.route)

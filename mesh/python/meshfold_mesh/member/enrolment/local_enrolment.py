@@ -32,7 +32,7 @@ from meshfold_mesh.member.enrolment.grant_files import (
 from meshfold_mesh.member.enrolment.permissions import permissions
 from meshfold_mesh.member.enrolment.restart_state import RestartState
 from meshfold_mesh.member.enrolment.voter_state import ever_changed
-from meshfold_mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION, MIRRORS, SPANS
+from meshfold_mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION, MIRRORS
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.rules.reserved_names import RESERVED_NAMES, reject_reserved_name
 from meshfold_mesh.rules.verbs import ADMIN, CALLS, READING, capabilities_of, route_pattern
@@ -235,7 +235,6 @@ def capabilities_for(name: str, *, is_open: bool, operator: bool = False) -> tup
     if name.startswith(LINK_PREFIX) and not operator:
         return (
             Capability(Action.OWN | READING, f"{MIRRORS}.>"),
-            Capability(Action.OWN | READING, SPANS.text),
             Capability(Action.LEAD, election_address(LINKS_ELECTION).text),
         )
     if operator:

@@ -61,13 +61,9 @@ from meshfold_mesh.protocol.node_queries import (
     RoutePreview,
 )
 from meshfold_mesh.protocol.traces import (
-    NEW_SPANS,
     NO_TRACE,
     TRACE,
-    NewSpans,
-    NewSpansQuery,
     Trace,
-    TracedSpan,
     TraceQuery,
 )
 from meshfold_mesh.rpc.responder import Responder
@@ -77,8 +73,6 @@ from meshfold_security import Identity
 
 __all__ = ("NodeQueries",)
 
-#: Maximum number of spans in one response.
-NEW_SPANS_MAX = 512
 #: A preview has this much of a key.
 KEY_CHARS_MAX = 200
 
@@ -107,7 +101,6 @@ class NodeQueries:
         responder.serve(PREVIEWS, self._previews)
         responder.serve(WHY, self._why)
         responder.serve(TRACE, self._trace)
-        responder.serve(NEW_SPANS, self._new_spans)
         responder.serve(REFUSALS, self._refusals)
         responder.serve(EXCEPTIONS, self._exceptions)
         responder.serve(EXPLAIN, self._explain)
@@ -215,20 +208,6 @@ class NodeQueries:
             if record.trace == newest.trace and authorizer.may_read(record.route)
         )
         return Trace(newest.trace.hex(), newest.event, spans_of(shown, recorder.attributes, self._me.name))
-
-    async def _new_spans(self, sender: Identity, asked: NewSpansQuery) -> NewSpans:
-        authorizer = self._authorizer_of_member(sender)
-        recorder = self._diagnostics.recorder
-        run = self._me.graph.incarnation.hex()
-        place = asked.places.get(run, 0)
-        first, span_records = recorder.after(place, NEW_SPANS_MAX)
-        spans = [
-            TracedSpan(record.trace.hex(), span)
-            for record in span_records
-            if authorizer.may_read(record.route)
-            for span in spans_of([record], recorder.attributes, self._me.name)
-        ]
-        return NewSpans(run, first + len(span_records), spans, first - place)
 
     async def _audit(self, sender: Identity, asked: AuditQuery) -> AuditTail:
         me = self._me

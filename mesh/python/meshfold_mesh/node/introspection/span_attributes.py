@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import lru_cache
 from typing import Final
 from urllib.parse import urlsplit
@@ -24,9 +25,14 @@ SUITE: Final = "AES-256-GCM"
 
 
 def span_attributes(
-    context: Context, directory: Directory, book: GrantStore, subjects: Subjects, bridges: Bridges
+    base: SpanAttributes,
+    context: Context,
+    directory: Directory,
+    book: GrantStore,
+    subjects: Subjects,
+    bridges: Bridges,
 ) -> SpanAttributes:
-    """Return the functions that compute the attributes.
+    """Return `base` with the functions that compute the attributes.
 
     They run in the thread that exports spans, and have no side effects.
     """
@@ -66,4 +72,4 @@ def span_attributes(
             attributes["meshfold.grant.id"] = decision.grant.hex()
         return attributes
 
-    return SpanAttributes(of_route, of_sender)
+    return replace(base, of_route=of_route, of_sender=of_sender)

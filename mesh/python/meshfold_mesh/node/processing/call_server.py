@@ -40,7 +40,7 @@ from meshfold_mesh.protocol.site_names import LINK_PREFIX
 from meshfold_mesh.rpc.call_route import CallRoute
 from meshfold_mesh.rpc.call_values import ValueReader, serving_for, typed_value
 from meshfold_mesh.telemetry import Recorder
-from meshfold_mesh.telemetry.app_spans import app_span
+from meshfold_mesh.telemetry.app_spans import call_span
 from meshfold_security import Identity
 
 __all__ = ("CallServer",)
@@ -178,7 +178,7 @@ class CallServer(Bridge):
     async def _outcome(self, party: str, request: object, parent: str | None) -> InvocationOutcome:
         call = self._call
         try:
-            with app_span(self._recorder, "serve", call.request.text, call.text, parent):
+            with call_span(self._recorder, "serve", call.request.text, call.text, parent):
                 answer = typed_value(call.response, await self._run(party, request), "the answer")
         except Exception as error:  # noqa: BLE001 - the caller raises it
             return self._failed(error)

@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec import structs
 
+from meshfold_consensus.token import election_address
 from meshfold_core.errors import ConfigError, FrameRejected, GrantDenied
 from meshfold_core.model.address import check_site
 from meshfold_core.model.registry import Action
@@ -34,7 +35,7 @@ from meshfold_mesh.protocol.links import (
     WithdrawnTokens,
     WithdrawTokens,
 )
-from meshfold_mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION, SPANS
+from meshfold_mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.policy.enrol_keys import FIRST_ID
 from meshfold_mesh.voter.policy.policy_rules import topmost
@@ -63,10 +64,10 @@ def require_link_node(book: GrantStore, sender: Identity) -> None:
             f"{sender.name} may not run the links",
             fix=f"use a node whose name begins with {LINK_PREFIX}",
             principal=sender.name,
-            action="OWN",
+            action="LEAD",
             route="",
         )
-    book.require(sender.tag, Action.OWN, SPANS)
+    book.require(sender.tag, Action.LEAD, election_address(LINKS_ELECTION))
 
 
 def _row(site: LinkedSite) -> SiteRow:
@@ -308,8 +309,8 @@ class LinkHandlers:
                     site,
                 )
         table = self._control.rules.current.link(site.link)
-        if table is not None and table.leaving:
-            paths = topmost(map(path_of, for_site(table.leaving, site.name)))
+        if table is not None and table.sends:
+            paths = topmost(map(path_of, for_site(table.sends, site.name)))
             await self._control.policy_store.revoke_and_rotate(set(), paths, members=False)
         return _row(site)
 

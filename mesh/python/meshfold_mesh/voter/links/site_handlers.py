@@ -21,7 +21,7 @@ from meshfold_mesh.member.enrolment.link_grants import carries, selects
 from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.limits import SITE_VOTER_CHANGES
 from meshfold_mesh.protocol.links import LinkedSite, ReportRevocations, SignedRevocations, SiteQuery
-from meshfold_mesh.protocol.site_names import LINK_PREFIX, SPANS, is_mirror, mirror_of
+from meshfold_mesh.protocol.site_names import LINK_PREFIX, is_mirror, mirror_of
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.protocol.vouchers import OpenVoucher, VoucherKeys, VouchRequest, VouchResponse
 from meshfold_mesh.voter.control import Control
@@ -139,7 +139,7 @@ class SiteHandlers:
             wanted["d"] = Action.PAYLOAD_OPEN
         for action in wanted.values():
             self._book.require(sender.tag, action, mirror)
-        if sender.name.startswith(LINK_PREFIX) and mirror.at_home != SPANS:
+        if sender.name.startswith(LINK_PREFIX):
             what = f"{sender.name} is the end of a link, and gets no keys of other sites"
             raise GrantDenied(
                 what,

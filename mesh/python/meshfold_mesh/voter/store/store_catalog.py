@@ -374,7 +374,7 @@ class StoreCatalog:
     def sent_patterns(self) -> dict[str, tuple[str, ...]]:
         """Return the patterns of the routes that the rules send to each linked site."""
         return {
-            site.name: for_site(table.leaving, site.name)
+            site.name: for_site(table.sends, site.name)
             for site in LinkRegistry(self._log).sites()
             if not site.removed_at and (table := self.rules.current.link_to(site.name, site.link)) is not None
         }
