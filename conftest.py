@@ -57,7 +57,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     is_candidate = item.get_closest_marker("soak_variants") and not item.get_closest_marker("soak")
     if is_candidate and _is_later_variant(item):
         item.add_marker("soak")
-    if "simulated_mesh" in getattr(item, "fixturenames", ()) or item.get_closest_marker("simulated"):
+    if "simulated_mesh" in getattr(item, "fixturenames", ()):
         item.add_marker("in_simulation")
 
 

@@ -1,4 +1,4 @@
-"""Failover pipelines, partitions and joins over a real server.
+"""Failover pipelines, partitions and joins.
 
 `tools/kill_workers.py` does the same with processes that are killed.
 """
@@ -56,6 +56,7 @@ def add_up(graph: Graph) -> None:
 
 
 @pytest.mark.parametrize("sent", [False, True])
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_outputs_of_the_last_commit_arrive_once(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, sent: bool
 ) -> None:
@@ -124,7 +125,6 @@ def test_the_commits_of_a_long_run_are_missed_and_stay_below_those_of_the_next_r
         assert number < next_number(0, token + marks + 1)
 
 
-@pytest.mark.simulated
 async def test_work_needs_its_grant_and_its_earlier_shape(mesh: LocalMesh) -> None:
     mesh.grant("outsider", Capability(Action.LEAD | Action.META_READ | Action.PAYLOAD_OPEN, ">"))
     async with (
@@ -184,6 +184,7 @@ async def test_a_backlog_larger_than_the_queue_of_a_partition_loses_nothing(mesh
         assert [one.value for one in sizes] == list(range(10_000, 12_000))
 
 
+@pytest.mark.real_server("it inspects the files of the server")
 async def test_the_state_survives_a_wiped_broker_in_the_memory_of_its_node(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
         hub.share(NUMBERS)
@@ -207,6 +208,7 @@ async def test_the_state_survives_a_wiped_broker_in_the_memory_of_its_node(mesh:
 
 
 @pytest.mark.parametrize("returns", ["newest", "outdated"])
+@pytest.mark.real_server("the server's own failures")
 async def test_a_broker_that_is_wiped_while_all_nodes_are_down_loses_no_state_silently(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, returns: str
 ) -> None:
@@ -239,7 +241,6 @@ def is_trimmed(consumer: Consumer) -> bool:
     return bool(consumer.running and vars(vars(checkpoints_of(consumer))["_trimmer"])["_marked"])
 
 
-@pytest.mark.simulated
 async def test_a_node_that_starts_after_a_key_rotation_takes_over(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, mesh.node("operator") as operator:
         hub.share(NUMBERS)
@@ -289,7 +290,6 @@ async def test_a_trace_continues_through_a_pipeline(
         assert cause.time <= made.start <= time.time_ns()
 
 
-@pytest.mark.simulated
 async def test_a_state_that_nobody_has_any_more_is_counted(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -311,7 +311,6 @@ async def test_a_state_that_nobody_has_any_more_is_counted(
         assert [one.value for one in totals] == [1, 1, 3]
 
 
-@pytest.mark.simulated
 async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh: LocalMesh) -> None:
     def grow(graph: Graph) -> None:
         graph.pipe(NUMBERS).scan(lambda data, size: data + bytes(size), b"").map(len).into(TOTALS)
@@ -332,7 +331,6 @@ async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh:
         assert [one.value for one in totals] == [600_000, 3_000_000, 3_000_001, 3_000_002]
 
 
-@pytest.mark.simulated
 async def test_partitions_move_while_the_voters_lose_their_leader(three: LocalMesh) -> None:
     voters = {name: three.node(name) for name in NAMES}
     source = route("line", "in", "numbers", schema=Schema.int(), retention="7d")
@@ -377,6 +375,7 @@ async def test_one_node_cannot_take_all_places_in_the_roster(
         await report(a, "four")
 
 
+@pytest.mark.real_server("the server's own failures")
 async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("operator") as operator, worker(mesh, "b") as b:
         hub.share(NUMBERS)
@@ -405,7 +404,6 @@ async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes
         assert values(await consume_all(mesh, TOTALS, name="early")) == [10]
 
 
-@pytest.mark.simulated
 async def test_a_silent_producer_shows_in_the_accounting_of_a_task_and_its_causes_are_stored(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -434,6 +432,7 @@ async def test_a_silent_producer_shows_in_the_accounting_of_a_task_and_its_cause
             ] == [("edge", True)]
 
 
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_work_that_runs_nowhere_is_a_problem(mesh: LocalMesh) -> None:
     async def problems() -> str:
         return str((await command(mesh, "status", "--json")).document["problems"])

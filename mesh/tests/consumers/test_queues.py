@@ -1,4 +1,4 @@
-"""Work queues over a real server."""
+"""Work queues."""
 
 from __future__ import annotations
 
@@ -32,7 +32,6 @@ def patient_queues(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshfold_mesh.consumers.queues.members.SILENT_NS", 600 * 10**9)
 
 
-@pytest.mark.simulated
 async def test_leases_and_waiting_jobs_survive_a_takeover(mesh: LocalMesh) -> None:
     rules: dict[str, Any] = {"capacity": 4, "job_lease": 600.0}
     mesh.grant("hub", Capability(Action.WRITE_REQUEST, "state.internal.consumers.squares.>"))
@@ -57,6 +56,7 @@ async def test_leases_and_waiting_jobs_survive_a_takeover(mesh: LocalMesh) -> No
         assert (group.acks, group.redeliveries) == (20, 0)
 
 
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_urgent_jobs_come_first_and_failed_ones_wait_for_the_backoff(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         shared = hub.share(JOBS)

@@ -29,6 +29,8 @@ from meshfold_mesh.node import Node
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_security import Keyring, NodeKeys, Opener, PolicyRecord, Sealer, voters_hash
 
+pytestmark = pytest.mark.real_server("what the server does with hostile messages")
+
 WAIT_S = 60.0
 ATTEMPTS = 10_000
 #: Sent before the attacker waits until they have arrived:

@@ -15,6 +15,8 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.live import FRAMES, FramesQuery
 from meshfold_mesh.transport.client import HardenedClient
 
+pytestmark = pytest.mark.real_server("the server's own failures")
+
 LEVEL = route("edge", "line", "level", schema=Schema.int())
 RATE_HZ = 2000
 

@@ -18,7 +18,6 @@ pytestmark = pytest.mark.slow
 IMAGE = route("edge", "camera", "image", schema=Schema.bytes("image"))
 
 
-@pytest.mark.simulated
 async def test_an_event_of_several_mib_arrives_whole_between_small_ones(mesh: LocalMesh) -> None:
     seed = random.randrange(2**32)
     values = [b"before", random.Random(seed).randbytes(5 * 1024 * 1024), b"after"]
@@ -47,6 +46,7 @@ async def test_an_event_of_several_mib_arrives_whole_between_small_ones(mesh: Lo
         assert parts_of(hub).diagnostics.refusals.rejected["replay"] >= before
 
 
+@pytest.mark.real_server("the server's own limits")
 async def test_one_beyond_all_chunks_is_counted_and_the_next_arrives(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         bridge = edge.share(IMAGE)

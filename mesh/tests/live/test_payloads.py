@@ -1,4 +1,4 @@
-"""Lazy payloads between nodes, over a real server."""
+"""Lazy payloads between nodes."""
 
 from __future__ import annotations
 
@@ -103,6 +103,7 @@ class Meter:
 
 
 @pytest.mark.parametrize("size", [4 << 20, 1 << 30])
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_over_two_hops_only_what_is_read_moves(mesh: LocalMesh, file: Path, size: int) -> None:
     """With MESHFOLD_FULL_SIZE=1, the large file is downloaded, too."""
     os.truncate(file, size)
@@ -248,6 +249,7 @@ async def from_store(node: Node, r: Route[bytes] = STORED_SCANS) -> Event[bytes]
         return await asyncio.wait_for(anext(events), WAIT_S)
 
 
+@pytest.mark.real_server("it inspects the files of the server")
 async def test_a_stored_payload_opens_by_range_while_its_owner_is_offline(
     mesh: LocalMesh, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -277,6 +279,7 @@ async def test_a_stored_payload_opens_by_range_while_its_owner_is_offline(
             await until(lambda: not meter.open)
 
 
+@pytest.mark.real_server("the server's own failures")
 async def test_a_payload_that_the_broker_lost_comes_from_its_owner_or_is_an_error(
     mesh: LocalMesh, file: Path
 ) -> None:

@@ -38,6 +38,7 @@ async def reading(node: Node, r: Route[Any]) -> list[Event[Any]]:
     return seen
 
 
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_a_late_reader_gets_the_newest_value_of_every_key_before_anything_newer(
     mesh: LocalMesh,
 ) -> None:
@@ -214,7 +215,6 @@ async def grant(mesh: LocalMesh, hub: Node, name: str, action: Action, *caveats:
         await operator.admin.query(GRANT_ISSUE, IssueGrant(made.raw), node="hub")
 
 
-@pytest.mark.simulated
 async def test_the_next_event_says_so_where_the_owner_does_not_answer_and_it_is_asked_again(
     mesh: LocalMesh,
 ) -> None:
@@ -243,7 +243,6 @@ async def test_the_next_event_says_so_where_the_owner_does_not_answer_and_it_is_
         assert seen[2].key == "a" and Taint.ORDER_KEYED in seen[2].taints
 
 
-@pytest.mark.simulated
 async def test_a_value_that_is_fetched_after_a_loss_does_not_overtake_frames(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
         await edge.share(STATE).ready(WAIT_S)
@@ -263,7 +262,6 @@ async def test_a_value_that_is_fetched_after_a_loss_does_not_overtake_frames(mes
         assert [event.value for event in seen] == [1, 2, 3]
 
 
-@pytest.mark.simulated
 async def test_what_was_lost_on_the_way_comes_back_if_it_is_the_newest_of_its_key(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
         await edge.share(STATE).ready(WAIT_S)

@@ -60,6 +60,7 @@ async def read(node: Node, r: Route[Any], count: int) -> list[Event[Any]]:
 
 
 @pytest.mark.covers("M6")
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_an_older_producer_on_another_node_is_upcast_on_the_reader(mesh: LocalMesh) -> None:
     old = thermo(V1)
     new = thermo(V2.accepts(V1, convert))

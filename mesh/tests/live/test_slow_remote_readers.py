@@ -79,6 +79,7 @@ async def accounts(hub: Node, r: Any = NUMBERS) -> FlowRow:
     return row
 
 
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_a_slow_reader_at_the_hub_loses_nothing_and_keeps_no_more_than_its_window(
     mesh: LocalMesh,
 ) -> None:
@@ -103,7 +104,6 @@ async def test_a_slow_reader_at_the_hub_loses_nothing_and_keeps_no_more_than_its
     assert (row.dropped, row.unexplained) == ({}, 0)
 
 
-@pytest.mark.simulated
 async def test_the_snapshot_shows_who_holds_a_route_up_and_how_much_it_still_takes(
     mesh: LocalMesh,
 ) -> None:
@@ -197,7 +197,6 @@ async def test_a_restarted_reader_and_a_restarted_producer_begin_anew(mesh: Loca
                 assert await drained(stream, 50) == list(range(50))
 
 
-@pytest.mark.simulated
 async def test_words_of_credit_that_are_lost_are_said_again(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -274,7 +273,6 @@ def out_edge(node: Node) -> int:
     return next(info.edge for info in node.graph.flow.credit() if info.authority == "bridge")
 
 
-@pytest.mark.simulated
 async def test_without_block_the_oldest_go_counted_at_both_ends_before_any_frame_shows_the_gap(
     mesh: LocalMesh,
 ) -> None:

@@ -37,6 +37,7 @@ from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.rules.links import CARRYING
 
 
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_a_consumer_resumes_while_the_producer_is_away(mesh: LocalMesh) -> None:
     async with mesh.node("hub"):
         for numbers in (range(100), range(100, 200)):
@@ -48,7 +49,6 @@ async def test_a_consumer_resumes_while_the_producer_is_away(mesh: LocalMesh) ->
         assert values(await consume_all(mesh, name="audit")) == list(range(200))
 
 
-@pytest.mark.simulated
 async def test_catching_up_under_live_events_neither_loses_nor_repeats(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("reader") as reader:
         shared = edge.share(COUNTS)
@@ -68,6 +68,7 @@ async def test_catching_up_under_live_events_neither_loses_nor_repeats(mesh: Loc
         assert [(row.offered, row.delivered, row.unexplained) for row in flow.flow] == [(5100, 5100, 0)]
 
 
+@pytest.mark.real_server("it needs a clock that advances while code runs")
 async def test_since_names_the_first_event(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
         shared = edge.share(COUNTS)
@@ -79,6 +80,7 @@ async def test_since_names_the_first_event(mesh: LocalMesh) -> None:
         assert values(await read_all(mesh, since=between)) == [4, 5, 6]
 
 
+@pytest.mark.real_server("it inspects the files of the server")
 async def test_large_events_are_stored_sealed_and_metadata_readers_get_no_payload(mesh: LocalMesh) -> None:
     blobs = [b"top secret", os.urandom(3_000_000), b"last"]
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
@@ -207,6 +209,7 @@ async def test_a_history_may_have_more_incarnations_than_the_engine_tracks(mesh:
             await read_all(mesh, route("edge", "line", "counts", schema=Schema.str(), retention="7d"))
 
 
+@pytest.mark.real_server("it inspects the files of the server")
 async def test_options_that_do_not_fit_are_refused(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
         cases: list[tuple[Any, Any, dict[str, Any], str]] = [

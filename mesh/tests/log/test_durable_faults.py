@@ -90,6 +90,7 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("loss", ["wiped", "rolled back"])
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_a_broker_that_lost_data_is_refilled(mesh: LocalMesh, tmp_path: Path, loss: str) -> None:
     def lose(folder: Path) -> None:
         shutil.rmtree(folder)
@@ -113,7 +114,6 @@ async def test_a_broker_that_lost_data_is_refilled(mesh: LocalMesh, tmp_path: Pa
         assert shared.counters["refilled"] == (20 if loss == "wiped" else 10)
 
 
-@pytest.mark.simulated
 async def test_an_entry_lost_in_the_middle_is_a_gap_until_its_producer_returns(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
@@ -135,7 +135,6 @@ async def test_an_entry_lost_in_the_middle_is_a_gap_until_its_producer_returns(m
         assert values(seen) == [0, 2, 1] and "ORDER_POSSIBLY_OUT_OF_ORDER" in seen[2].taints
 
 
-@pytest.mark.simulated
 async def test_deliveries_and_acknowledgements_that_get_lost_are_repeated(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -165,6 +164,7 @@ async def test_deliveries_and_acknowledgements_that_get_lost_are_repeated(
         assert values(seen) == [0, 1, 2, 3] and bridge.counters["duplicates"] >= 1
 
 
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_events_that_may_be_repeated_after_a_crash_are_marked(mesh: LocalMesh, tmp_path: Path) -> None:
     folder = mesh.state_dir / "nodes" / "reader"
     async with mesh.node("hub"), mesh.node("edge") as edge:
@@ -192,6 +192,7 @@ async def test_events_that_may_be_repeated_after_a_crash_are_marked(mesh: LocalM
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_a_pipeline_gives_the_same_results_after_kills_and_a_full_disk(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         seen = collect(hub, SUMS)
@@ -232,6 +233,7 @@ async def test_a_pipeline_gives_the_same_results_after_kills_and_a_full_disk(mes
         assert values(seen) == list(range(1, shared.counters["offered"] + 1))
 
 
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_a_sender_does_not_wait_for_the_voters_long_after_a_reconnect(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -248,7 +250,6 @@ async def test_a_sender_does_not_wait_for_the_voters_long_after_a_reconnect(
         await store(hub, shared, [1])
 
 
-@pytest.mark.simulated
 async def test_a_revocation_that_ends_before_the_producer_notices_keeps_the_order(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -268,6 +269,7 @@ async def test_a_revocation_that_ends_before_the_producer_notices_keeps_the_orde
         assert values(await read_all(mesh)) == [1, 2, 3]
 
 
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_events_that_waited_for_a_full_disk_are_stored_when_it_has_room(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -286,7 +288,6 @@ async def test_events_that_waited_for_a_full_disk_are_stored_when_it_has_room(
         await eventually(lambda: not shared.counters["pending"])
 
 
-@pytest.mark.simulated
 async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -329,6 +330,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
             assert values(seen) == [1, 2]
 
 
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
     r = route("edge", "line", "personal", schema=Schema.int(), shreddable=True, retention="7d")
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
@@ -346,6 +348,7 @@ async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
             assert (values(seen), bridge.counters["dropped"]) == ([2], {"epoch_unknown": 1})
 
 
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_a_member_can_neither_command_the_store_nor_change_another_route(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("liar") as liar:
         shared = edge.share(COUNTS)
@@ -402,6 +405,7 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
 @pytest.mark.parametrize(
     "limit", [{"retention_bytes": MIB}, {"retention_events": 8}, {"retention": "4s"}], ids=str
 )
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_a_route_is_purged_to_its_limit_and_others_keep_their_events(
     mesh: LocalMesh, limit: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -429,6 +433,7 @@ async def test_a_route_is_purged_to_its_limit_and_others_keep_their_events(
         assert (await hub.admin.query(DURABLE_STORE, NOTHING, node="hub")).losses == 0
 
 
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_a_full_store_refuses_events_and_loses_none(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -449,6 +454,7 @@ async def test_a_full_store_refuses_events_and_loses_none(
         assert values(await read_all(mesh, BLOBS)) == [blob, *[b"waits"] * 4]
 
 
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_snapshots_keep_latest_small_and_readable_after_a_rotation_and_a_wipe(mesh: LocalMesh) -> None:
     keys = [f"key-{number}" for number in range(10_000)]
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
@@ -474,7 +480,6 @@ async def test_snapshots_keep_latest_small_and_readable_after_a_rotation_and_a_w
         assert {one.key: one.value for one in events} == dict.fromkeys(keys, 19) | {"old": -1, keys[0]: 99}
 
 
-@pytest.mark.simulated
 async def test_any_voter_keeps_the_store_and_one_alone_serves_readers(three: LocalMesh) -> None:
     voters = Voters(three)
     await voters.start(*NAMES)
@@ -495,6 +500,7 @@ async def test_any_voter_keeps_the_store_and_one_alone_serves_readers(three: Loc
 
 
 @pytest.mark.parametrize("flags", [None, "js_ack_fc_v2: true"])
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_other_servers_work_or_say_what_is_missing(
     mesh: LocalMesh, tmp_path: Path, flags: str | None
 ) -> None:
@@ -519,6 +525,7 @@ async def test_other_servers_work_or_say_what_is_missing(
         server.stop()
 
 
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_a_cluster_loses_no_event_with_the_leader_of_the_stream(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
@@ -559,6 +566,7 @@ def test_work_is_taken_over_while_the_leader_of_the_stream_dies(
     takeover(0, True, cluster=True)
 
 
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_commands_show_check_and_purge_the_store(mesh: LocalMesh) -> None:
     async def run(*words: str) -> Any:
         command = sys.executable, "-m", "meshfold", *words, "--json"
@@ -579,6 +587,7 @@ async def test_commands_show_check_and_purge_the_store(mesh: LocalMesh) -> None:
         assert (await api(hub, "INFO"))["state"]["messages"] == 0
 
 
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_an_owner_cannot_hide_the_size_of_its_entries(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         parts = parts_of(edge)
@@ -606,6 +615,7 @@ async def test_an_owner_cannot_hide_the_size_of_its_entries(mesh: LocalMesh) -> 
         await stream_shrinks(hub, "messages", 0)
 
 
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_a_share_closes_although_its_first_cancellation_is_lost(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -625,6 +635,7 @@ async def test_a_share_closes_although_its_first_cancellation_is_lost(
 
 
 @pytest.mark.parametrize("damage", ["flipped bit", "flipped bit, no reader", "truncated", "deleted stream"])
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_a_damaged_store_is_noticed_and_refilled(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, damage: str
 ) -> None:
@@ -655,6 +666,7 @@ async def test_a_damaged_store_is_noticed_and_refilled(
         assert (await hub.admin.query(DURABLE_STORE, NOTHING, node="hub")).losses == 1
 
 
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_a_reader_whose_queue_overflows_loses_nothing(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -669,6 +681,7 @@ async def test_a_reader_whose_queue_overflows_loses_nothing(
             assert [(await log_reader.next()).first_seq for _ in range(6)] == [1, 2, 3, 4, 5, 6]
 
 
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_a_killed_server_loses_nothing_and_ends_the_requests_under_way(mesh: LocalMesh) -> None:
     assert mesh.server is not None
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
@@ -691,6 +704,7 @@ async def test_a_killed_server_loses_nothing_and_ends_the_requests_under_way(mes
         await eventually(lambda: values(seen) == [1])
 
 
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_an_entry_that_a_busy_server_refuses_is_sent_again(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -710,6 +724,7 @@ async def test_an_entry_that_a_busy_server_refuses_is_sent_again(
         assert not refusals and values(await read_all(mesh)) == [1]
 
 
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_doctor_finds_a_server_that_is_not_strict(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -723,6 +738,7 @@ async def test_doctor_finds_a_server_that_is_not_strict(
         assert "strict: false" in assess_store(hub.diagnostics.transport.server, await inspect_store(hub))[1]
 
 
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_a_producer_that_crashed_leaves_an_unknown_tail(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
@@ -736,6 +752,7 @@ async def test_a_producer_that_crashed_leaves_an_unknown_tail(mesh: LocalMesh) -
             assert bool(row.unknown_tail) != clean
 
 
+@pytest.mark.real_server("the failures of the server's own store")
 async def test_a_stored_payload_whose_index_has_several_parts_opens(
     mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -103,6 +103,7 @@ async def losses(hub: Node) -> int:
     ],
     ids=["below a name", "beside the entries of a route", "among its chunks"],
 )
+@pytest.mark.real_server("what the server does with hostile messages")
 async def test_long_subjects_cost_neither_the_voter_nor_a_reader_its_connection(
     mesh: LocalMesh, subject: str
 ) -> None:
@@ -126,6 +127,7 @@ async def test_long_subjects_cost_neither_the_voter_nor_a_reader_its_connection(
     assert "Slow Consumer" not in (mesh.state_dir / "server" / "log").read_text()
 
 
+@pytest.mark.real_server("what the server does with hostile messages")
 async def test_a_burst_that_filled_the_store_is_removed_without_reading_all_of_it(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(COUNTS).ready(WAIT_S)
@@ -141,6 +143,7 @@ async def test_a_burst_that_filled_the_store_is_removed_without_reading_all_of_i
             await confirmed(shared)
 
 
+@pytest.mark.real_server("what the server does with hostile messages")
 async def test_a_running_voter_removes_a_burst_with_wildcards_and_keeps_the_entries(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = edge.share(COUNTS)
@@ -168,7 +171,6 @@ def test_the_patterns_of_bursts_cover_no_durable_route() -> None:
     assert patterns("a.b.c.d.e.", "a.b.x.d.e.") == ["mf.id.s.here.a.b.x.d.e.*"]
 
 
-@pytest.mark.simulated
 async def test_routes_are_checked_in_turn_until_a_loss_is_found(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -226,7 +228,6 @@ async def only_events_are_left(mesh: LocalMesh, hub: Node, expected: list[int]) 
     assert values(await read_all(mesh)) == expected
 
 
-@pytest.mark.simulated
 async def test_an_expired_owner_keeps_what_it_stored_while_no_voter_ran_and_erases_nothing(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -249,7 +250,6 @@ async def test_an_expired_owner_keeps_what_it_stored_while_no_voter_ran_and_eras
         assert await losses(hub) == 0
 
 
-@pytest.mark.simulated
 async def test_a_revoked_owner_keeps_what_no_voter_had_counted_and_erases_nothing_after_a_change_of_leader(
     three: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -276,7 +276,6 @@ async def test_a_revoked_owner_keeps_what_no_voter_had_counted_and_erases_nothin
         await voters.stop(*voters.nodes)
 
 
-@pytest.mark.simulated
 async def test_the_events_of_a_revoked_owner_stay_when_the_stream_is_counted_again(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         owning = await grant(mesh, operator, "spare", Action.OWN)
@@ -299,6 +298,7 @@ async def test_the_events_of_a_revoked_owner_stay_when_the_stream_is_counted_aga
         assert await losses(hub) == 1
 
 
+@pytest.mark.real_server("what the server does with hostile messages")
 async def test_a_voter_from_a_backup_keeps_the_signed_entries_of_a_writer_that_it_does_not_know(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:

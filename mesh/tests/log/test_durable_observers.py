@@ -58,6 +58,7 @@ def attach(node: Node, how: str, handle: Callable[[int], None]) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_queues_with_default_options_get_all_of_a_backlog(mesh: LocalMesh, edge: Node) -> None:
     await stored(edge, range(3000))
     async with mesh.node("reader") as reader, asyncio.timeout(WAIT_S):

@@ -28,7 +28,7 @@ from meshfold_mesh.node import Node
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_server("what the server does with hostile messages")]
 
 WAIT_S = 30.0
 VARIANTS = 100

@@ -35,6 +35,7 @@ def board(node: Node, r: Route[Any]) -> dict[Any, Any]:
 
 
 @pytest.mark.parametrize("partitioned", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_a_display_has_the_current_outputs_after_a_takeover_and_a_restart(
     mesh: LocalMesh, partitioned: bool
 ) -> None:
@@ -75,6 +76,7 @@ async def test_the_highest_token_of_a_task_wins_and_excludes_no_other_task(mesh:
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_route_latest_looks_into_the_store(mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch) -> None:
     async def latest() -> str:
         return (await command(mesh, "route", "latest", COUNTS.text)).out
@@ -93,6 +95,7 @@ async def test_route_latest_looks_into_the_store(mesh: LocalMesh, monkeypatch: p
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_commands_show_an_output_without_readers_and_a_reader_without_events(mesh: LocalMesh) -> None:
     async def rows(*words: str) -> list[tuple[str | None, int]]:
         found = (await command(mesh, *words, "--json")).document["routes"]

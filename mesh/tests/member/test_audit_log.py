@@ -36,7 +36,6 @@ WAIT_S = 30.0
 FLOW = route("edge", "line", "flow", schema=Schema.int())
 
 
-@pytest.mark.simulated
 async def test_the_log_names_who_was_refused_what_and_why(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.share(FLOW).ready(WAIT_S)
@@ -68,6 +67,7 @@ async def test_the_log_names_who_was_refused_what_and_why(mesh: LocalMesh) -> No
     assert read_audit(lines, bytes.fromhex(audit_page.node_pub)).broken == ""
 
 
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_the_log_has_no_refusal_of_what_nobody_attempted(mesh: LocalMesh) -> None:
     state = route("panel", "line", "state", schema=Schema.int())
     async with (
@@ -146,6 +146,7 @@ def run_cli(*args: str) -> tuple[int, Any]:
     return result.exit_code, json.loads(result.stdout) if result.stdout.strip() else None
 
 
+@pytest.mark.real_server("blocking calls in real threads")
 def test_the_commands_list_rotate_and_read(mesh: LocalMesh) -> None:
     with mesh.node("hub") as hub, mesh.node("edge") as edge:
         edge.share(FLOW).ready(WAIT_S).result(WAIT_S)
@@ -165,7 +166,6 @@ def test_the_commands_list_rotate_and_read(mesh: LocalMesh) -> None:
         assert len(document["links"]) == 2
 
 
-@pytest.mark.simulated
 async def test_a_holder_passes_on_less_without_anybodys_help(mesh: LocalMesh) -> None:
     reading = Action.META_READ | Action.PAYLOAD_OPEN
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
@@ -202,6 +202,7 @@ async def test_a_holder_passes_on_less_without_anybodys_help(mesh: LocalMesh) ->
 
 
 @pytest.mark.covers("HK10")
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_copy_of_a_nodes_folder_fences_both_until_an_operator_decides(mesh: LocalMesh) -> None:
     folder = mesh.state_dir / "nodes" / "edge"
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
@@ -270,6 +271,7 @@ async def test_a_plain_restart_is_never_fenced(mesh: LocalMesh) -> None:
         assert parts_of(hub).sealing.opener.counters().get("incarnation", 0) == 0
 
 
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_where_a_reader_heard_several_lives_each_line_of_the_accounting_says_whose_it_is(
     mesh: LocalMesh,
 ) -> None:

@@ -29,7 +29,7 @@ from meshfold_mesh.protocol.keys import KEY_ROTATE, KEY_SHRED, RotateKey, ShredK
 from meshfold_mesh.protocol.members import MEMBER_RETIRE, MemberSelector
 from meshfold_security import NodeKeys
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_server("real disk writes")]
 
 
 @pytest.fixture

@@ -25,6 +25,8 @@ from meshfold_mesh.voter.state.credential_renewal import renew_grants
 from meshfold_security import NodeKeys, seal_secret, unseal_secret
 from meshfold_security.join import JoinToken
 
+pytestmark = pytest.mark.real_server("the server's own permissions")
+
 
 @pytest.fixture
 async def mesh(tmp_path: Path) -> AsyncIterator[Mesh]:

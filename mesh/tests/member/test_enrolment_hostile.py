@@ -32,6 +32,8 @@ from meshfold_security.join import (
     open_request,
 )
 
+pytestmark = pytest.mark.real_server("what the server does with hostile messages")
+
 #: How often the node asks, and what the broker does at each ask.
 ASKS = 10
 TRICKS_MAX = 6

@@ -59,6 +59,7 @@ async def test_a_route_works_after_both_nodes_restarted_without_a_voter(
         )
 
 
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_restarts_and_a_clock_that_is_set_back_do_not_extend_the_period(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -117,7 +118,6 @@ async def test_login_and_grant_outlast_the_longest_period(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("name", ["edge", "panel"])
-@pytest.mark.simulated
 async def test_a_node_that_alone_lost_the_voters_gets_new_keys_but_no_more_time_from_a_contact(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:

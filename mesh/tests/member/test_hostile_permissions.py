@@ -27,7 +27,7 @@ from meshfold_mesh.transport import Login, NatsTransport
 from meshfold_mesh.transport.broker import Permissions
 from meshfold_mesh.transport.broker.jwt import mint_user
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_server("the server's own permissions")]
 
 WAIT_S = 30.0
 SECRET = route("edge", "vault", "secret", schema=Schema.str())

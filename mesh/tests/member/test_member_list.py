@@ -38,7 +38,6 @@ def test_a_copy_catches_up_after_late_and_repeated_changes_of_several_voters(
             assert {tag: one for tag, one in copy.entries.items() if one.state != "gone"} == members
 
 
-@pytest.mark.simulated
 async def test_a_subscriber_gets_the_list_once_and_then_signed_changes(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("panel") as panel:
         parts = parts_of(panel)

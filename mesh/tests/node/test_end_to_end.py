@@ -23,6 +23,8 @@ from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant,
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 
+pytestmark = pytest.mark.real_server("the whole path, as a user runs it")
+
 WAIT_S = 60.0
 TEMPERATURE = route("edge", "thermal", "temperature", schema=Schema.float("Celsius"))
 

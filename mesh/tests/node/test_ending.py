@@ -84,6 +84,7 @@ async def test_the_error_of_a_command_is_no_failure_of_its_node(mesh: LocalMesh)
 
 
 @pytest.mark.parametrize("durable", [True, False], ids=["flushing", "draining"])
+@pytest.mark.real_server("blocking calls in real threads")
 def test_ctrl_c_hurries_a_close_that_waits_for_the_broker(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, durable: bool
 ) -> None:

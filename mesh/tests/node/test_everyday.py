@@ -141,7 +141,6 @@ async def test_a_refused_stream_or_pipeline_leaves_nothing_attached(simulated_me
     assert office.graph.flow.edges() == []
 
 
-@pytest.mark.simulated
 async def test_declarations_start_when_the_node_is_entered(mesh: mf.LocalMesh) -> None:
     mesh.grant("office", Capability(mf.Action.OWN, "state.internal.consumers.double.>"))
     office = mesh.node("office")

@@ -174,6 +174,7 @@ async def no_app(node: Node) -> list[Bridge | Consumer]:
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("it injects errors into the tasks of a real event loop")
 async def test_an_error_in_any_task_of_a_voter_is_in_the_log_and_in_status(
     mesh: LocalMesh, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -189,6 +190,7 @@ async def test_an_error_in_any_task_of_a_voter_is_in_the_log_and_in_status(
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("it injects errors into the tasks of a real event loop")
 async def test_an_error_in_any_task_of_a_node_is_in_the_log_and_in_status(
     mesh: LocalMesh, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -250,6 +252,7 @@ def task_named(node: Node, name: str) -> asyncio.Task[Any]:
     return task
 
 
+@pytest.mark.real_server("it injects errors into the tasks of a real event loop")
 async def test_a_node_that_has_failed_ends_its_block_and_the_voter_says_why(
     mesh: LocalMesh, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -28,6 +28,7 @@ DOUBLED = route("edge", "thermal", "doubled", schema=Schema.float("Celsius"))
 
 
 @pytest.mark.covers("M110", "M117")
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_another_nodes_graph_answers_typed_and_paged(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as hub:
         edge.graph.pipe(TEMPERATURE).map(lambda value: value * 2).into(DOUBLED)

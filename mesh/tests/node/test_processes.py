@@ -59,6 +59,7 @@ def in_child(work: Callable[[], None]) -> int:
 
 
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+@pytest.mark.real_server("real processes")
 def test_a_node_in_a_forked_child_raises_an_error_and_the_parent_goes_on(mesh: LocalMesh) -> None:
     with mesh.node("hub"), mesh.node("worker") as worker, mesh.node("reader") as reader:
         bridge = worker.share(NUMBER)
@@ -85,6 +86,7 @@ def test_a_node_in_a_forked_child_raises_an_error_and_the_parent_goes_on(mesh: L
 
 
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+@pytest.mark.real_server("real processes")
 def test_a_child_that_lives_on_does_not_keep_its_parents_node_from_starting_again(mesh: LocalMesh) -> None:
     with mesh.node("hub"):
         read, write = os.pipe()
@@ -101,6 +103,7 @@ def test_a_child_that_lives_on_does_not_keep_its_parents_node_from_starting_agai
         os.waitpid(child, 0)
 
 
+@pytest.mark.real_server("real processes")
 async def test_the_folder_of_a_joined_node_and_that_of_a_mesh_can_be_moved(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
@@ -146,6 +149,7 @@ def test_a_user_without_a_home_runs_a_mesh_and_names_its_context(
         assert hub.name == "hub"
 
 
+@pytest.mark.real_server("real processes")
 async def test_a_voter_waits_for_its_server_and_a_new_node_as_long_as_it_is_told(mesh: LocalMesh) -> None:
     assert mesh.server is not None and mesh.context is not None
     # Known here before the server is gone.
@@ -168,6 +172,7 @@ async def test_a_voter_waits_for_its_server_and_a_new_node_as_long_as_it_is_told
     await hub.__aexit__(None, None, None)
 
 
+@pytest.mark.real_server("real processes")
 async def test_node_run_of_a_new_node_waits_for_its_server_as_long_as_it_is_told(mesh: LocalMesh) -> None:
     assert mesh.server is not None and mesh.context is not None
     async with mesh.node("hub"):
@@ -212,7 +217,6 @@ async def test_node_run_of_a_new_node_waits_for_its_server_as_long_as_it_is_told
         await process.communicate()
 
 
-@pytest.mark.simulated
 async def test_a_node_waits_longer_for_a_voter_that_is_slower_than_its_first_question_allows(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -234,6 +238,7 @@ async def test_a_node_waits_longer_for_a_voter_that_is_slower_than_its_first_que
         assert 1 < asked < 10
 
 
+@pytest.mark.real_server("real processes")
 def test_health_is_served_for_all_nodes_of_a_program_until_the_last_one_ends(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -263,6 +268,7 @@ async def app(node, stop):
 """
 
 
+@pytest.mark.real_server("real processes")
 async def test_node_run_asks_systemd_for_its_shutdown_timeout_and_a_second_ctrl_c_ends_the_wait(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:

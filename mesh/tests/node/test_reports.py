@@ -20,7 +20,6 @@ ROUTES = [route("hub", "plant", f"tag-{number:03}", schema=Schema.int()) for num
 FRAMES = route("hub", "door", "frames", schema=Schema.bytes())
 
 
-@pytest.mark.simulated
 async def test_a_report_has_exact_totals_and_the_rows_come_in_pages(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

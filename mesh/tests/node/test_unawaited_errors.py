@@ -62,6 +62,7 @@ async def test_the_error_of_a_reply_is_either_raised_or_logged_once(
     assert caplog.text.count("have not reached") == (use != "awaited")
 
 
+@pytest.mark.real_server("blocking calls in real threads")
 def test_a_script_is_warned_only_of_calls_that_did_not_succeed(
     mesh: mf.LocalMesh, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -25,6 +25,7 @@ PRESSURE = route("edge", "line", "pressure", schema=Schema.int())
 LEVEL = route("edge", "line", "level", schema=Schema.int())
 
 
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_a_reader_hears_the_owner_of_its_route_and_of_that_route_alone(mesh: LocalMesh) -> None:
     async with (
         mesh.node("hub") as hub,
@@ -53,6 +54,7 @@ async def test_a_reader_hears_the_owner_of_its_route_and_of_that_route_alone(mes
         assert "other" not in {member.name for node in (edge, panel) for member in node.diagnostics.members()}
 
 
+@pytest.mark.real_server("the server's own permissions")
 async def test_the_server_lets_nobody_but_voters_hear_the_heartbeats_of_others(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("panel") as panel:
         subjects = parts_of(panel).connection.subjects
@@ -95,6 +97,7 @@ async def test_an_owner_that_was_started_again_is_met_again(mesh: LocalMesh) -> 
         assert bridge.state == "ready"
 
 
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_command_follows_a_route_without_being_a_member(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(PRESSURE).ready(WAIT_S)

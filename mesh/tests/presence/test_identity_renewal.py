@@ -55,6 +55,7 @@ def age(mesh: LocalMesh, folder: Path) -> Identity:
     return old
 
 
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_a_grant_for_a_stated_time_ends_at_that_time_at_a_voter_too(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         held = parts_of(hub).trust.book.grants_of(parts_of(hub).me.identity.tag)

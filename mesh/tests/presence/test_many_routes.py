@@ -67,7 +67,6 @@ async def publish_on_all(edge: Node, panel: Node, value: float) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.simulated
 async def test_no_message_grows_with_the_number_of_routes(
     mesh: LocalMesh, sizes: Counter[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -96,6 +95,7 @@ async def test_no_message_grows_with_the_number_of_routes(
     }
 
 
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_a_heartbeat_looks_only_at_routes_that_have_changed(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
         await asyncio.gather(*[edge.share(r).ready(WAIT_S) for r in ROUTES[:20]])

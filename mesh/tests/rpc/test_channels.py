@@ -23,6 +23,7 @@ from meshfold_security.channel import REQUEST
 from meshfold_security.channel_table import ChannelTable
 
 
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_a_request_runs_once_whatever_becomes_of_its_channel(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -61,6 +62,7 @@ async def test_a_request_runs_once_whatever_becomes_of_its_channel(
         assert edge.graph.flow.published(LAMP.request) == 6
 
 
+@pytest.mark.real_server("it needs a clock that advances while code runs")
 async def test_a_device_runs_in_the_event_loop_only_while_it_is_quick(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,6 +22,7 @@ from meshfold_ops.cli import app as cli
 WAIT_S = 60.0
 
 
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_a_node_writes_its_own_keys_and_everyone_reads_them(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
         log = edge.control_log
@@ -89,7 +90,6 @@ async def test_a_change_whose_answer_was_lost_is_applied_once(
         assert (await edge.control_log.put("app/edge/count", b"2")) == index + 1
 
 
-@pytest.mark.simulated
 async def test_a_watch_is_gap_free_over_a_restart_of_the_voter(mesh: LocalMesh) -> None:
     hub = mesh.node("hub")
     await hub.__aenter__()
@@ -169,6 +169,7 @@ async def test_without_a_voter_a_call_ends_in_a_timeout(
             await edge.control_log.put("app/edge/x", b"1")
 
 
+@pytest.mark.real_server("blocking calls in real threads")
 def test_the_synchronous_form_reads_and_writes(mesh: LocalMesh) -> None:
     with mesh.node("hub"), mesh.node("edge") as edge:
         index = edge.control_log.put("app/edge/x", b"1").result(WAIT_S)
@@ -197,6 +198,7 @@ async def test_one_node_cannot_take_the_room_of_others_and_an_administrator_make
         await edge.control_log.put("app/edge/b", bytes(900))
 
 
+@pytest.mark.real_server("blocking calls in real threads")
 def test_commands_show_and_delete_what_applications_keep(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -89,6 +89,7 @@ async def led_once(node: Node, *fences: Fence) -> Token:
 
 
 @pytest.mark.covers("M124")
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_one_leads_and_the_next_one_has_a_higher_token(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         first = await led_once(edge)
@@ -137,6 +138,7 @@ async def test_a_second_campaign_of_one_object_is_refused(mesh: LocalMesh) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("real processes")
 async def test_a_holder_that_is_killed_is_followed_by_a_higher_token_and_fenced(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
@@ -187,6 +189,7 @@ async def stopped_outside(pid: int, fence: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("real processes")
 async def test_a_holder_that_stood_still_writes_nothing_behind_its_successor(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
@@ -312,6 +315,7 @@ async def test_who_owns_routes_leads_nothing_but_what_it_was_granted(mesh: Local
                     await outsider.election(name).campaign()
 
 
+@pytest.mark.real_server("blocking calls in real threads")
 def test_the_synchronous_form_leads_too(mesh: LocalMesh) -> None:
     tokens: list[int] = []
     with mesh.node("hub") as hub:
@@ -323,6 +327,7 @@ def test_the_synchronous_form_leads_too(mesh: LocalMesh) -> None:
     assert tokens[0] < tokens[1]
 
 
+@pytest.mark.real_server("blocking calls in real threads")
 def test_a_name_that_cannot_be_one_is_refused(mesh: LocalMesh) -> None:
     for name in ("", "Line", "a b", "/x", "x" * 129, "a:b"):
         with pytest.raises(WiringError, match="election"):

@@ -69,6 +69,7 @@ async def test_nobody_has_a_node_speak_where_it_may_not_speak_itself(mesh: Local
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_retired_node_is_answered_nothing_where_its_login_still_lives(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("leaver") as leaver:
         parts = parts_of(leaver)

@@ -85,6 +85,7 @@ def catalog_row(r: Route[Any], **fields: Any) -> RouteRow:
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_an_answer_that_is_none_is_refused_and_its_sender_named(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder, mesh.node("operator") as operator:
         await until(lambda: parts_of(hub).trust.directory.alive(parts_of(intruder).me.identity.tag))
@@ -188,6 +189,7 @@ async def test_who_may_not_read_all_routes_learns_of_problems_but_not_their_text
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_what_a_node_says_of_routes_counts_as_far_as_its_grants_go(mesh: LocalMesh) -> None:
     async with (
         mesh.node("hub") as hub,
@@ -215,6 +217,7 @@ async def test_what_a_node_says_of_routes_counts_as_far_as_its_grants_go(mesh: L
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_node_that_reads_by_name_is_neither_ended_nor_misled_by_another(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider", granted=False) as outsider:
         await edge.share(PRESSURE).ready(WAIT_S)

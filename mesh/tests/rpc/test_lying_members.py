@@ -35,6 +35,7 @@ READING = ("--action", "META_READ", "--action", "PAYLOAD_OPEN")
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_grant_goes_to_the_key_that_joined_under_the_name_and_not_to_who_calls_itself_so(
     mesh: LocalMesh,
 ) -> None:
@@ -55,6 +56,7 @@ async def test_a_grant_goes_to_the_key_that_joined_under_the_name_and_not_to_who
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_commands_reach_the_voter_whoever_else_says_that_it_leads(mesh: LocalMesh) -> None:
     asked: list[str] = []
     leads = GroupRow("control", "log", "intruder", 10**9, 10**9, "control:1000000000", ("intruder",))
@@ -76,6 +78,7 @@ async def test_commands_reach_the_voter_whoever_else_says_that_it_leads(mesh: Lo
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_revocation_that_the_voters_did_not_sign_is_no_success(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         issued = await command(mesh, "grant", "issue", "hub", SECRET.text, *READING, "--json")
@@ -90,6 +93,7 @@ async def test_a_revocation_that_the_voters_did_not_sign_is_no_success(mesh: Loc
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_name_in_use_is_refused_until_its_member_is_retired(mesh: LocalMesh, tmp_path: Path) -> None:
     async with mesh.node("hub") as hub:
         first = await join_as(mesh, "gate", tmp_path / "first")
@@ -122,6 +126,7 @@ async def test_two_nodes_that_join_under_one_name_at_once_do_not_both_get_in(
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_member_without_grants_holds_its_name_too(mesh: LocalMesh, tmp_path: Path) -> None:
     assert mesh.context is not None
     async with mesh.node("hub") as hub:

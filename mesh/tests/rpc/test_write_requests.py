@@ -55,6 +55,7 @@ async def led(node: Node, name: str) -> Token:
     return token
 
 
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_what_a_device_says_comes_back_and_the_owner_alone_publishes(mesh: LocalMesh) -> None:
     wish = route("panel", "ui", "wish", schema=Schema.str())
     async with writing(mesh) as (edge, panel, shadow):
@@ -108,6 +109,7 @@ async def test_requests_of_one_writer_are_taken_in_their_order(mesh: LocalMesh) 
         assert edge.share(LAMP.request).counters["writes"] == {"taken": 60, "refused": {}}
 
 
+@pytest.mark.real_server("the server's own permissions")
 async def test_without_a_grant_neither_side_lets_it_through(mesh: LocalMesh) -> None:
     async with writing(mesh) as (edge, _, _), mesh.node("outsider", granted=False) as outsider:
         with pytest.raises(GrantDenied, match="WRITE_REQUEST"):
@@ -200,7 +202,6 @@ async def test_the_owner_has_its_part_of_the_time_that_is_left_when_it_is_found(
 
 
 @pytest.mark.parametrize("time_ns", [2**63, -(2**63) - 1, 2**64 - 1])
-@pytest.mark.simulated
 async def test_a_time_beyond_64_bits_is_refused_on_both_sides_and_nothing_is_taken(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, time_ns: int
 ) -> None:
@@ -307,7 +308,6 @@ async def test_what_cannot_be_asked_says_why(mesh: LocalMesh) -> None:
         assert edge.graph.latest(LAMP.request) is None
 
 
-@pytest.mark.simulated
 async def test_two_owners_of_one_route_are_told_apart_by_name(mesh: LocalMesh) -> None:
     shared = route("pair", "valve", "open", schema=Schema.bool(), plane="write", variant="request")
     assert mesh.context is not None and mesh.context.authority_dir is not None
@@ -351,6 +351,7 @@ async def test_two_owners_of_one_route_are_told_apart_by_name(mesh: LocalMesh) -
         assert sum(parts_of(owners[0]).diagnostics.refusals.rejected.values()) == 0
 
 
+@pytest.mark.real_server("blocking calls in real threads")
 def test_the_command_asks_the_owner_and_prints_what_became_of_it(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

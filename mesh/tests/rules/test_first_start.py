@@ -23,7 +23,6 @@ till = ["till"]
 """
 
 
-@pytest.mark.simulated
 async def test_the_first_keys_come_with_a_grant_that_is_issued_concurrently(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,7 +1,7 @@
 """A whole mesh for a test: real files, and nodes in this process.
 
-Its server is real, and so is its time. A test with the marker `simulated` gets the simulated broker and
-simulated time instead.
+Its broker and its time are simulated. A test with the marker `real_server` gets a real NATS server and the
+wall clock instead.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 def _running(request: pytest.FixtureRequest, voters: Sequence[str]) -> Iterator[LocalMesh]:
     folder: Path = request.getfixturevalue("tmp_path")
     request.getfixturevalue("monkeypatch").setenv("MESHFOLD_CONTEXTS", str(folder / "contexts"))
-    if request.node.get_closest_marker("simulated"):
+    if not request.node.get_closest_marker("real_server"):
         from mesh.tests.support.simulated_server import simulated_local_mesh
 
         yield from simulated_local_mesh(request.getfixturevalue("simulated_mesh"), folder / "state", voters)
@@ -34,7 +34,7 @@ def _running(request: pytest.FixtureRequest, voters: Sequence[str]) -> Iterator[
 def patient_starts(request: pytest.FixtureRequest) -> Iterator[None]:
     """In real time, a busy machine must not make a node start without its mesh."""
     with pytest.MonkeyPatch.context() as patch:
-        if "simulated_mesh" not in request.fixturenames and not request.node.get_closest_marker("simulated"):
+        if not request.node.get_closest_marker("in_simulation"):
             patch.setattr("meshfold_mesh.node.startup.ALONE_S", WAIT_S)
         yield
 

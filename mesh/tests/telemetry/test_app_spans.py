@@ -16,8 +16,6 @@ from meshfold_mesh.telemetry import TelemetrySettings
 ORDERS = mf.route("shop/sales/orders", int, retention="1d")
 QUOTE = mf.call("office/sales/quote", int, int)
 
-pytestmark = pytest.mark.simulated
-
 
 async def place_an_order(mesh: mf.LocalMesh, tracer: trace.Tracer, settings: TelemetrySettings) -> list[str]:
     """Return the kinds of the spans that `office` has recorded in the trace of the request."""

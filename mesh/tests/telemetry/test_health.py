@@ -33,6 +33,8 @@ from meshfold_mesh.telemetry.health_server import HealthServer, Page, PageReques
 from meshfold_mesh.telemetry.metrics import SERIES_MAX, render
 from meshfold_mesh.telemetry.readiness import page_of, readiness_checks
 
+pytestmark = pytest.mark.real_server("a real HTTP port")
+
 WAIT_S = 60.0
 RAW = route("edge", "thermal", "raw", schema=Schema.float("Celsius"))
 

@@ -68,6 +68,7 @@ async def issue(mesh: LocalMesh, who: str, pattern: str, action: str) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_narrow_grant_to_administrate_reaches_nothing_else(mesh: LocalMesh, tmp_path: Path) -> None:
     async with mesh.node("hub") as hub:
         member = await join_as(mesh, "gate", tmp_path / "gate")
@@ -105,6 +106,7 @@ async def test_a_narrow_grant_to_administrate_reaches_nothing_else(mesh: LocalMe
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_nobody_learns_by_guessing_which_grants_there_are(mesh: LocalMesh, tmp_path: Path) -> None:
     async with mesh.node("hub"):
         member = await join_as(mesh, "gate", tmp_path / "gate")
@@ -137,6 +139,7 @@ async def test_who_may_not_read_a_route_does_not_learn_whether_it_is_there(
                 assert "may not" in answer.routes[0].denied
 
 
+@pytest.mark.real_server("blocking calls in real threads")
 def test_routes_that_a_node_has_no_grant_for_cost_no_more_than_its_allowance(mesh: LocalMesh) -> None:
     now_ns = [0]
     with mesh.node("hub") as hub:
@@ -153,6 +156,7 @@ def test_routes_that_a_node_has_no_grant_for_cost_no_more_than_its_allowance(mes
     assert book.probe.call_count > DENIED.amount + 10
 
 
+@pytest.mark.real_server("blocking calls in real threads")
 def test_routes_that_a_node_names_cost_an_allowance_once_and_nothing_when_named_again(
     mesh: LocalMesh,
 ) -> None:
@@ -170,6 +174,7 @@ def test_routes_that_a_node_names_cost_an_allowance_once_and_nothing_when_named_
     assert len(entitled.used(identity, names)) == CHECKED.amount + CHECKED.per_s
 
 
+@pytest.mark.real_server("blocking calls in real threads")
 def test_a_route_stays_checked_for_as_long_as_a_grant_has_the_right_that_allowed_it(mesh: LocalMesh) -> None:
     with mesh.node("hub") as hub:
         identity = parts_of(hub).me.identity
@@ -226,6 +231,7 @@ async def test_a_command_that_is_none_leaves_a_short_trace(mesh: LocalMesh, tmp_
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_grant_reaches_no_further_back_by_other_questions(mesh: LocalMesh, tmp_path: Path) -> None:
     async with mesh.node("hub") as hub:
         await hub.share(SECRET).ready(WAIT_S)
@@ -278,6 +284,7 @@ async def test_watches_take_no_thread_of_the_node_that_answers(mesh: LocalMesh) 
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_revoking_a_grant_takes_what_renewed_it_too(mesh: LocalMesh, tmp_path: Path) -> None:
     assert mesh.context is not None and mesh.context.authority_dir is not None
     issuer = AuthorityFolder.open(mesh.context.authority_dir).issuer

@@ -11,6 +11,8 @@ import pytest
 
 from meshfold_mesh.node.local_mesh import LocalMesh
 
+pytestmark = pytest.mark.real_server("real processes")
+
 WAIT_S = 100.0
 COMMON = """
 import asyncio, errno, os, sys, time

@@ -96,6 +96,7 @@ def login_of(folder: MemberFolder) -> str:
 
 
 @pytest.mark.parametrize("pattern", [LEVEL.address, BELOW_EDGE, ">"])
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_the_keys_of_an_expired_grant_open_no_new_events(
     mesh: LocalMesh, tmp_path: Path, pattern: str
 ) -> None:
@@ -148,6 +149,7 @@ async def test_an_expired_owner_is_cut_off_stays_a_member_and_can_get_a_new_gran
             await guest.share(LEVEL).ready(WAIT_S)
 
 
+@pytest.mark.real_server("the server's own permissions")
 async def test_keys_end_before_logins_and_are_rotated_once(
     mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -229,7 +231,6 @@ async def test_grants_that_expired_without_a_voter_cause_one_rotation_and_none_a
             await cut_off(hub, grants[0], client_of(mesh, folder, stolen))
 
 
-@pytest.mark.simulated
 async def test_the_next_leader_finishes_an_end_without_a_second_rotation(
     three: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -419,6 +420,7 @@ def test_the_keys_that_a_link_passed_to_another_site_are_lost_with_its_grant() -
     assert lost_paths(link, [grant_of(*capabilities)]) == []
 
 
+@pytest.mark.real_server("the server's own permissions")
 async def test_a_login_that_is_signed_meanwhile_does_not_undo_a_revocation(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

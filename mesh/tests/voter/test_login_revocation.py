@@ -40,7 +40,7 @@ from meshfold_mesh.transport.connection import NatsConnection
 from meshfold_mesh.transport.login import check_login, login_faults
 from meshfold_ops.cli.mesh_checks import MeshState, login_check
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_server("the server's own permissions")]
 
 OPEN = Permissions(pub=(">",), sub=(">",), allow_responses=True)
 

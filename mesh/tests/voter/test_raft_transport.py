@@ -72,7 +72,6 @@ async def attack(three: LocalMesh) -> AsyncIterator[Attack]:
     await voters.stop(*list(voters.nodes))
 
 
-@pytest.mark.simulated
 async def test_frames_that_are_no_voters_are_refused_and_counted(attack: Attack) -> None:
     control = attack.voters.control(attack.victim)
     session = parts_of(attack.voters.nodes[attack.victim])
@@ -132,7 +131,6 @@ async def test_a_repeated_frame_is_refused(attack: Attack) -> None:
     await until(lambda: attack.rejected["replay"] >= before + 3)
 
 
-@pytest.mark.simulated
 async def test_what_the_voters_say_is_sealed(attack: Attack) -> None:
     heard: list[bytes] = []
 
@@ -146,6 +144,7 @@ async def test_what_the_voters_say_is_sealed(attack: Attack) -> None:
     assert all(canary not in frame and b"app/edge/x" not in frame for frame in heard)
 
 
+@pytest.mark.real_server("the server's own permissions")
 async def test_the_server_lets_only_voters_speak_there_and_only_the_voter_listen(attack: Attack) -> None:
     subjects = parts_of(attack.member).connection.subjects
     for node in (attack.member, attack.voter):
@@ -162,7 +161,6 @@ async def test_the_server_lets_only_voters_speak_there_and_only_the_voter_listen
     assert refusals[-1].action == "broker"
 
 
-@pytest.mark.simulated
 async def test_what_waits_to_be_sent_is_bounded_and_the_oldest_goes(attack: Attack) -> None:
     parts = parts_of(attack.voter)
     wire = RaftTransport(
@@ -181,7 +179,6 @@ async def test_what_waits_to_be_sent_is_bounded_and_the_oldest_goes(attack: Atta
     assert wire.lost == {"overflow_oldest": 44, "member": 1}
 
 
-@pytest.mark.simulated
 async def test_voters_use_channels_refuse_copies_and_replace_a_channel_that_was_lost(attack: Attack) -> None:
     seen: list[bytes] = []
     await attack.hostile.subscribe(attack.subject, lambda message: seen.append(message.data))

@@ -1,4 +1,4 @@
-"""Rotation, revocation and shredding over a real server, while events flow."""
+"""Rotation, revocation and shredding, while events flow."""
 
 from __future__ import annotations
 
@@ -85,7 +85,6 @@ def vector(frame: bytes) -> bytes:
     return frame[80:94]
 
 
-@pytest.mark.simulated
 async def test_a_rotation_under_load_loses_nothing(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.share(FLOW).ready(WAIT_S)
@@ -104,6 +103,7 @@ async def test_a_rotation_under_load_loses_nothing(mesh: LocalMesh) -> None:
         assert len((await operator.admin.query(KEY_LIST, NOTHING, node="hub")).epochs) >= 3
 
 
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_a_route_continues_when_its_keys_arrive_after_the_policy(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -125,7 +125,6 @@ async def test_a_route_continues_when_its_keys_arrive_after_the_policy(
         )
 
 
-@pytest.mark.simulated
 async def test_a_revoked_reader_cannot_open_the_next_epoch_and_others_see_no_gap(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.share(FLOW).ready(WAIT_S)
@@ -407,7 +406,6 @@ def mesh_store(hub: Node) -> Any:
     return control_of(hub).policy_store.tree.store
 
 
-@pytest.mark.simulated
 @pytest.mark.covers("HG14")
 async def test_without_a_voter_nothing_new_opens_and_after_the_grace_nothing_is_sent(
     mesh: LocalMesh,

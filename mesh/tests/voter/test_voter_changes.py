@@ -270,6 +270,7 @@ async def test_voters_that_crashed_while_they_stored_new_keys_lead_again(tmp_pat
         await machines.leader()
 
 
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_a_node_of_a_local_mesh_takes_over_and_the_lease_of_the_removed_voter_ends(
     mesh: LocalMesh,
 ) -> None:
@@ -317,7 +318,6 @@ async def test_nodes_follow_a_second_rebuild_from_the_same_copy_and_it_keeps_the
         assert "ALARM" not in "".join(edge.diagnostics.problems.lines())
 
 
-@pytest.mark.simulated
 async def test_a_repeated_retirement_changes_the_policy_once_and_the_node_is_not_missed(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,6 +25,8 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 
+pytestmark = pytest.mark.real_server("real processes")
+
 T = TypeVar("T")
 ASK_S = 2.0
 SECRET = route("edge", "vault", "secret", schema=Schema.str())

@@ -1,4 +1,4 @@
-"""Three voters in one mesh, over a real server: one log, the same keys, records that a majority signed."""
+"""Three voters in one mesh: one log, the same keys, records that a majority signed."""
 
 from __future__ import annotations
 
@@ -52,6 +52,7 @@ async def voters(three: LocalMesh) -> AsyncIterator[Voters]:
     await running.stop(*list(running.nodes))
 
 
+@pytest.mark.real_server("one test of this feature uses a real server")
 async def test_three_voters_keep_one_log_and_the_same_keys(voters: Voters) -> None:
     leader = await voters.leader()
     control = voters.control(leader)
@@ -69,7 +70,6 @@ async def test_three_voters_keep_one_log_and_the_same_keys(voters: Voters) -> No
     assert members.lookup(record.signatures[0][0]) is not None
 
 
-@pytest.mark.simulated
 async def test_voters_that_are_told_to_step_down_take_turns(three: LocalMesh, voters: Voters) -> None:
     led = {await voters.leader()}
     async with three.node("operator") as operator, asyncio.timeout(WAIT_S):
@@ -93,7 +93,6 @@ async def holding(voters: Voters, stock: dict[str, bytes], least: int = 2) -> bo
     return True
 
 
-@pytest.mark.simulated
 async def test_members_read_and_write_over_any_voter(voters: Voters) -> None:
     async with voters.mesh.node("edge") as edge:
         reader = voters.nodes["hub-3"]
@@ -116,7 +115,6 @@ async def revoked(voters: Voters, operator: Node, name: str) -> bytes:
     return grant.hash
 
 
-@pytest.mark.simulated
 async def test_one_of_three_may_be_away_and_two_may_not(
     voters: Voters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,7 +184,6 @@ async def test_a_voter_that_was_away_has_every_key_before_it_decides(voters: Vot
             await until(lambda: bridge.counters["delivered"] == 1)
 
 
-@pytest.mark.simulated
 async def test_a_voter_signs_one_record_of_a_rank_and_the_next_goes_above_it(voters: Voters) -> None:
     leader = await voters.leader()
     control = voters.control(leader)
@@ -269,7 +266,6 @@ async def test_a_voter_whose_votes_are_lost_does_not_vote_again(voters: Voters) 
     await voters.leader()
 
 
-@pytest.mark.simulated
 async def test_a_node_waits_longer_for_voters_that_are_slower_than_its_first_question_allows(
     voters: Voters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -302,6 +298,7 @@ def test_a_folder_is_refused_with_other_founders(tmp_path: Path, monkeypatch: py
 
 
 @pytest.mark.slow
+@pytest.mark.real_server("the server's own permissions")
 async def test_a_leader_that_the_server_reports_gone_is_given_up_without_a_timeout(
     voters: Voters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
