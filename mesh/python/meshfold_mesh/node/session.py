@@ -225,6 +225,7 @@ class Session:
         stages.work.defer(payloads.close)
         self.clients = _Clients(writes, payloads)
         self.consumer_runtime = self._create_consumer_runtime()
+        self._dead_letters = DeadLetterLog(name, self.consumer_runtime.dead_letter_rows)
         stages.handlers.defer(self.consumer_runtime.close_early)
         bridges.on_producer_ended(self.consumer_runtime.producer_ended)
         electorate = self.consumer_runtime.electorate
@@ -635,10 +636,7 @@ class Session:
         for number, warning in enumerate(diagnostics.recorder.warnings):
             diagnostics.problems.report(f"trace setting {number}", warning, severity="warning")
         if not me.quiet:
-            dead_letters = DeadLetterLog(me.name, self.consumer_runtime.dead_letter_rows)
-            # The last check needs the tasks, which close before the services.
-            stages.handlers.defer(dead_letters.check)
-            FailureLog(me.name, me.graph, dead_letters.check).start(stages.services)
+            FailureLog(me.name, me.graph, self._dead_letters.check).start(stages.services)
         if not is_command and self._can_start_alone():
             await start_in_background(me.name, stages.arrival, self._steps(0.0, needs_keys))
         else:
@@ -740,8 +738,10 @@ class Session:
         """
         shutdown = self.me.shutdown
         shutdown.begin()
-        observers = shutdown.finish(_running_observers(self.me.graph))
         try:
+            # The last check needs the tasks.
+            self._dead_letters.check()
+            observers = shutdown.finish(_running_observers(self.me.graph))
             await all_of([self.consumer_runtime.close_early(), shutdown.wait_until_idle(), observers])
         except asyncio.CancelledError:
             shutdown.begin(0.0)
