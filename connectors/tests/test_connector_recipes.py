@@ -60,7 +60,7 @@ async def test_a_recipe_gives_its_reading(title: str, value: Any, server: HttpSe
     server.answer = answer
     await server.start()
     (tmp_path / "logs").mkdir()
-    (tmp_path / "logs/a.csv").write_text("at;batch;celsius\n02.03.2026 08:00:00;007;180,5\n")
+    (tmp_path / "logs/a.csv").write_text("record;at;batch;celsius\n1;02.03.2026 08:00:00;007;180,5\n")
     text = re.sub(r"https?://\w+\.local", server.url, RECIPES[title])
     text = text.replace('"/var/log/oven"', json.dumps(str(tmp_path / "logs")))
     text = text.replace('use = "file"', 'use = "file"\nbehind_max = false')

@@ -6,6 +6,7 @@ import json
 import struct
 from datetime import UTC, datetime
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 from hypothesis import given
@@ -118,6 +119,36 @@ def test_a_local_time_that_occurs_twice_is_the_one_near_its_arrival() -> None:
     device = Device(value="1", time="message", time_zone="Europe/Berlin")
     for instant in (ns("2024-10-27T00:30Z"), ns("2024-10-27T01:30Z")):
         assert device.send("2024-10-27T02:30:00", time_ns=instant + 10**9)[0].time == instant
+
+
+@pytest.mark.parametrize("step", [1, 10, 30, 45, 60, 120])
+@pytest.mark.parametrize("delay", [0, 20, 60, 90, 5000])
+@pytest.mark.parametrize("size", [1, 4, 1000])
+def test_delayed_local_times_are_true_or_refused(step: int, delay: int, size: int) -> None:
+    """`step` and `delay` are in minutes, and a message has `size` readings."""
+    device = Device(each="message", value="1", time="item", time_zone="Europe/Berlin")
+    times_s = [ns("2024-10-27T00:00Z") // 10**9 + 60 * minute for minute in range(-240, 300, step)]
+    for start in range(0, len(times_s), size):
+        part = times_s[start : start + size]
+        texts = [f"{datetime.fromtimestamp(at_s, ZoneInfo('Europe/Berlin')):%F %T}" for at_s in part]
+        for reading, at_s in zip(
+            device.send(texts, time_ns=(part[-1] + 60 * delay) * 10**9), part, strict=True
+        ):
+            assert reading.time == at_s * 10**9 or (step >= 60 and reading.quality == "refused")
+
+
+def test_a_single_old_local_time_that_occurs_twice_is_reported() -> None:
+    fields: Any = {"value": "1", "time": "at", "time_zone": "Europe/Berlin"}
+    message = {"at": "2024-10-27T02:30:00"}
+    (reading,) = Device(**fields).send(message)
+    assert reading.quality == "refused" and "occurs twice" in reading.reason
+    with Graph() as graph:
+        net = Network(graph, "hook")
+        net.add("it", template("decode", fields=fields))
+        net.start()
+        graph.publish(net.route("it.in"), {"headers": {}, "body": message}, time=ns("2024-10-27T06:00Z"))
+        skipped = graph.latest(net.route("it.skipped"))
+    assert skipped is not None and "occurs twice" in skipped.value
 
 
 def test_each_item_has_its_own_key_time_id_and_quality() -> None:

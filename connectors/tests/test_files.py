@@ -8,9 +8,11 @@ import random
 import shutil
 import time
 from collections.abc import Callable, Sequence
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -64,6 +66,9 @@ class Logger:
 
     async def send_bad(self) -> None:
         append(self._folder / "data.csv", "broken\n")
+
+    async def send_costly(self) -> None:
+        append(self._folder / "data.csv", "1," * 400_000 + "\n")
 
 
 @pytest.mark.slow
@@ -299,6 +304,9 @@ GERMAN: dict[str, Any] = {"delimiter": ";", "decimal_comma": ["value"]}
         (b'name,value\n"a ""b""\nc",\n', {}, [{"name": 'a "b"\nc', "value": None}]),
         (b'name,value\na\n"b"c,1\n\xff,1\na,1,2\nd,2\n', {}, [str, str, str, str, {"name": "d", "value": 2}]),
         (b"name;value\n4.711;4.711\n", GERMAN, [{"name": "4.711", "value": 4711}]),
+        (b'name,value\r"a\rb",1\rc,2\r', {}, [{"name": "a\rb", "value": 1}, {"name": "c", "value": 2}]),
+        ("name;value\rgröße;1234,5\r".encode("utf-16"), GERMAN, [ROW]),
+        ("a\r\nb\r\nname;value\r\ngröße;1234,5\r\n".encode("utf-16"), GERMAN | {"skip_lines": 2}, [ROW]),
         (b"name,value,value\na,1,2\n", {}, [str]),
     ],
 )
@@ -311,3 +319,105 @@ async def test_the_dialects_of_csv(
         append(follower.folder / "a.csv", bytes([byte]))
         values += await follower.poll()
     assert [str if isinstance(value, str) else value for value in values] == expected
+
+
+async def test_a_line_can_have_any_end(follower: Follower) -> None:
+    append(follower.folder / "log", "0\r1")
+    await follower.open(since="now")
+    append(follower.folder / "log", "\r2\r\n3\n4\r")
+    assert await follower.poll() == [1, 2, 3, 4]
+
+
+def table(numbers: range) -> str:
+    return "number,note\n" + "".join(f"{number},{'x' * 150}\n" for number in numbers)
+
+
+@pytest.mark.parametrize("way", ["truncate", "remove", "allocate"])
+@pytest.mark.parametrize(("rows", "encoding"), [(2, "utf-8"), (10, "utf-16"), (100, "utf-8")])
+async def test_a_slow_upload_of_the_same_file_gives_only_its_new_rows(
+    follower: Follower, way: str, rows: int, encoding: str
+) -> None:
+    dice = random.Random(f"{way} {rows}")
+    path = follower.folder / "a.csv"
+    start = partial(follower.open, format="csv", fields={"value": "number"})
+    path.write_text(table(range(rows)), encoding)
+    await start()
+    values = await follower.poll()
+    if way == "remove":
+        path.unlink()
+        values += await follower.settle()
+    data = table(range(rows + 5)).encode(encoding)
+    for size in (0, *sorted(dice.sample(range(len(data)), 15)), len(data)):
+        path.write_bytes(data[:size].ljust(len(data) if way == "allocate" else 0, b"\0"))
+        values += await follower.settle()
+        if dice.random() < 0.3:
+            await start()
+    assert (values, follower.gaps) == (list(range(rows + 5)), [])
+    assert not follower.setup.problems.open()
+
+
+async def test_a_stalled_upload_is_reported_and_a_shorter_file_with_other_rows_is_read(
+    follower: Follower,
+) -> None:
+    path = follower.folder / "log"
+    path.write_text("1\n2\n3\n4\n")
+    await follower.open()
+    await follower.poll()
+    path.write_text("1\n2\n")
+    await follower.poll()
+    follower.now_s += 86_400
+    assert await follower.poll() == [] and "is shorter" in str(follower.setup.problems.lines())
+    path.write_text("1\n7\n")
+    assert await follower.settle() == [1, 7] and not follower.setup.problems.open()
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "is_repeated"),
+    [
+        ("b.csv", table(range(60)), True),
+        ("a.csv", table(range(10, 60)), True),
+        ("a.csv", table(range(60)).replace("49", "94"), True),
+        ("a.csv", table(range(50, 60)), False),
+        ("b.csv", table(range(50, 60)), False),
+    ],
+    ids=range(5),
+)
+async def test_rows_that_return_elsewhere_are_reported(
+    follower: Follower, name: str, text: str, is_repeated: bool
+) -> None:
+    (follower.folder / "a.csv").write_text(table(range(50)))
+    await follower.open(format="csv", fields={"value": "number"})
+    await follower.poll()
+    (follower.folder / name).write_text(text)
+    assert (await follower.settle())[-1] == 59
+    assert ("read twice" in str(follower.setup.problems.lines())) == is_repeated
+
+
+async def test_rows_that_expand_are_spread_over_several_reads(follower: Follower) -> None:
+    append(follower.folder / "a.csv", f"number,{'x' * 100_000}\n" + "".join(f"{n},\n" for n in range(250)))
+    await follower.open(format="csv", fields={"value": "number"})
+    first = await follower.source.read()
+    follower.offset = first.offset
+    await follower.open(format="csv", fields={"value": "number"})
+    assert len(first.items) < 200
+    assert [item.value for item in first.items] + await follower.poll() == list(range(250))
+
+
+@pytest.mark.parametrize(
+    "minutes",
+    [range(0, 120, 30), range(-60, 180, 60), range(-70, 190, 7), range(180, -60, -15), range(-30, 40, 10)],
+    ids=str,
+)
+@pytest.mark.parametrize("keys", ["a", "ab"])
+async def test_the_rows_of_an_autumn_night_have_their_true_times(
+    follower: Follower, minutes: range, keys: str
+) -> None:
+    night = datetime(2024, 10, 27, tzinfo=UTC)
+    rows = [(key, night + timedelta(minutes=minute)) for key in keys for minute in minutes]
+    lines = (f"{key},{at.astimezone(ZoneInfo('Europe/Berlin')):%F %T}\n" for key, at in rows)
+    append(follower.folder / "a.csv", "key,at\n" + "".join(lines))
+    await follower.open(
+        format="csv", fields={"value": "1", "key": "key", "time": "at", "time_zone": "Europe/Berlin"}
+    )
+    items = (await follower.source.read()).items
+    assert [item.time for item in items] == [int(at.timestamp()) * 10**9 for _, at in rows]

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import base64
+import gzip
 import json
 import time
+import zlib
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
@@ -26,6 +28,12 @@ def parameter(request: Request, name: str) -> str:
     return parse_qs(urlsplit(request.target).query).get(name, [""])[0]
 
 
+@cache
+def compressed_zeros() -> bytes:
+    packer = zlib.compressobj(1, wbits=31)
+    return gzip.compress(b"".join(packer.compress(bytes(1 << 20)) for _ in range(70)) + packer.flush())
+
+
 class Meter(HttpServer):
     """It has a current value, and a log that is read with a cursor."""
 
@@ -33,24 +41,31 @@ class Meter(HttpServer):
         super().__init__()
         self._has_log = has_log
         self._values: list[object] = [] if has_log else [0]
+        self._costly: list[Answer] = []
         self.answer = self._answer
 
     def _answer(self, request: Request) -> Answer:
+        if self._costly:
+            return self._costly.pop()
         if not self._has_log:
             return 200, self._values[-1], {}
         rows = [{"id": number + 1, "value": value} for number, value in enumerate(self._values)]
         return 200, {"items": rows[int(parameter(request, "after") or 0) :][:7]}, {}
 
     def connector(self) -> Callable[[], Source]:
-        log = {"cursor": "last(items).id", "cursor_parameter": "after"}
+        log = {"cursor": "last(items).id", "next_page": "last(items).id"}
+        url = self.url + "?after={cursor}" * self._has_log
         log_options: Any = log | {"fields": {"each": "items", "value": "value"}} if self._has_log else {}
-        return partial(HttpSource, self.url, every="50ms", timeout="2s", key="meter", **log_options)
+        return partial(HttpSource, url, every="50ms", timeout="2s", key="meter", **log_options)
 
     async def send(self, numbers: Sequence[int]) -> None:
         self._values += numbers
 
     async def send_bad(self) -> None:
         self._values.append("broken")
+
+    async def send_costly(self) -> None:
+        self._costly.append((200, compressed_zeros(), {"Content-Encoding": "gzip, gzip"}))
 
 
 @pytest.mark.slow
@@ -112,14 +127,16 @@ async def values_of(source: Source, count: int, **options: Any) -> list[Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [{}, {"cursor": "watt", "cursor_parameter": "after"}], ids=["", "cursor"])
+@pytest.mark.parametrize("options", [{}, {"cursor": "watt"}], ids=["", "cursor"])
 async def test_an_error_response_is_bad_quality_and_a_problem_and_never_a_reading(
     bench: Harness, server: HttpServer, options: Any
 ) -> None:
     await serve(server, (200, {"watt": 1500}, {}), (503, {"watt": 0}, {}))
     events = bench.collect(NUMBERS)
     qualities = bench.collect(quality_route(NUMBERS))
-    source = HttpSource(server.url, every="50ms", fields={"value": "watt"}, **options)
+    source = HttpSource(
+        server.url + "?after={cursor}" * bool(options), every="50ms", fields={"value": "watt"}, **options
+    )
     async with bench.gateway(source) as (node, _):
         await bench.until_problem(node, "responded with 503")
         await until(lambda: qualities and qualities[-1].value.quality == "bad")
@@ -138,17 +155,18 @@ async def test_an_error_response_is_bad_quality_and_a_problem_and_never_a_readin
             {"Link": '</a;b>; title="rel=next, <c>"; rel=up, </a?page=2>; title="a=b"; rel="Next last"'},
         ),
         ({"next_page": "links.next"}, {"links": {"next": "?page=2"}}, {}),
-        ({"next_page": "token", "page_parameter": "page"}, {"token": 2}, {}),
-        ({"next_page": "headers['x-next']", "page_parameter": "page"}, {}, {"X-Next": "2"}),
+        ({"next_page": "token"}, {"token": 2}, {}),
+        ({"next_page": "headers['x-next']"}, {}, {"X-Next": "2"}),
     ],
 )
 async def test_a_poll_reads_all_pages(server: HttpServer, options: Any, first: Any, headers: Any) -> None:
     # The last page links to itself.
     await serve(server, (200, first | {"items": [1, 2]}, headers), (200, first | {"items": [3]}, headers))
-    source = HttpSource(f"{server.url}/a", every="1h", fields={"each": "items"}, **options)
+    query = "" if options.get("next_page") in (None, "links.next") else "?page={page}"
+    source = HttpSource(f"{server.url}/a{query}", every="1h", fields={"each": "items"}, **options)
     assert await values_of(source, 3) == [1, 2, 3]
     assert [request.target for request in server.requests] == ["/a", "/a?page=2"]
-    assert source._next_url is None
+    assert source._position.poll is None
 
 
 @pytest.mark.parametrize(
@@ -157,17 +175,35 @@ async def test_a_poll_reads_all_pages(server: HttpServer, options: Any, first: A
         ((200, 1, {"Link": '<http://other.local/>; rel="next"'}), {}, "on another server"),
         ((302, 1, {"Location": "http://other.local/"}), {}, "302: http://other.local/"),
         ((200, b"1" * (9 << 20), {}), {}, "is larger than"),
-        ((200, 1, {}), {"cursor": "last_id", "cursor_parameter": "after"}, "has no value"),
+        ((200, gzip.compress(b"12")[:-9], {"Content-Encoding": "gzip"}), {}, "incomplete"),
+        ((200, gzip.compress(b"1") * 99, {"Content-Encoding": "gzip"}), {}, "compressed streams"),
+        ((200, b"1", {"Content-Encoding": "zstd"}), {}, "only gzip and deflate"),
+        ((200, 1, {}), {"cursor": "last_id"}, "has no value"),
         ((403, b"sesame is wrong", {}), {"token": "sesame"}, "403: REDACTED is wrong"),
     ],
-    ids=["link", "redirect", "size", "cursor", "secret"],
+    ids=["link", "redirect", "size", "truncated", "streams", "encoding", "cursor", "secret"],
 )
 async def test_a_response_that_cannot_be_used_gives_no_reading(
     server: HttpServer, answer: Answer, options: Any, error: str
 ) -> None:
     await serve(server, answer)
     with pytest.raises((ConfigError, ConnectionError), match=error):
-        await values_of(HttpSource(server.url, **options), 1)
+        await values_of(HttpSource(server.url + "?after={cursor}" * ("cursor" in options), **options), 1)
+
+
+@pytest.mark.parametrize(
+    ("encoding", "body"),
+    [
+        ("GZIP", gzip.compress(b"21") + gzip.compress(b".5")),
+        ("deflate", zlib.compress(b"21.5", wbits=-15)),
+        ("deflate, gzip", gzip.compress(zlib.compress(b"21.5"))),
+        ("utf-8", b"21.5"),
+    ],
+    ids=range(4),
+)
+async def test_a_response_is_decompressed(server: HttpServer, encoding: str, body: bytes) -> None:
+    await serve(server, (200, body, {"Content-Encoding": encoding}))
+    assert await values_of(HttpSource(server.url), 1) == [21.5]
 
 
 async def test_a_charset_a_body_and_each_simple_login_are_used(server: HttpServer) -> None:

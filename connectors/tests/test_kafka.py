@@ -16,7 +16,14 @@ from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from connectors.tests.support.certificates import Certificates
-from connectors.tests.support.direct import declared, events_of, opened, read_until
+from connectors.tests.support.direct import (
+    EXPANDING,
+    check_expanding_backlog,
+    declared,
+    events_of,
+    opened,
+    read_until,
+)
 from connectors.tests.support.real_peers import Server, program
 from meshfold.connectors import KafkaSink, KafkaSource, Sink, Source
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
@@ -96,6 +103,9 @@ class Kafka(Server):
 
     async def send_bad(self) -> None:
         await self.produce([b"{"])
+
+    async def send_costly(self) -> None:
+        await self.produce([b"[%b0]" % (b"[]," * 5000)])
 
     def _read_all(self) -> list[float]:
         consumer = Consumer(
@@ -203,3 +213,11 @@ async def test_a_tombstone_and_headers_pass_through(kafka: Read) -> None:
         row, tombstone = await read_until(source, lambda items: len(items) == 2)
     assert (row.value, row.id) == ({"count": 1}, events[0].id)
     assert (tombstone.key, tombstone.value, tombstone.quality, tombstone.raw) == ("a", None, "good", b"")
+
+
+async def test_messages_that_expand_are_spread_over_several_reads(kafka: Read) -> None:
+    await kafka.start()
+    await kafka.send(range(40))
+    source = KafkaSource(kafka.url, topics=["numbers"], fields=EXPANDING)
+    async with opened(source, declared("str")):
+        await check_expanding_backlog(source, 40)

@@ -13,7 +13,14 @@ import pytest
 from paho.mqtt import publish
 
 from connectors.tests.support.certificates import Certificates
-from connectors.tests.support.direct import events_of, opened, read_until
+from connectors.tests.support.direct import (
+    EXPANDING,
+    check_expanding_backlog,
+    declared,
+    events_of,
+    opened,
+    read_until,
+)
 from connectors.tests.support.real_peers import Mosquitto, program
 from meshfold.connectors import MqttSink, MqttSource, Readings, Sink, Source, Tls
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
@@ -38,6 +45,9 @@ class Publishing(Mosquitto):
 
     async def send_bad(self) -> None:
         await self.publish("line/a", [b"\xff{"])
+
+    async def send_costly(self) -> None:
+        await self.publish("line/a", [b'{"n": 0, "v": [%b0]}' % (b"[]," * 300_000)])
 
 
 class Retaining(Mosquitto):
@@ -264,3 +274,11 @@ async def test_tls_with_a_client_certificate_and_a_password(
         with pytest.raises(OSError, match=error):
             async with opened(MqttSource(url, topics=["a"], password=password, tls=tls)):
                 pass
+
+
+async def test_messages_that_expand_are_spread_over_several_reads(broker: Mosquitto) -> None:
+    await broker.start()
+    source = MqttSource(broker.url, topics=["line/#"], fields=EXPANDING)
+    async with opened(source, declared("str")):
+        await broker.publish("line/a", range(40))
+        await check_expanding_backlog(source, 40)

@@ -14,7 +14,14 @@ import pytest
 from nats.aio.client import Client
 
 from connectors.tests.support.certificates import Certificates
-from connectors.tests.support.direct import events_of, opened, read_until
+from connectors.tests.support.direct import (
+    EXPANDING,
+    check_expanding_backlog,
+    declared,
+    events_of,
+    opened,
+    read_until,
+)
 from connectors.tests.support.real_peers import Server
 from meshfold.connectors import NatsSink, NatsSource, Sink, Source
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
@@ -55,6 +62,9 @@ class Plain(Nats):
 
     async def send_bad(self) -> None:
         await self.publish([b"{"])
+
+    async def send_costly(self) -> None:
+        await self.publish([b"[%b0]" % (b"[]," * 300_000)])
 
 
 class WithStream(Nats):
@@ -222,3 +232,11 @@ async def test_tls_and_a_token_and_no_fallback_to_plaintext(server: Nats, certif
     with pytest.raises(Exception, match="Authorization"):
         async with opened(NatsSink(url, subject="a", token="wrong", tls=certificates.client)):
             pass
+
+
+async def test_messages_that_expand_are_spread_over_several_reads(stored: Stored) -> None:
+    await stored.start()
+    await stored.send(range(40))
+    source = NatsSource(stored.url, subject="line.>", stream="LINE", fields=EXPANDING)
+    async with opened(source, declared("str")):
+        await check_expanding_backlog(source, 40)

@@ -6,6 +6,7 @@ import asyncio
 import gzip
 import struct
 import time
+import tracemalloc
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -27,6 +28,10 @@ DOUBLE, INT16 = 10, 2
 
 def payload(seq: int | None, *metrics: dict[str, Any], at_ms: int = AT_MS) -> bytes:
     return bytes(Payload(seq=seq, timestamp=at_ms, metrics=metrics).SerializeToString())
+
+
+def compressed(data: bytes) -> bytes:
+    return bytes(Payload(uuid="SPBV1.0_COMPRESSED", body=gzip.compress(data, 1)).SerializeToString())
 
 
 def session(number: int) -> dict[str, Any]:
@@ -147,10 +152,58 @@ def test_templates_compression_and_malformed_messages() -> None:
     motor = {"name": "motor", "alias": 4, "datatype": 19, "template_value": members}
     assert host.send("NBIRTH/n", 0, definition, motor) == {"g/n/motor/rpm": 1}
     change = payload(1, {"alias": 4, "template_value": {"metrics": [{"name": "rpm", "int_value": 65_534}]}})
-    compressed = Payload(uuid="SPBV1.0_COMPRESSED", body=gzip.compress(change)).SerializeToString()
-    assert outcomes(host.host.receive("spBv1.0/g/NDATA/n", compressed)) == {"g/n/motor/rpm": -2}
+    assert outcomes(host.host.receive("spBv1.0/g/NDATA/n", compressed(change))) == {"g/n/motor/rpm": -2}
     for topic, data in (("spBv1.0/g/NDATA/n", b"\xff\xff"), ("spBv1.0/g/DDATA/n", b""), ("spBv1.0", b"")):
         assert [item.quality for item in host.host.receive(topic, data)] == ["refused"]
+
+
+def one_metric(datatype: int, **value: Any) -> bytes:
+    return payload(0, {"name": "m", "datatype": datatype, **value})
+
+
+LONG = "x" * 50_000
+COSTLY: dict[str, Callable[[], bytes]] = {
+    "names": lambda: one_metric(19, name=LONG, template_value={"metrics": [{"name": "a"}] * 2000}),
+    "columns": lambda: one_metric(
+        16, dataset_value=TABLE | {"columns": [LONG], "rows": [{"elements": [{}]}] * 2000}
+    ),
+    "metrics": lambda: b"\x12\0" * 70_000,
+    # A metric with a data set, whose types are packed.
+    "types": lambda: b"\x12\x89\x80\x40\x8a\x01\x84\x80\x40\x1a\x80\x80\x40" + bytes(1 << 20),
+    "bools": lambda: one_metric(32, bytes_value=struct.pack("<I", 800_000) + bytes(100_000)),
+    "numbers": lambda: one_metric(22, bytes_value=bytes(600_000)),
+    "strings": lambda: one_metric(33, bytes_value=bytes(600_000)),
+    "escapes": lambda: one_metric(12, string_value="\1" * 8_000_000),
+    "size": lambda: bytes(9 << 20),
+}
+
+
+@pytest.mark.parametrize("kind", COSTLY)
+def test_a_message_that_expands_is_refused_as_a_whole_with_little_memory(kind: str) -> None:
+    host = Host()
+    message = compressed(COSTLY[kind]())
+    tracemalloc.start()
+    try:
+        readings = host.host.receive("spBv1.0/g/NBIRTH/n", message)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert (len(readings), readings[0].raw is message, peak_bytes < 32 << 20) == (1, True, True)
+    assert "send smaller messages" in readings[0].reason
+    host.births()
+
+
+def test_the_metrics_of_a_message_share_one_budget() -> None:
+    host = Host(value="name * value")
+    assert host.send("NBIRTH/n", 0, {"name": "a", "datatype": 3, "int_value": 2}) == {"g/n/a": "aa"}
+    results = host.send("NBIRTH/n", 0, *[{"name": "a", "datatype": 3, "int_value": 100_000}] * 100)
+    assert [text[:3] for text in results.values()] == ["bad", "ref"]
+
+
+def test_a_large_birth_is_within_the_budget() -> None:
+    names = [f"line-7/press/hydraulics/pressure-{number}" for number in range(20_000)]
+    metrics = ({"name": name, "datatype": DOUBLE, "double_value": 1, "timestamp": AT_MS} for name in names)
+    assert Host().send("NBIRTH/n", 0, *metrics) == {f"g/n/{name}": 1 for name in names}
 
 
 class EdgeNode(Mosquitto):
@@ -166,6 +219,9 @@ class EdgeNode(Mosquitto):
 
     async def send_bad(self) -> None:
         await self.publish("spBv1.0/g/NDATA/n", [b"\xff\xff"])
+
+    async def send_costly(self) -> None:
+        await self.publish("spBv1.0/g/NBIRTH/other", [compressed(COSTLY["names"]())])
 
 
 @pytest.mark.peers

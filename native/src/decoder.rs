@@ -1,14 +1,79 @@
 //! The message decoder of the sources.
 
-use meshfold_core::decoder::{self, Failure, Message, to_json};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use meshfold_core::decoder::{self, Budget, Failure, Message, to_json};
 use meshfold_core::value::Value;
 use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 use pyo3::{IntoPyObjectExt, intern};
 
-/// The readings of a message, why an item was skipped, and the fields that the schema lacks.
-type Decoded = (Vec<Py<PyAny>>, Option<String>, Vec<String>);
+/// The readings of a message, why an item was skipped, the fields that the schema lacks, and the index and the
+/// `clock_change` of each reading that has one.
+type Decoded = (
+    Vec<Py<PyAny>>,
+    Option<String>,
+    Vec<String>,
+    Vec<(usize, i64)>,
+);
+
+#[derive(Default)]
+struct Usage {
+    message: Budget,
+    /// The memory of all earlier messages.
+    earlier_bytes: u64,
+}
+
+impl Usage {
+    fn total_bytes(&self) -> u64 {
+        self.earlier_bytes + self.message.memory_bytes() as u64
+    }
+}
+
+/// The budget of the message that a connection is decoding. A method that returns a string has exceeded that limit.
+#[pyclass(frozen, module = "meshfold_native")]
+pub(crate) struct DecoderBudget(Arc<Mutex<Usage>>);
+
+impl DecoderBudget {
+    /// No Python code may run while this is held.
+    fn usage(&self) -> MutexGuard<'_, Usage> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[pymethods]
+impl DecoderBudget {
+    #[classattr]
+    const MESSAGE_BYTES_MAX: usize = decoder::MESSAGE_BYTES_MAX;
+
+    #[new]
+    fn new() -> Self {
+        Self(Arc::default())
+    }
+
+    fn begin(&self) {
+        let mut usage = self.usage();
+        usage.earlier_bytes = usage.total_bytes();
+        usage.message = Budget::default();
+    }
+
+    fn admit(&self, size: usize) -> Option<&'static str> {
+        self.usage().message.admit(size).err()
+    }
+
+    fn charge(&self, size: usize, values: usize) -> Option<&'static str> {
+        self.usage().message.charge_output(size, values).err()
+    }
+
+    fn items(&self) -> usize {
+        self.usage().message.items()
+    }
+
+    fn total_bytes(&self) -> u64 {
+        self.usage().total_bytes()
+    }
+}
 
 /// See `meshfold_core::decoder`.
 #[pyclass(frozen, module = "meshfold_native")]
@@ -18,18 +83,25 @@ pub(crate) struct Decoder {
     reading: Py<PyAny>,
     /// Creates a value from its encoding. None for a route of scalars.
     load: Option<Py<PyAny>>,
+    budget: DecoderBudget,
 }
 
 #[pymethods]
 impl Decoder {
     #[new]
-    fn new(settings: &[u8], reading: Py<PyAny>, load: Option<Py<PyAny>>) -> PyResult<Self> {
+    fn new(
+        settings: &[u8],
+        reading: Py<PyAny>,
+        load: Option<Py<PyAny>>,
+        budget: &DecoderBudget,
+    ) -> PyResult<Self> {
         let inner = serde_json::from_slice(settings).and_then(serde_json::from_value);
         let inner = inner.map_err(|error| PyValueError::new_err(error.to_string()))?;
         Ok(Self {
             inner,
             reading,
             load,
+            budget: DecoderBudget(Arc::clone(&budget.0)),
         })
     }
 
@@ -44,7 +116,7 @@ impl Decoder {
         now: i64,
     ) -> PyResult<Decoded> {
         let py = key.py();
-        let decoded = self.inner.decode(&Message {
+        let message = Message {
             payload: payload.map(PyBytesMethods::as_bytes),
             topic,
             key: match key.cast::<PyBytes>() {
@@ -55,7 +127,9 @@ impl Decoder {
             },
             headers: Value::Json(headers.into()),
             time: time.unwrap_or(now),
-        });
+        };
+        let decoded = self.inner.decode(&message, &self.budget.usage().message);
+        let mut clock_changes = Vec::new();
         let (mut readings, mut skipped) = (Vec::new(), None);
         for reading in decoded.readings {
             let (value, quality, reason) = match reading.value.map(|value| self.value(py, &value)) {
@@ -79,12 +153,22 @@ impl Decoder {
                 (None, None) => PyBytes::new(py, b""),
             };
             let (key, id) = (reading.key.as_deref(), reading.id.as_deref());
+            clock_changes.extend(
+                reading
+                    .clock_change
+                    .map(|distance| (readings.len(), distance)),
+            );
             readings.push(self.reading.call1(
                 py,
                 (value, key, reading.time.or(time), id, quality, reason, raw),
             )?);
         }
-        Ok((readings, skipped, decoded.unknown.into_iter().collect()))
+        Ok((
+            readings,
+            skipped,
+            decoded.unknown.into_iter().collect(),
+            clock_changes,
+        ))
     }
 }
 

@@ -83,7 +83,7 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::deadlock::{task_goes_on, task_waits, thread_flows};
     #[pymodule_export]
-    use crate::decoder::Decoder;
+    use crate::decoder::{Decoder, DecoderBudget};
     #[pymodule_export]
     use crate::downstream::{is_busy, keep_arrivals, notes_downstream, queue_levels, running_turn};
     #[pymodule_export]

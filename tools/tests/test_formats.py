@@ -32,7 +32,7 @@ EXEMPT = {
         "core.operators.engine_spec core.operators.operator core.operators.views": "stays in the process",
         "core.operators.stage_shapes core.operators.value_flow": "describes the program of a user",
         "actors.runtime.state_shape": "describes the program of a user",
-        "connectors.influx_points connectors.opcua": "the formats of other systems",
+        "connectors.http_template connectors.influx_points connectors.opcua": "the formats of other systems",
         "core.history.table core.history.text_files": "exports for other tools",
         "actors.templates.* core.flow.mailbox mesh.sites.merge_rules": "values of users",
         "actors.files.* actors.reflow.* core.manifest.*": "documented files of users",

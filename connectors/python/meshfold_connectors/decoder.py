@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final, TypeVar
 
 import msgspec
 
+from meshfold_connectors.local_times import LocalTimes
 from meshfold_connectors.skipped_input import SkippedInput
 from meshfold_core.errors import ConfigError, WiringError
 from meshfold_core.operators.message_fields import MessageFields, conversion_shape
 from meshfold_core.ports.connectors import Reading, Setup
-from meshfold_native import Decoder
+from meshfold_core.ports.message_budget import engine_of
+from meshfold_native import Decoder, DecoderBudget
 
-__all__ = ("MessageDecoder", "MessageExpression", "text_or_bytes")
+__all__ = ("READ_BYTES_MAX", "MessageDecoder", "MessageExpression", "text_or_bytes")
 
+T = TypeVar("T")
+
+#: One `read` takes no further message once its messages and their readings need this much memory.
+READ_BYTES_MAX: Final = 16 << 20
 #: How many fields that the schema lacks are named in the warning.
 NAMED_MAX: Final = 16
 
@@ -31,7 +37,7 @@ class MessageDecoder:
     def __init__(self, fields: Mapping[str, Any] | None, separator: str = "/") -> None:
         try:
             parsed = MessageFields(fields or {}, separator)
-            self._engine = Decoder(msgspec.json.encode(parsed.settings), Reading, None)
+            self._engine = Decoder(msgspec.json.encode(parsed.settings), Reading, None, DecoderBudget())
         except WiringError as error:
             raise ConfigError(error.what, fix=error.fix, item="fields") from None
         except ValueError as error:
@@ -49,10 +55,39 @@ class MessageDecoder:
         schema = setup.route.schema
         settings = self._settings | {"shape": conversion_shape(schema)}
         load = None if schema.kind in ("float", "int", "bool", "str") else schema.decode
-        self._engine = Decoder(msgspec.json.encode(settings), Reading, load)
+        self.budget = setup.budget
+        #: what the current message, and all of this connection, have used
+        self.usage = engine_of(setup.budget)
+        self._engine = Decoder(msgspec.json.encode(settings), Reading, load, self.usage)
+        self._local_times = LocalTimes()
+        self._is_in_batch = False
+        self._probed: list[tuple[str, bytes | None, list[Reading], str]] = []
         self._setup = setup
         self._skipped = SkippedInput(setup, "skipped")
         setup.counters["unknown_fields"] += 0
+
+    def decode_batch(
+        self, messages: Iterable[T], readings_of: Callable[[T], list[Reading]]
+    ) -> tuple[list[Reading], list[T]]:
+        """Take as many messages as one `read` has memory for. Return their readings, and those messages.
+
+        :param readings_of: calls `decode`. The times of its readings are final only when this method returns
+        """
+        items: list[Reading] = []
+        taken: list[T] = []
+        total_bytes = self.usage.total_bytes
+        end_bytes = total_bytes() + READ_BYTES_MAX
+        self._is_in_batch = True
+        try:
+            for message in messages:
+                items += readings_of(message)
+                taken.append(message)
+                if total_bytes() >= end_bytes:
+                    break
+        finally:
+            self._is_in_batch = False
+            self._finish()
+        return items, taken
 
     def decode(
         self,
@@ -63,16 +98,23 @@ class MessageDecoder:
         headers: Iterable[tuple[str, str | bytes | None]] | None = None,
         *,
         may_be_empty: bool = False,
+        has_budget: bool = False,
     ) -> list[Reading]:
         """Return the readings of a message. `key` and `time_ns` are their defaults.
 
         :param payload: None for a tombstone
         :param may_be_empty: a message that is empty, or whose list is, does not count as skipped
+        :param has_budget: the caller has begun the budget of the message, and derived `payload` from it
         """
+        if not has_budget:
+            self.usage.begin()
+        now_ns = time.time_ns()
         document = _headers_json(headers) if headers and self.reads_headers else b"{}"
-        readings, reason, unknown = self._engine.decode(
-            payload, topic, key, document, time_ns, time.time_ns()
+        readings, reason, unknown, clock_changes = self._engine.decode(
+            payload, topic, key, document, time_ns, now_ns
         )
+        for index, distance_ns in clock_changes:
+            self._local_times.add(readings[index], topic, distance_ns, time_ns or now_ns)
         if readings:
             self._skipped.record_reading()
         elif not (may_be_empty and str(reason).endswith("it is empty")):
@@ -80,8 +122,17 @@ class MessageDecoder:
         if unknown and not self._used_fields.issuperset(unknown):
             self._record_unknown([name[:60] for name in unknown if name not in self._used_fields])
         if self._setup.on_message is not None:
-            self._setup.on_message(topic, payload, readings, "" if readings else reason or "")
+            self._probed.append((topic, payload, readings, "" if readings else reason or ""))
+        if not self._is_in_batch:
+            self._finish()
         return readings
+
+    def _finish(self) -> None:
+        self._local_times.resolve()
+        if self._setup.on_message is not None:
+            for message in self._probed:
+                self._setup.on_message(*message)
+            self._probed.clear()
 
     def _record_unknown(self, names: list[str]) -> None:
         self._setup.counters["unknown_fields"] += len(names)
@@ -110,11 +161,15 @@ class MessageExpression:
             raise ConfigError(
                 error.what.replace("fields.value", setting), fix=error.fix, item=setting
             ) from None
-        self._engine = Decoder(msgspec.json.encode(settings | {"shape": "string"}), Reading, None)
+        self._budget = DecoderBudget()
+        self._engine = Decoder(
+            msgspec.json.encode(settings | {"shape": "string"}), Reading, None, self._budget
+        )
 
     def text(self, payload: bytes, headers: Iterable[tuple[str, str]]) -> str | None:
         """Return the result as a string. None if it is missing, null or empty, or cannot be computed."""
-        readings, _, _ = self._engine.decode(payload, "", None, _headers_json(headers), None, time.time_ns())
+        self._budget.begin()
+        readings, *_ = self._engine.decode(payload, "", None, _headers_json(headers), None, time.time_ns())
         return next((str(item.value) or None for item in readings if item.quality == "good"), None)
 
 

@@ -80,8 +80,11 @@ class RowParser:
         mark = next((mark for mark in _MARKS if start.startswith(mark)), b"")
         self._encoding = _MARKS.get(mark, form.encoding)
         end = "\n".encode(self._encoding)
-        self._line = re.compile(rb"[^\n]*\n" if len(end) == 1 else rb"(?s:..)*?" + re.escape(end))
-        self._end = end
+        carriage_return = "\r".encode(self._encoding)
+        text = rb"[^\r\n]*+" if len(end) == 1 else rb"(?s:..)*?"
+        # If a line feed arrives later than its carriage return, it is an empty line.
+        self._line = re.compile(b"%b(?:(?:%b){0,2}%b|%b)" % (text, carriage_return, end, carriage_return))
+        self._ends = (end, carriage_return)
         self._columns = form.columns
         #: where the rows begin. None if the header is not complete yet
         self.rows_at: int | None = None
@@ -98,7 +101,9 @@ class RowParser:
             self._columns, at = [], self._end_of_line(start, at)
         # The start of a byte order mark looks like a row.
         self.rows_at = (
-            at if len(start) >= len(codecs.BOM_UTF8) or start.endswith(end) or start.isascii() else None
+            at
+            if len(start) >= len(codecs.BOM_UTF8) or start.endswith(self._ends) or start.isascii()
+            else None
         )
 
     def _end_of_line(self, data: bytes, at: int) -> int:
@@ -118,7 +123,7 @@ class RowParser:
 
     def complete_size(self, data: bytes) -> int:
         """Return the size of the complete lines of some data."""
-        return data.rfind(self._end) + len(self._end) if self._end in data else 0
+        return max((data.rfind(end) + len(end) for end in self._ends if end in data), default=0)
 
     def rows(self, data: bytes, before: bytes, *, is_final: bool, is_stuck: bool) -> Iterator[Row]:
         """Yield the complete rows of some data.
@@ -128,12 +133,12 @@ class RowParser:
         :param is_stuck: the first row has been incomplete for too long to be a cell with several lines
         """
         size = len(data)
-        if is_final and not data.endswith(self._end):
-            data += self._end
+        if is_final and not data.endswith(self._ends):
+            data += self._ends[0]
         at = 0
         while at < size:
             try:
-                is_rest = not at and before and not before.endswith(self._end)
+                is_rest = not at and before and not before.endswith(self._ends)
                 row, end = self._rest(data) if is_rest else self._row(data, at)
             except _Incomplete:
                 has_stray_quote = is_stuck and not at and self._line.match(data) is not None
@@ -160,7 +165,7 @@ class RowParser:
         if not self._form.is_csv:
             end = self._end_of_line(data, at)
             # A writer that keeps its position leaves zeros in a file that was truncated.
-            text = data[at:end].decode(self._encoding).lstrip("\0").removesuffix("\n").removesuffix("\r")
+            text = data[at:end].decode(self._encoding).lstrip("\0").rstrip("\r\n")
             return Row(b"", text.encode() if text.strip() else None), end
         cells, end = self._record(data, at)
         columns = self._columns or ()

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Literal
 
 from meshfold_connectors.allowed_path import AllowedPath, PathSetting
-from meshfold_connectors.decoder import MessageDecoder
+from meshfold_connectors.decoder import READ_BYTES_MAX, MessageDecoder
 from meshfold_connectors.endpoint import Reach
 from meshfold_connectors.file_rows import ROW_BYTES_MAX, Row, RowFormat, RowParser
-from meshfold_connectors.file_tracker import FilePosition, FileTracker, SavedFiles
+from meshfold_connectors.file_tracker import ENDING_SPAN, FilePosition, FileTracker, SavedFiles, ending_of
 from meshfold_connectors.reading_buffer import READ_MAX
 from meshfold_core.concurrency.tasks import uninterrupted
 from meshfold_core.durations import Duration, positive_ns
@@ -35,7 +37,8 @@ class FileSource:
     """A source that reads the rows of the files that match a pattern, and then the rows that are appended.
 
     The position in each file is saved together with its readings, so each row is read once across restarts.
-    Files are read in the order of their last change. A half-written row waits for the end of its line.
+    Files are read in the order of their last change. A half-written row waits for the end of its line,
+    which is a line feed, a carriage return, or both.
 
     A file is recognized by its content. If it is renamed within its folder, or copied to a name such as
     `data.csv.1` or `data.csv-20260302` and then truncated, its remaining rows are read from there, also if
@@ -43,6 +46,10 @@ class FileSource:
     The source never changes a file, and ignores symbolic links and compressed files. It reports a gap if a
     file with unread rows is removed or compressed, or is replaced while the source does not run. It cannot
     know of rows that were added to a file and deleted with it between two polls.
+
+    A file that is uploaded again under its name gives only its new rows, however long that takes. If rows
+    return under another name or at another position, only `fields.id` removes them. Without that, the source
+    warns if it recognizes such rows.
 
     >>> from meshfold.connectors import FileSource
     >>> FileSource("/var/log/press", pattern="*.csv", format="csv").reaches
@@ -99,6 +106,7 @@ class FileSource:
             format == "csv", encoding, skip_lines, columns, delimiter, decimal_comma
         ).checked()
         self._decoder = MessageDecoder(fields)
+        self._has_ids = "id" in (fields or {})
         self._key = key
         self._every_s = positive_ns(every, "every") / 1e9
         self._skips_existing = since == "now"
@@ -136,47 +144,49 @@ class FileSource:
     async def read(self) -> Readings:
         """See `Source.read`."""
         while True:
-            rows = await uninterrupted(asyncio.to_thread(self._collect))
+            items = await uninterrupted(asyncio.to_thread(self._collect))
             self._report()
+            self._report_uploads()
             offset = _SAVED.encode(self._tracker.saved())
-            if rows or self._gap or offset != self._offset:
+            if items or self._gap or offset != self._offset:
                 break
             await asyncio.sleep(self._every_s)
-        items: list[Reading] = []
-        for name, row in rows:
-            if row.error:
-                reason = f"a row of {name} is invalid: {row.error}"
-                items.append(Reading(key=self._key, quality="refused", reason=reason, raw=row.raw))
-            elif row.message is not None:
-                items += self._decoder.decode(row.message, name, self._key)
         readings = Readings(items, offset, self._gap)
         self._offset = offset
         self._gap = ""
         return readings
 
-    def _collect(self) -> list[tuple[str, Row]]:
+    def _readings_of(self, name: str, row: Row) -> list[Reading]:
+        if row.error:
+            reason = f"a row of {name} is invalid: {row.error}"
+            return [Reading(key=self._key, quality="refused", reason=reason, raw=row.raw)]
+        return [] if row.message is None else self._decoder.decode(row.message, name, self._key)
+
+    def _collect(self) -> list[Reading]:
         tracker = self._tracker
         root = self._folder.folder()
         self._gap = tracker.scan(root, time.monotonic()) or self._gap
         self._waiting = {name: since for name, since in self._waiting.items() if name in tracker.positions}
         self._stuck = {name: since for name, since in self._stuck.items() if name in self._waiting}
-        rows: list[tuple[str, Row]] = []
+        self._endings = tracker.endings()
+        items: list[Reading] = []
+        usage = self._decoder.usage
+        end_bytes = usage.total_bytes() + READ_BYTES_MAX
         size_bytes = 0
         for name, position in tracker.positions.items():
-            if len(rows) >= READ_MAX or size_bytes >= ROW_BYTES_MAX:
+            if len(items) >= READ_MAX or size_bytes >= ROW_BYTES_MAX or usage.total_bytes() >= end_bytes:
                 break
             if position.offset >= position.size or name in tracker.unreadable:
                 self._waiting.pop(name, None)
                 continue
             try:
                 with open_to_read(root / name) as file:
-                    new = self._read_file(file, position, READ_MAX - len(rows))
+                    items += self._read_file(file, position)
             except OSError as error:
                 tracker.unreadable[name] = "" if isinstance(error, FileNotFoundError) else str(error.strerror)
                 continue
-            rows += ((name, row) for row in new)
             size_bytes += tracker.positions[name].offset - position.offset
-        return rows
+        return items
 
     def _parser(self, file: BinaryIO) -> RowParser:
         parser = RowParser(self._form, os.pread(file.fileno(), 4096, 0))
@@ -184,8 +194,8 @@ class FileSource:
             parser = RowParser(self._form, os.pread(file.fileno(), HEADER_BYTES_MAX, 0))
         return parser
 
-    def _read_file(self, file: BinaryIO, position: FilePosition, rows_max: int) -> list[Row]:
-        """Return the next rows of a file, and advance its position."""
+    def _read_file(self, file: BinaryIO, position: FilePosition) -> list[Reading]:
+        """Return the readings of the next rows of a file, and advance its position."""
         name = position.name
         now_s = time.monotonic()
         version = self._tracker.versions.get(name)
@@ -198,18 +208,21 @@ class FileSource:
         if parser.rows_at is None or os.fstat(file.fileno()).st_ino != position.inode:
             return []
         start = max(position.offset, parser.rows_at)
-        before = os.pread(file.fileno(), 2, max(0, start - 2))[:start] if start > parser.rows_at else b""
+        before = (
+            os.pread(file.fileno(), ENDING_SPAN, max(0, start - ENDING_SPAN))[:start]
+            if start > parser.rows_at
+            else b""
+        )
         if not before:
             start = _after_zeros(file, start)
         data = os.pread(file.fileno(), 2 * ROW_BYTES_MAX, start)
         is_old = self._complete_s is not None and now_s - self._waiting[name][1] >= self._complete_s
-        rows: list[Row] = []
-        for row in parser.rows(
+        parsed = parser.rows(
             data, before, is_final=is_old and start + len(data) == position.size, is_stuck=is_stuck
-        ):
-            rows.append(row)
-            if len(rows) == rows_max:
-                break
+        )
+        items, rows = self._decoder.decode_batch(
+            itertools.islice(parsed, READ_MAX), partial(self._readings_of, name)
+        )
         data = data[: sum(len(row.raw) for row in rows)]
         advanced = position.at(file, start + len(data), parser.rows_at) if data or not before else position
         # It may have been truncated while it was read. The next scan then finds out what it is now.
@@ -219,7 +232,33 @@ class FileSource:
         self._tracker.positions[name] = advanced
         if rows:
             del self._waiting[name]
-        return rows
+        if not self._has_ids and self._repeats_file(position, before, rows):
+            self._tracker.repeated = name
+        return items
+
+    def _repeats_file(self, position: FilePosition, before: bytes, rows: list[Row]) -> bool:
+        """Return whether some rows include the last ones of another file."""
+        if not position.replaced_ending and self._endings <= {position.ending}:
+            return False
+        for row in rows:
+            before = (before + row.raw)[-ENDING_SPAN:]
+            ending = ending_of(before)
+            if ending == position.replaced_ending or (ending in self._endings and ending != position.ending):
+                return True
+        return False
+
+    def _report_uploads(self) -> None:
+        problems = self._setup.problems
+        tracker = self._tracker
+        limit_s = time.monotonic() - WAITING_S_MAX
+        if stalled := [name for name, (_, since_s) in tracker.incomplete.items() if since_s < limit_s]:
+            text = f"{stalled[0]} begins as before but is shorter, so it is not read until it is complete"
+            problems.report("upload", text, severity="warning", fix="upload it again, or give it a new name")
+        else:
+            problems.clear("upload")
+        if tracker.repeated and not self._has_ids:
+            text = f"{tracker.repeated} has rows of an earlier file, so they were probably read twice"
+            problems.report("duplicates", text, severity="warning", fix="set fields.id")
 
     def _report(self) -> None:
         problems = self._setup.problems
@@ -238,7 +277,8 @@ class FileSource:
             )
         else:
             problems.clear("waiting")
-        if tracker.positions or self._setup.counters["published"]:
+        saved = tracker.saved()
+        if saved.positions or saved.lost or saved.removed or self._setup.counters["published"]:
             problems.clear("pattern")
         else:
             text = f"no file matches {Path(self._folder.path, *self._pattern)} yet"

@@ -2,7 +2,8 @@
 
 A file is identified by what has been read of it, because names and inodes are reused. A position holds
 digests of the start of the file and of the bytes before its offset. It applies to the file with the same
-inode if both still match, and otherwise to a new file that has the same content.
+inode if both still match, and otherwise to a new file that has the same content. A shorter file with the
+same name and the same first lines is being written again, and is not read until it has reached the offset.
 
 Invariant: reading continues at an offset only while the bytes before it are unchanged.
 """
@@ -12,9 +13,11 @@ from __future__ import annotations
 import contextlib
 import fnmatch
 import hashlib
+import itertools
 import os
 import re
 import stat
+import zlib
 from collections.abc import Generator, Iterator, Sequence
 from pathlib import Path, PurePosixPath
 from typing import BinaryIO, Final, NamedTuple
@@ -24,15 +27,27 @@ import msgspec
 from meshfold_core.errors import ConfigError
 from meshfold_core.folder import Folder, open_to_read
 
-__all__ = ("FilePosition", "FileTracker", "SavedFiles")
+__all__ = ("ENDING_SPAN", "FilePosition", "FileTracker", "SavedFiles", "ending_of")
 
 FILES_MAX: Final = 4096
 #: The bytes that a digest covers, apart from the header of a CSV file.
 DIGEST_SPAN: Final = 1024
+#: Rows are recognized in another file by the last lines, with at least and at most this many bytes.
+ENDING_BYTES_MIN: Final = 128
+ENDING_SPAN: Final = 4096
+#: The first lines of a file that have a checksum, and the bytes within which they must end.
+LINES_MAX: Final = 32
+LINES_SPAN: Final = 64 * 1024
+CHECKSUM_BYTES: Final = 2
+#: Files with fewer lines can be equal by chance.
+DISTINCT_LINES: Final = 3
+#: The positions of this many removed files are kept, in case they are uploaded again.
+REMOVED_MAX: Final = 64
 #: For how many seconds a file that has disappeared or shrunk may return with its content.
 GRACE_S: Final = 3.0
 #: What rotation appends to a name: a number or a date.
 _ROTATED: Final = re.compile(r"[-._]\d[-._T\d]*")
+_LINE_END: Final = re.compile(rb"[\r\n]+")
 _COMPRESSED: Final = (".gz", ".bz2", ".xz", ".zst", ".zip")
 
 
@@ -49,6 +64,39 @@ class FilePosition(msgspec.Struct, array_like=True):
     head_size: int = 0
     head: bytes = b""
     tail: bytes = b""
+    #: the size of its header
+    rows_at: int = 0
+    #: for each of its first lines, a checksum of the file up to there
+    lines: bytes = b""
+    #: a digest of the last bytes that were read of it, and of the file that it has replaced
+    ending: bytes = b""
+    replaced_ending: bytes = b""
+
+    @property
+    def is_distinct(self) -> bool:
+        """Whether a file with the same name and content is the same file."""
+        return len(self.lines) >= DISTINCT_LINES * CHECKSUM_BYTES
+
+    def is_incomplete_in(self, file: BinaryIO, size: int) -> bool:
+        """Return whether a file has only a first part of what has been read, as far as the digests show."""
+
+        def reaches(offset: int) -> bool:
+            # Some uploads set the size of the file first, which fills it with zeros.
+            return size >= offset and any(
+                any(os.pread(file.fileno(), 2, max(0, end - 2))) for end in (offset, size)
+            )
+
+        if (
+            not self.offset
+            or reaches(self.offset)
+            or (reaches(self.head_size) and not self.has_same_head(file))
+        ):
+            return False
+        lines = _line_checksums(file, self.offset)
+        if lines == self.lines and len(lines) < LINES_MAX * CHECKSUM_BYTES and self.offset <= self.head_size:
+            # Only a last line without an end is left, which has no checksum.
+            return False
+        return self.lines.startswith(lines)
 
     def has_same_head(self, file: BinaryIO) -> bool:
         """Return whether a file begins as this one did."""
@@ -61,14 +109,35 @@ class FilePosition(msgspec.Struct, array_like=True):
     def at(self, file: BinaryIO, offset: int, rows_at: int) -> FilePosition:
         """Return the position at another offset."""
         head_size = min(offset, rows_at + DIGEST_SPAN)
-        head = _digest(file, 0, head_size)
-        tail = _tail(file, offset)
-        size = max(self.size, offset)
-        return FilePosition(self.name, self.inode, offset, size, self.changed_ns, head_size, head, tail)
+        start = max(0, offset - ENDING_SPAN)
+        has_ending = offset - rows_at >= ENDING_BYTES_MIN
+        return msgspec.structs.replace(
+            self,
+            offset=offset,
+            size=max(self.size, offset),
+            head_size=head_size,
+            head=_digest(file, 0, head_size),
+            tail=_tail(file, offset),
+            rows_at=rows_at,
+            lines=_line_checksums(file, offset),
+            ending=ending_of(os.pread(file.fileno(), offset - start, start)) if has_ending else b"",
+        )
+
+
+def ending_of(data: bytes) -> bytes:
+    """Return the digest of the last rows of some data."""
+    start = max(data.rfind(b"\n", 0, -ENDING_BYTES_MIN), data.rfind(b"\r", 0, -ENDING_BYTES_MIN))
+    return hashlib.blake2s(data[start + 1 :], digest_size=12).digest()
 
 
 def _digest(file: BinaryIO, start: int, end: int) -> bytes:
     return hashlib.blake2s(os.pread(file.fileno(), end - start, start), digest_size=12).digest()
+
+
+def _line_checksums(file: BinaryIO, offset: int) -> bytes:
+    data = os.pread(file.fileno(), min(offset, LINES_SPAN), 0)
+    ends = itertools.islice(_LINE_END.finditer(data), LINES_MAX)
+    return b"".join(zlib.crc32(data[: end.start()]).to_bytes(4)[:CHECKSUM_BYTES] for end in ends)
 
 
 def _tail(file: BinaryIO, offset: int) -> bytes:
@@ -83,8 +152,10 @@ class SavedFiles(msgspec.Struct, array_like=True):
     #: the file system of the folder
     device: int = 0
     positions: list[FilePosition] = []
-    #: those whose files have disappeared or changed a moment ago
+    #: those whose files have disappeared or changed a moment ago, or are being written again
     lost: list[FilePosition] = []
+    #: those whose files were removed or emptied earlier, oldest first
+    removed: list[FilePosition] = []
 
 
 class _Entry(NamedTuple):
@@ -107,6 +178,12 @@ class FileTracker:
         self.positions = {position.name: position for position in saved.positions}
         #: the positions without a file, and until when they are kept
         self._lost = [(position, now_s + GRACE_S) for position in saved.lost]
+        self._removed = {position.name: position for position in saved.removed}
+        #: by name: the version of a file that has some of its earlier rows again, and since when it has that
+        self.incomplete: dict[str, tuple[object, float]] = {}
+        self._now_incomplete: dict[str, FilePosition] = {}
+        #: the last file of which rows have probably been read twice
+        self.repeated = ""
         #: by name: the inode, size and modification time with which it was last verified
         self.versions: dict[str, tuple[int, int, int]] = {}
         #: the positions that were lost while the source did not run
@@ -119,12 +196,24 @@ class FileTracker:
     def saved(self) -> SavedFiles:
         """Return the positions to save."""
         lost = [position for position, _ in self._lost]
-        return SavedFiles(self._saved.started_ns, self._saved.device, [*self.positions.values()], lost)
+        return SavedFiles(
+            self._saved.started_ns,
+            self._saved.device,
+            [*self.positions.values()],
+            lost,
+            [*self._removed.values()],
+        )
+
+    def endings(self) -> set[bytes]:
+        """Return the `ending` of all known files."""
+        saved = self.saved()
+        return {position.ending for position in (*saved.positions, *saved.lost, *saved.removed)} - {b""}
 
     def scan(self, root: Path, now_s: float) -> str:
         """Update `positions`. Return why rows may be missing, or an empty string."""
         listing = self._list(root)
         self.unreadable = {}
+        self._now_incomplete = {}
         lost_until = {id(position): until_s for position, until_s in self._lost}
         kept, lost = self._by_inode(root, listing)
         lost += (position for position, _ in self._lost)
@@ -148,8 +237,26 @@ class FileTracker:
         self.versions = {name: _version(listing[name].status) for name in kept if name not in self.unreadable}
         if self._lost_offline is None:
             self._lost_offline = [position for position in lost if position.name in listing]
+        for position in self._now_incomplete.values():
+            lost_until.pop(id(position), None)
         self._lost = [(position, lost_until.get(id(position), now_s + GRACE_S)) for position in lost]
+        self._track_uploads(listing, now_s)
         return self._forget_lost(root, now_s)
+
+    def _track_uploads(self, listing: dict[str, _Entry], now_s: float) -> None:
+        """Update the files that are being written again, and those that may be later."""
+        earlier = self.incomplete
+        self.incomplete = {}
+        for name in self._now_incomplete:
+            version = _version(listing[name].status)
+            is_unchanged = name in earlier and earlier[name][0] == version
+            self.incomplete[name] = earlier[name] if is_unchanged else (version, now_s)
+        for position, until_s in self._lost:
+            if until_s <= now_s and position.is_distinct:
+                self._removed[position.name] = position
+        absent = [name for name in self._removed if name not in listing]
+        for name in (*absent[:-REMOVED_MAX], *self._removed.keys() & self.positions.keys()):
+            del self._removed[name]
 
     def _by_inode(
         self, root: Path, listing: dict[str, _Entry]
@@ -244,17 +351,43 @@ class FileTracker:
             if is_copy and size < position.offset:
                 # The last rows were read after the copy was made.
                 lost.remove(position)
-                return position.at(file, size, position.head_size - DIGEST_SPAN)
-        if any(position.name == name and size < position.offset for position in lost):
-            # Its writer may be writing the same rows again.
+                return position.at(file, size, position.rows_at)
+        removed = self._removed.get(name)
+        if removed is not None and removed.continues_in(file):
+            return removed
+        earlier = next((position for position in lost if position.name == name and position.offset), removed)
+        if earlier is not None and earlier.is_incomplete_in(file, size):
+            if size > earlier.rows_at:
+                self._now_incomplete[name] = earlier
             return None
+        # The checksums do not cover all of a file, so its writer gets some time in any case.
+        has_shrunk = any(position.name == name and size < position.offset for position in lost)
+        return None if has_shrunk else self._new_position(name, listing, file, kept, earlier)
+
+    def _new_position(
+        self,
+        name: str,
+        listing: dict[str, _Entry],
+        file: BinaryIO,
+        kept: dict[str, FilePosition],
+        earlier: FilePosition | None,
+    ) -> FilePosition | None:
+        """Return the start of a file with unknown content, or None if it must not be read for now."""
+        entry = listing[name]
+        size = entry.status.st_size
         if not entry.matches and entry.status.st_mtime_ns < self._saved.started_ns:
             return None
         for own in filter(kept.__contains__, _originals(name)):
             # A copy of a file that is about to be truncated.
             if size <= listing[own].status.st_size and kept[own].offset and kept[own].has_same_head(file):
                 return None
-        return FilePosition(name, entry.status.st_ino)
+        if earlier is None:
+            return FilePosition(name, entry.status.st_ino)
+        header = _line_checksums(file, earlier.rows_at)
+        first_rows = earlier.lines[: len(header) + DISTINCT_LINES * CHECKSUM_BYTES]
+        if len(first_rows) > len(header) and _line_checksums(file, size).startswith(first_rows):
+            self.repeated = name
+        return FilePosition(name, entry.status.st_ino, replaced_ending=earlier.ending)
 
     def _list(self, root: Path) -> dict[str, _Entry]:
         """Return the regular files that match, that were rotated, or that have a known inode."""

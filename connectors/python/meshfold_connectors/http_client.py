@@ -24,13 +24,12 @@ import msgspec
 
 from meshfold_connectors.endpoint import Endpoint, Reach
 from meshfold_connectors.tls import Tls
-from meshfold_core.errors import ConfigError
+from meshfold_core.errors import ConfigError, TooLarge
 from meshfold_core.ports.connectors import Secret, Setup
+from meshfold_core.ports.message_budget import MESSAGE_BYTES_MAX
 
 __all__ = ("HttpClient", "HttpLogin", "Response", "http_endpoint", "url_of")
 
-#: The largest message that the decoder accepts.
-RESPONSE_BYTES_MAX: Final = 8 << 20
 ANSWER_CHARS_MAX: Final = 300
 RETRY_AFTER_S_MAX: Final = 86_400.0
 #: A delay up to this length is slept. A longer one is reported, until a later attempt finds it over.
@@ -149,7 +148,9 @@ class HttpClient:
         # Without TLS there is nothing to verify.
         tls = self.endpoint.tls or (self._token_endpoint and self._token_endpoint.tls)
         verify = tls.client_context() if tls else False
-        self._client = httpx.AsyncClient(verify=verify, trust_env=False, timeout=None)
+        self._client = httpx.AsyncClient(
+            verify=verify, trust_env=False, timeout=None, headers={"Accept-Encoding": "gzip, deflate"}
+        )
 
     def _basic(self, user: str, password: str) -> dict[str, str]:
         encoded = base64.b64encode(f"{user}:{password}".encode()).decode()
@@ -165,9 +166,11 @@ class HttpClient:
     ) -> Response:
         """Send a request, and return its response, whatever the status. It has no timeout.
 
+        The response begins a new message in `Setup.budget`.
+
         :param headers: defaults, which those of the connector's settings replace
         :raises ConnectionError: if there is no complete response
-        :raises ConfigError: if the response is too large, or no access token is issued
+        :raises ConfigError: if the response is too large or damaged, or no access token is issued
         """
         merged = httpx.Headers(headers)
         merged.update(self._headers)
@@ -217,28 +220,42 @@ class HttpClient:
         received = bytearray()
         try:
             async with self._client.stream(method, url, content=body, headers=headers) as response:
-                async for part in response.aiter_bytes():
+                # httpx would decompress without a limit.
+                async for part in response.aiter_raw():
                     received += part
-                    if len(received) > RESPONSE_BYTES_MAX:
-                        what = f"the response of {at.address} is larger than {RESPONSE_BYTES_MAX} bytes"
-                        raise ConfigError(what, fix="request less, such as one page", item="url")
+                    if len(received) > MESSAGE_BYTES_MAX:
+                        break
         except httpx.HTTPError as error:
             reason = self._without_token(str(error) or type(error).__name__)
             raise ConnectionError(f"the request to {at.address} failed: {reason}") from None
+        content = self._decompressed(at, bytes(received), response.headers)
         summary = f"{at.address} responded with {response.status_code}"
         if not response.is_success:
-            text = response.headers.get("location") or received[: 1 << 16].decode(errors="replace")
+            text = response.headers.get("location") or content[: 1 << 16].decode(errors="replace")
             summary += f": {self._setup.redact(self._without_token(text))[:ANSWER_CHARS_MAX]}"
             self.delay(_retry_after_s(response.headers), summary)
         next_link = _next_link(response.headers.get("link", ""))
         return Response(
             response.status_code,
             response.headers,
-            bytes(received),
+            content,
             response.charset_encoding,
             next_link,
             summary,
         )
+
+    def _decompressed(self, at: Endpoint, body: bytes, headers: httpx.Headers) -> bytes:
+        try:
+            self._setup.budget.begin(len(body))
+            for encoding in map(str.lower, headers.get_list("content-encoding", split_commas=True)):
+                # Some devices name a charset in this header, so an unknown name is ignored.
+                if encoding in ("br", "zstd", "compress"):
+                    raise ValueError(f"its encoding is {encoding}, and only gzip and deflate are supported")
+                if encoding in ("gzip", "x-gzip", "deflate"):
+                    body = self._setup.budget.decompress(body)
+        except (TooLarge, ValueError) as error:
+            raise ConfigError(f"the response of {at.address} was rejected: {error}", item="url") from None
+        return body
 
     def _without_token(self, text: str) -> str:
         return text.replace(self._access_token, "REDACTED") if self._access_token else text

@@ -189,6 +189,8 @@ class KafkaSource:
         #: the next offset, by topic and partition
         self._offsets = _OFFSETS.decode(setup.offset or b"{}")
         self._assigned: set[tuple[str, int]] = set()
+        #: the messages that were received, and are not decoded yet
+        self._received: list[Any] = []
         self._gap = ""
         settings = self._cluster.begin(setup) | {
             "group.id": self._group or setup.client,
@@ -238,11 +240,13 @@ class KafkaSource:
         """Return None if no message has arrived. Skipped messages advance the offset, too."""
         if time.monotonic() > self._refresh_s:
             self._assign_new(consumer)
-        first = consumer.poll(POLL_S)
-        if first is None:
-            return None
-        messages = [first, *consumer.consume(READ_MAX - 1, 0)]
-        return [reading for message in messages for reading in self._readings_of(message)]
+        if not self._received:
+            if (first := consumer.poll(POLL_S)) is None:
+                return None
+            self._received = [first, *consumer.consume(READ_MAX - 1, 0)]
+        items, taken = self._decoder.decode_batch(self._received, self._readings_of)
+        del self._received[: len(taken)]
+        return items
 
     def _readings_of(self, message: Any) -> list[Reading]:
         if message.error() is not None:

@@ -200,9 +200,8 @@ class MqttSource:
         assert connection is not None
         self._check_loading(connection)
         await connection.until(lambda: self._is_readable(connection))
-        self._unacknowledged = connection.messages
-        connection.messages = []
-        items = [reading for message in self._unacknowledged for reading in self._readings_of(message)]
+        items, self._unacknowledged = self._decoder.decode_batch(connection.messages, self._readings_of)
+        del connection.messages[: len(self._unacknowledged)]
         offset = None
         if not self._requests:
             self._session.nodes = [] if self._host is None else self._host.nodes

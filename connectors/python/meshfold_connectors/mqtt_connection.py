@@ -108,7 +108,7 @@ class MqttConnection:
         client.on_message = self._on_message
         client.on_subscribe = client.on_unsubscribe = self._on_answer
         client.on_publish = self._on_published
-        #: the messages that have arrived. The consumer takes them by replacing the list
+        #: the messages that have arrived. The consumer removes those that it takes
         self.messages: list[Message] = []
         #: the broker's responses by the id of the request
         self.answers: dict[int, list[ReasonCode]] = {}
@@ -190,7 +190,7 @@ class MqttConnection:
         """Read what has arrived, send what waits, and keep the connection alive."""
         client = self.client
         self._check(0)
-        size_bytes = 0
+        size_bytes = sum(len(message.payload) for message in self.messages)
         while len(self.messages) < IN_FLIGHT_MAX and size_bytes < RECEIVED_BYTES_MAX:
             packets = self._packets
             self._check(client.loop_read())

@@ -162,6 +162,8 @@ class NatsSource:
         self._decoder.bind(setup)
         self._buffer = ReadingBuffer()
         self._consumer = None
+        #: the messages that were fetched, and are not decoded yet
+        self._fetched: list[Msg] = []
         await self._server.connect(setup, self._on_error)
         if self._stream is None or setup.is_probe:
             self._buffer = ReadingBuffer()
@@ -202,8 +204,11 @@ class NatsSource:
             self._buffer.fail(error)
 
     async def _on_message(self, message: Msg) -> None:
-        for reading in self._decode(message, None):
-            self._buffer.put(reading)
+        before_bytes = self._decoder.usage.total_bytes()
+        readings = self._decode(message, None)
+        size_bytes = self._decoder.usage.total_bytes() - before_bytes
+        for reading in readings:
+            self._buffer.put(reading, size_bytes // len(readings))
 
     def _decode(self, message: Msg, time_ns: int | None) -> list[Reading]:
         headers = message.headers.items() if message.headers else None
@@ -213,7 +218,10 @@ class NatsSource:
         """See `Source.read`."""
         if self._consumer is None:
             return await self._buffer.take()
-        messages = self._unacknowledged = await self._fetch()
+        self._fetched = self._fetched or await self._fetch()
+        items, messages = self._decoder.decode_batch(self._fetched, self._stored_readings)
+        del self._fetched[: len(messages)]
+        self._unacknowledged = messages
         numbers = [message.metadata.sequence.stream for message in messages]
         for number in numbers:
             if number == self._seen + 1:
@@ -221,7 +229,6 @@ class NatsSource:
         if self._seen < max(numbers):
             self._record_removed(await self._stream_info())
             self._seen = max(numbers)
-        items = [reading for message in messages for reading in self._stored_readings(message)]
         readings = Readings(items, b"%d" % self._seen, self._gap)
         self._gap = ""
         return readings

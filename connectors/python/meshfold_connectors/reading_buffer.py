@@ -18,7 +18,7 @@ __all__ = ("READ_MAX", "ReadingBuffer")
 
 #: Readings of one `read`.
 READ_MAX: Final = 4096
-#: Readings that wait, and the bytes of their messages. Further ones are dropped, and show as a gap.
+#: Readings that wait, and their size. Further ones are dropped, and show as a gap.
 WAITING_MAX: Final = 65_536
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
 
@@ -32,7 +32,7 @@ class ReadingBuffer:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
-        self._waiting: deque[Reading] = deque()
+        self._waiting: deque[tuple[Reading, int]] = deque()
         self._size_bytes = 0
         self._dropped = 0
         self._gap = ""
@@ -44,14 +44,18 @@ class ReadingBuffer:
         """Whether any readings wait."""
         return bool(self._waiting)
 
-    def put(self, reading: Reading) -> None:
-        """Add a reading, or drop it if the buffer is full."""
+    def put(self, reading: Reading, size_bytes: int = 0) -> None:
+        """Add a reading, or drop it if the buffer is full.
+
+        :param size_bytes: its memory, if that can be far more than the size of its message
+        """
+        size_bytes = size_bytes or len(reading.raw or b"")
         with self._lock:
             if len(self._waiting) >= WAITING_MAX or self._size_bytes >= WAITING_BYTES_MAX:
                 self._dropped += 1
                 return
-            self._waiting.append(reading)
-            self._size_bytes += len(reading.raw or b"")
+            self._waiting.append((reading, size_bytes))
+            self._size_bytes += size_bytes
             is_first = len(self._waiting) == 1
         if is_first:
             self._wake()
@@ -78,7 +82,7 @@ class ReadingBuffer:
             self._changed.clear()
         with self._lock:
             items = [self._waiting.popleft() for _ in range(min(len(self._waiting), READ_MAX))]
-            self._size_bytes -= sum(len(item.raw or b"") for item in items)
+            self._size_bytes -= sum(size_bytes for _, size_bytes in items)
             gap = (
                 f"{self._dropped} were dropped, because the node did not keep up"
                 if self._dropped
@@ -86,4 +90,4 @@ class ReadingBuffer:
             )
             self._dropped = 0
             self._gap = ""
-        return Readings(items, missing=gap)
+        return Readings([reading for reading, _ in items], missing=gap)

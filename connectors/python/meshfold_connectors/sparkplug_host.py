@@ -19,10 +19,13 @@ from meshfold_connectors.sparkplug_payload import (
     TEMPLATE,
     parse_payload,
     rebirth_request,
+    text_bytes,
     type_name,
     value_of,
 )
+from meshfold_core.errors import TooLarge
 from meshfold_core.ports.connectors import Reading
+from meshfold_core.ports.message_budget import MessageBudget
 
 __all__ = ("SparkplugHost",)
 
@@ -71,6 +74,7 @@ class SparkplugHost:
 
     def __init__(self, decoder: MessageDecoder, known: list[str]) -> None:
         self._decoder = decoder
+        self._budget = decoder.budget
         self._nodes = {name: _Node(needs_rebirth=True) for name in known}
         self._asking = dict(self._nodes)
         self._size = 0
@@ -101,12 +105,16 @@ class SparkplugHost:
             if kind[1:] not in _KINDS or len(levels) != {"N": 4, "D": 5}.get(kind[0]) or not all(levels):
                 raise ValueError("its topic is not one of Sparkplug B")
             return self._receive(kind, f"{levels[1]}/{levels[3]}", "".join(levels[4:]), topic, data)
-        except ValueError as error:
-            return [Reading(key=topic, quality="refused", reason=str(error), raw=data)]
+        except (ValueError, TooLarge) as error:
+            return [_refused(topic, error, data)]
 
     def _receive(self, kind: str, name: str, device: str, topic: str, data: bytes) -> list[Reading]:
-        payload = parse_payload(data)
-        session = next((value_of(metric, 8) for metric in payload.metrics if metric.name == "bdSeq"), None)
+        self._budget.begin(len(data))
+        payload = parse_payload(data, self._budget)
+        session = next(
+            (value_of(metric, 8, self._budget) for metric in payload.metrics if metric.name == "bdSeq"), None
+        )
+        session = session if isinstance(session, int | float) else None
         if kind == "NDEATH":
             return self._bury(name, session)
         if name not in self._nodes and len(self._nodes) >= NODES_MAX:
@@ -125,12 +133,17 @@ class SparkplugHost:
         if kind == "DDEATH":
             return readings + _bad(self._remove(node, [device]), f"the device {name}/{device} is offline")
         earlier = []
-        if kind.endswith("BIRTH"):
-            earlier = self._remove(node, [device] if device else list(node.devices))
-            self._declare(node, device, payload.metrics)
-        elif device not in node.devices:
-            self._ask(name)
-        new = list(self._readings(name, device, topic, payload))
+        is_birth = kind.endswith("BIRTH")
+        try:
+            if is_birth:
+                earlier = self._remove(node, [device] if device else list(node.devices))
+                self._declare(node, device, payload.metrics)
+            elif device not in node.devices:
+                self._ask(name)
+            new = list(self._readings(name, device, topic, payload))
+        except (ValueError, TooLarge) as error:
+            self._remove(node, [device] if is_birth else [])
+            new = [_refused(topic, error, data)]
         # The metrics of devices become good again with the births that follow.
         renewed = {reading.key for reading in new}
         gone = (bad for bad in _bad(earlier, f"the edge node {name} has restarted") if bad.key not in renewed)
@@ -159,7 +172,7 @@ class SparkplugHost:
 
     def _declare(self, node: _Node, name: str, metrics: Any) -> None:
         device = _Device()
-        for metric_name, metric in _flattened(metrics, "", device, with_templates=True):
+        for metric_name, metric in _flattened(metrics, "", device, self._budget, with_templates=True):
             if metric_name is None or len(metric_name) > NAME_CHARS_MAX:
                 continue
             if metric.HasField("alias") and device.names.setdefault(metric.alias, metric_name) != metric_name:
@@ -179,7 +192,9 @@ class SparkplugHost:
         device = self._nodes[name].devices.get(device_name) or _Device()
         node_keys = (self._nodes[name].devices.get("") or _Device()).keys if device_name else {}
         owner = f"{name}/{device_name}".removesuffix("/")
-        for metric_name, metric in _flattened(payload.metrics, "", device, with_templates=False):
+        for metric_name, metric in _flattened(
+            payload.metrics, "", device, self._budget, with_templates=False
+        ):
             if metric_name == "bdSeq" or (metric_name or "").startswith(_CONTROLS):
                 continue
             key = owner if metric_name is None else f"{owner}/{metric_name}"
@@ -193,9 +208,10 @@ class SparkplugHost:
                         f"the metric {other} of its edge node has the same key; rename one, or set `key`"
                     )
             except ValueError as error:
-                readings = [
-                    Reading(key=key, quality="refused", reason=str(error), raw=metric.SerializeToString())
-                ]
+                readings = [_refused(key, error, metric.SerializeToString())]
+                self._budget.charge(text_bytes(key) + text_bytes(readings[0].reason))
+            # This also raises if the decoder has exceeded the budget.
+            self._budget.charge(len(owner), 1)
             for reading in readings:
                 if metric_name in device.types and reading.quality == "good":
                     device.keys[metric_name] = reading.key
@@ -209,37 +225,46 @@ class SparkplugHost:
         datatype = metric.datatype or device.types.get(name, 0)
         message = {
             "name": name,
-            "value": None if metric.is_null else value_of(metric, datatype),
+            "value": None if metric.is_null else value_of(metric, datatype, self._budget),
             "type": type_name(datatype),
             "is_historical": metric.is_historical,
         }
         time_ns = (metric.timestamp or default_ms) * 1_000_000
         if time_ns >= 1 << 63:
             raise ValueError("its timestamp is not in milliseconds")
-        readings = self._decoder.decode(msgspec.json.encode(message), topic, key, time_ns or None)
+        readings = self._decoder.decode(
+            msgspec.json.encode(message), topic, key, time_ns or None, has_budget=True
+        )
         properties = zip(metric.properties.keys, metric.properties.values, strict=False)
-        quality = next((value_of(value, 3) for label, value in properties if label == "Quality"), None)
+        quality = next(
+            (value_of(value, 3, self._budget) for label, value in properties if label == "Quality"), None
+        )
         if quality not in (None, _GOOD):
-            reason = f"its quality is {quality}"
+            reason = f"its quality is {quality!s:.40}"
             return [Reading(key=item.key, time=item.time, quality="bad", reason=reason) for item in readings]
         return readings
 
 
 def _flattened(
-    metrics: Any, prefix: str, device: _Device, *, with_templates: bool
+    metrics: Any, prefix: str, device: _Device, budget: MessageBudget, *, with_templates: bool
 ) -> Iterator[tuple[str | None, Any]]:
     """Yield each metric with its name, or None for an unknown alias. A template stands for its members."""
     for metric in metrics:
         name = device.names.get(metric.alias) or None if metric.HasField("alias") else None
         if metric.name and isinstance(metric.name, str):
             name = prefix + metric.name
+        budget.charge(text_bytes(name or ""))
         is_template = name is not None and (metric.HasField("template_value") or metric.datatype == TEMPLATE)
         if with_templates or not is_template:
             yield name, metric
         if is_template and not metric.template_value.is_definition:
             yield from _flattened(
-                metric.template_value.metrics, f"{name}/", device, with_templates=with_templates
+                metric.template_value.metrics, f"{name}/", device, budget, with_templates=with_templates
             )
+
+
+def _refused(key: str, error: Exception, raw: bytes) -> Reading:
+    return Reading(key=key, quality="refused", reason=str(error), raw=raw)
 
 
 def _bad(devices: Any, reason: str) -> list[Reading]:

@@ -7,15 +7,26 @@ Fields that no reading needs are left out.
 from __future__ import annotations
 
 import struct
-import zlib
 from typing import Any, Final
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
-__all__ = ("TEMPLATE", "Payload", "parse_payload", "rebirth_request", "type_name", "value_of")
+from meshfold_core.ports.message_budget import MessageBudget
 
-PAYLOAD_BYTES_MAX: Final = 8 << 20
+__all__ = ("TEMPLATE", "Payload", "parse_payload", "rebirth_request", "text_bytes", "type_name", "value_of")
+
+#: A payload up to this size is parsed without measuring it, because it cannot take more than a few MB.
+UNMEASURED_BYTES_MAX: Final = 64 << 10
+#: The limits for a larger payload, on all levels together.
+FIELDS_MAX: Final = 1 << 21
+MESSAGE_METRICS_MAX: Final = 65_536
+DEPTH_MAX: Final = 100
+#: The wire types of protobuf, and the sizes of those that have a fixed one.
+_VARINT: Final = 0
+_DELIMITED: Final = 2
+_FIXED_BYTES: Final = {1: 8, 5: 4}
+_MALFORMED: Final = "it is not a payload of Sparkplug B"
 _SCALARS: Final = (
     ("int_value", "uint32"),
     ("long_value", "uint64"),
@@ -100,23 +111,80 @@ def _payload_class() -> Any:
 Payload: Final[Any] = _payload_class()
 
 
-def parse_payload(data: bytes) -> Any:
-    """Return a `Payload`, decompressed if necessary. Raises `ValueError` if it is malformed or too large."""
+def parse_payload(data: bytes, budget: MessageBudget) -> Any:
+    """Return a `Payload`, decompressed if necessary. Raises `ValueError` or `TooLarge`."""
+    payload = _parse(data, budget)
+    return (
+        _parse(budget.decompress(payload.body), budget) if payload.uuid == "SPBV1.0_COMPRESSED" else payload
+    )
+
+
+def _parse(data: bytes, budget: MessageBudget) -> Any:
+    if len(data) > UNMEASURED_BYTES_MAX:
+        _measure(data, budget)
     try:
-        payload = Payload.FromString(_bounded(data))
-        if payload.uuid == "SPBV1.0_COMPRESSED":
-            # This accepts the headers of both zlib and gzip.
-            inner = zlib.decompressobj(32 + zlib.MAX_WBITS).decompress(payload.body, PAYLOAD_BYTES_MAX + 1)
-            payload = Payload.FromString(_bounded(inner))
-    except (DecodeError, zlib.error) as error:
-        raise ValueError(f"it is not a payload of Sparkplug B: {error}") from None
-    return payload
+        return Payload.FromString(data)
+    except DecodeError as error:
+        raise ValueError(f"{_MALFORMED}: {error}") from None
 
 
-def _bounded(data: bytes) -> bytes:
-    if len(data) > PAYLOAD_BYTES_MAX:
-        raise ValueError(f"it is larger than {PAYLOAD_BYTES_MAX} bytes")
-    return data
+def _measure(data: bytes, budget: MessageBudget) -> None:
+    """Charge for the objects that protobuf would create. It has no limit, and makes 100 bytes of two."""
+    enclosing = [(_MESSAGES["Payload"], len(data))]
+    at = 0
+    metrics = 0
+    for _ in range(FIELDS_MAX):
+        if at >= len(data):
+            return
+        while at >= enclosing[-1][1]:
+            enclosing.pop()
+        number, at, end = _field(data, at)
+        _, kind = enclosing[-1][0].get(number, ("", ""))
+        fields = _MESSAGES.get(kind.removeprefix("*"))
+        if fields or kind.startswith("*"):
+            budget.charge(values=max(1, end - at) if kind == "*uint32" else 1)
+        metrics += kind == "*Metric"
+        if metrics > MESSAGE_METRICS_MAX:
+            break
+        if end > enclosing[-1][1] or len(enclosing) > DEPTH_MAX:
+            raise ValueError(_MALFORMED)
+        if fields:
+            enclosing.append((fields, end))
+        else:
+            at = end
+    raise ValueError(
+        f"it has more than {MESSAGE_METRICS_MAX} metrics or {FIELDS_MAX} fields; send smaller messages"
+    )
+
+
+def _field(data: bytes, at: int) -> tuple[int, int, int]:
+    """Return the number of a field, and the start and the end of its content. A number has no content."""
+    tag, at = _varint(data, at)
+    wire_type = tag & 7
+    size = 0
+    if wire_type == _DELIMITED:
+        size, at = _varint(data, at)
+    elif wire_type == _VARINT:
+        _, at = _varint(data, at)
+    elif wire_type in _FIXED_BYTES:
+        at += _FIXED_BYTES[wire_type]
+    else:
+        raise ValueError(_MALFORMED)
+    return tag >> 3, at, at + size
+
+
+def _varint(data: bytes, at: int) -> tuple[int, int]:
+    number = 0
+    for index, byte in enumerate(data[at : at + 10]):
+        number |= (byte & 127) << 7 * index
+        if not byte & 128:
+            return number, at + index + 1
+    raise ValueError(_MALFORMED)
+
+
+def text_bytes(text: str | bytes) -> int:
+    """Return the most that a string takes in memory or as JSON. Protobuf gives bytes for invalid UTF-8."""
+    return len(text) * (1 if isinstance(text, str) and text.isascii() and text.isprintable() else 6)
 
 
 def rebirth_request(now_ms: int) -> bytes:
@@ -132,10 +200,11 @@ def type_name(datatype: int) -> str:
     return _NAMES[datatype] if datatype < len(_NAMES) else _NAMES[0]
 
 
-def value_of(holder: Any, datatype: int) -> object:
+def value_of(holder: Any, datatype: int, budget: MessageBudget) -> object:
     """Return the value of a metric, a property or a cell as plain data, or None if it has none.
 
     :raises ValueError: if it does not fit its data type, or needs a data type that is unknown
+    :raises TooLarge: if it exceeds the budget
     """
     values = [value for field, value in holder.ListFields() if field.name.endswith("_value")]
     if not values:
@@ -143,15 +212,21 @@ def value_of(holder: Any, datatype: int) -> object:
     value = values[-1]
     name = type_name(datatype)
     if isinstance(value, bytes):
-        return _array(value, name.removesuffix("Array")) if name.endswith("Array") else value.hex()
+        budget.charge(2 * len(value))
+        return _array(value, name.removesuffix("Array"), budget) if name.endswith("Array") else value.hex()
     if name == "DataSet" and hasattr(value, "rows"):
+        columns = list(value.columns)
+        # Each row repeats the names of the columns.
+        budget.charge(len(value.rows) * sum(map(text_bytes, columns)), len(value.rows) * (1 + len(columns)))
         return [
             {
-                column: value_of(cell, kind)
-                for column, kind, cell in zip(value.columns, value.types, row.elements, strict=True)
+                column: value_of(cell, kind, budget)
+                for column, kind, cell in zip(columns, value.types, row.elements, strict=True)
             }
             for row in value.rows
         ]
+    if isinstance(value, str):
+        budget.charge(text_bytes(value))
     if isinstance(value, bool | float | str):
         return value
     if not isinstance(value, int) or (form := _FORMATS.get(name, "f")) in "fd":
@@ -166,15 +241,18 @@ def value_of(holder: Any, datatype: int) -> object:
     return signed
 
 
-def _array(data: bytes, item: str) -> list[Any]:
+def _array(data: bytes, item: str, budget: MessageBudget) -> list[Any]:
     if item == "String":
+        budget.charge(4 * len(data), data.count(0))
         return data.decode().removesuffix("\0").split("\0") if data else []
     if item == "Boolean":
         count = int.from_bytes(data[:4], "little")
         bits = data[4:]
         if count > 8 * len(bits):
             raise ValueError("its array is shorter than its count")
+        budget.charge(values=count)
         return [bool(bits[at // 8] & 128 >> at % 8) for at in range(count)]
     if len(data) % struct.calcsize(form := f"<{_FORMATS[item]}"):
         raise ValueError("its array ends within an item")
+    budget.charge(values=len(data) // struct.calcsize(form))
     return [number for (number,) in struct.iter_unpack(form, data)]

@@ -53,3 +53,17 @@ def outcomes(readings: Iterable[Reading]) -> dict[str | None, Any]:
 def declared(schema: Any, **options: Any) -> Route[Any]:
     """Return a route with a schema in the notation of gateway files."""
     return RouteEntry(address="gateway/line/values", schema=schema, **options).route()
+
+
+#: With these fields, a message of a few bytes gives a reading of 1 MB.
+EXPANDING = {"value": "'x' * 1000000", "key": "message"}
+
+
+async def check_expanding_backlog(source: Source, count: int) -> None:
+    """Check that the numbers below `count` arrive in order, and that no read has too many."""
+    keys: list[str | None] = []
+    while len(keys) < count:
+        batch = [item.key for item in await read_until(source, len)]
+        assert len(batch) < 20
+        keys += batch
+    assert keys == [str(number) for number in range(count)]

@@ -11,7 +11,7 @@ use crate::operator::Item;
 use crate::value::Value;
 
 /// Maximum size of a message.
-const MESSAGE_BYTES_MAX: usize = 8 << 20;
+pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
 /// The number of items that one message may be split into.
 const ITEMS_MAX: usize = 16_384;
 /// Maximum size of all readings of a message, and of each intermediate result. Twice the size of the message is added,
@@ -24,6 +24,9 @@ const VALUES_MAX: usize = 1 << 19;
 const WORK_BYTES_MAX: usize = 256 << 20;
 /// The work of an evaluation step besides those bytes.
 const STEP_BYTES: usize = 16;
+/// About how much memory a parsed value and an item take, besides their content.
+const VALUE_BYTES: usize = 64;
+const ITEM_BYTES: usize = 256;
 
 const TOO_LARGE: Fault = "it is larger than 8 MiB; send smaller messages";
 const TOO_MANY_ITEMS: Fault = "it has more than 16384 items; send smaller messages";
@@ -32,14 +35,16 @@ const TOO_MANY_VALUES: Fault = "decoding it produces more than 524288 values; se
 const TOO_MUCH_WORK: Fault = "its expressions process more than 256 MiB; send smaller messages, or read less of the message for each item";
 
 /// What a message has used so far. Once it has exceeded a limit, all further charges fail.
-#[derive(Default)]
-pub(super) struct Budget {
-    output_bytes_max: usize,
+#[derive(Debug, Default)]
+pub struct Budget {
+    message_bytes: Cell<usize>,
     items: Cell<usize>,
     output_bytes: Cell<usize>,
     values: Cell<usize>,
     work_bytes: Cell<usize>,
     exceeded: Cell<Option<Fault>>,
+    /// See `Meter::record_clock_change`.
+    pub(super) clock_change: Cell<Option<i64>>,
 }
 
 /// Add to a counter, and return its new value.
@@ -49,14 +54,34 @@ fn add(counter: &Cell<usize>, amount: usize) -> usize {
 }
 
 impl Budget {
-    pub(super) fn new(message_bytes: usize) -> Result<Self, Fault> {
-        if message_bytes > MESSAGE_BYTES_MAX {
-            return Err(TOO_LARGE);
-        }
-        Ok(Self {
-            output_bytes_max: OUTPUT_BYTES_MAX + 2 * message_bytes,
-            ..Self::default()
-        })
+    /// Account for the message in one of its forms: as it was received, decompressed, or converted to JSON.
+    pub fn admit(&self, bytes: usize) -> Result<(), Fault> {
+        self.message_bytes.set(self.message_bytes.get().max(bytes));
+        self.require(bytes <= MESSAGE_BYTES_MAX, TOO_LARGE)
+    }
+
+    /// Charge for data that is built from the message.
+    pub fn charge_output(&self, bytes: usize, values: usize) -> Result<(), Fault> {
+        let total = add(&self.output_bytes, bytes);
+        self.require(total <= self.output_bytes_max(), TOO_MUCH_OUTPUT)?;
+        self.require(add(&self.values, values) <= VALUES_MAX, TOO_MANY_VALUES)
+    }
+
+    /// Return the number of items on all levels, including those that were skipped.
+    pub fn items(&self) -> usize {
+        self.items.get()
+    }
+
+    /// Return about how much memory the message and its readings take.
+    pub fn memory_bytes(&self) -> usize {
+        self.message_bytes.get()
+            + self.output_bytes.get().min(self.output_bytes_max())
+            + self.values.get().min(VALUES_MAX) * VALUE_BYTES
+            + self.items.get().min(ITEMS_MAX) * ITEM_BYTES
+    }
+
+    fn output_bytes_max(&self) -> usize {
+        OUTPUT_BYTES_MAX + 2 * self.message_bytes.get().min(MESSAGE_BYTES_MAX)
     }
 
     /// Return the first limit that was exceeded.
@@ -100,9 +125,7 @@ impl Budget {
         let bytes = value_bytes
             + names.map(|name| name.len()).sum::<usize>()
             + reading.item.as_ref().map_or(0, size);
-        let total = add(&self.output_bytes, bytes);
-        self.require(total <= self.output_bytes_max, TOO_MUCH_OUTPUT)?;
-        self.require(add(&self.values, values) <= VALUES_MAX, TOO_MANY_VALUES)
+        self.charge_output(bytes, values)
     }
 }
 
@@ -116,7 +139,11 @@ impl Meter for Budget {
 
     fn reserve(&self, bytes: impl FnOnce() -> usize) -> Result<(), Fault> {
         let bytes = bytes();
-        self.require(bytes <= self.output_bytes_max, TOO_MUCH_OUTPUT)?;
+        self.require(bytes <= self.output_bytes_max(), TOO_MUCH_OUTPUT)?;
         self.charge_work(bytes)
+    }
+
+    fn record_clock_change(&self, distance_ns: impl FnOnce() -> Option<i64>) {
+        self.clock_change.set(distance_ns());
     }
 }

@@ -17,7 +17,7 @@ use crate::expr::{Expr, Fault, PathSegment, is_absent, truth};
 use crate::operator::Item;
 use crate::payload::Payload;
 use crate::value::Value;
-use budget::Budget;
+pub use budget::{Budget, MESSAGE_BYTES_MAX};
 pub(crate) use shape::Shape;
 
 const ITEM: usize = 0;
@@ -95,6 +95,9 @@ pub struct Reading {
     pub key: Option<Arc<str>>,
     /// The device time in ns.
     pub time: Option<i64>,
+    /// For a local time within hours of when clocks go back: the distance in ns from `time`, which is the occurrence
+    /// that is closer to the time of the message, to the other one. It is 0 if the local time occurs only once.
+    pub clock_change: Option<i64>,
     /// The deduplication id.
     pub id: Option<Arc<str>>,
     /// The item, if the message was split.
@@ -107,6 +110,7 @@ impl Reading {
             value: Err(failure),
             key,
             time: None,
+            clock_change: None,
             id: None,
             item,
         }
@@ -129,19 +133,20 @@ pub fn to_json(value: &Value) -> Result<Vec<u8>, Fault> {
 }
 
 impl Decoder {
-    /// Decode one message. If it exceeds its budget, it is rejected as a whole, with a single result.
-    pub fn decode(&self, message: &Message) -> Decoded {
-        self.decode_within_budget(message).unwrap_or_else(|fault| {
-            let failure = Failure::Refused(fault.into());
-            Decoded {
-                readings: vec![Reading::failed(failure, name(&message.key), None)],
-                unknown: BTreeSet::new(),
-            }
-        })
+    /// Decode one message, or a part of it. If it exceeds its budget, it is rejected as a whole, with a single result.
+    pub fn decode(&self, message: &Message, budget: &Budget) -> Decoded {
+        self.decode_within_budget(message, budget)
+            .unwrap_or_else(|fault| {
+                let failure = Failure::Refused(fault.into());
+                Decoded {
+                    readings: vec![Reading::failed(failure, name(&message.key), None)],
+                    unknown: BTreeSet::new(),
+                }
+            })
     }
 
-    fn decode_within_budget(&self, message: &Message) -> Result<Decoded, Fault> {
-        let budget = Budget::new(message.payload.map_or(0, <[u8]>::len))?;
+    fn decode_within_budget(&self, message: &Message, budget: &Budget) -> Result<Decoded, Fault> {
+        budget.admit(message.payload.map_or(0, <[u8]>::len))?;
         let (parsed, syntax) = message.payload.map_or((Value::None, None), payload::parse);
         let mut variables = Variables::default();
         variables[ITEM] = parsed.clone();
@@ -158,7 +163,7 @@ impl Decoder {
             message,
             syntax,
             key: name(&message.key),
-            budget: &budget,
+            budget,
             decoded: Decoded::default(),
         };
         run.share(&mut variables);
@@ -230,6 +235,7 @@ impl Run<'_> {
                 value: Ok(Value::None),
                 key,
                 time: None,
+                clock_change: None,
                 id: None,
                 item,
             };
@@ -364,10 +370,12 @@ impl Run<'_> {
         reading.key = key?.or(reading.key.take());
         is_valid?;
         reading.id = evaluate(id.as_ref(), scope, self.budget, as_name)?;
+        self.budget.clock_change.set(None);
         reading.time = evaluate(time.as_ref(), scope, self.budget, |time| match time {
             Value::Int(ns) => Ok(*ns),
             _ => Err("the time is null"),
         })?;
+        reading.clock_change = self.budget.clock_change.get();
         if matches!(value, Value::None) && !shape.is_nullable() {
             return Err(Failure::Bad("its value is null".into()));
         }

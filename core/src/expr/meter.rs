@@ -15,6 +15,10 @@ pub(crate) trait Meter {
 
     /// Account for the bytes that the next step will handle.
     fn reserve(&self, bytes: impl FnOnce() -> usize) -> Result<(), Fault>;
+
+    /// Record that a local time was parsed. If clocks go back within hours of it, the function returns the distance
+    /// to its other occurrence, which is 0 if it occurs only once.
+    fn record_clock_change(&self, _distance_ns: impl FnOnce() -> Option<i64>) {}
 }
 
 /// The meter that measures nothing.

@@ -249,7 +249,7 @@ impl Expr {
             },
             Self::Coalesce(args) => coalesce(args, item, meter),
             Self::PartialObject(args) => partial_object(args, item, meter),
-            Self::Parse(text, parser) => parser.parse(&eval(text)?, item.time),
+            Self::Parse(text, parser) => parser.parse(&eval(text)?, item.time, meter),
             Self::Apply(Op::And, args) => short(args, item, meter, false),
             Self::Apply(Op::Or, args) => short(args, item, meter, true),
             Self::Apply(op, args) => match args.as_slice() {

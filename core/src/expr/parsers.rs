@@ -1,18 +1,21 @@
 //! `to_ns` and `extract`: functions whose further arguments are constants, which are validated and compiled once.
 
-use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::fmt::{rfc2822, strtime};
 use jiff::tz::{AmbiguousOffset, TimeZone};
+use jiff::{SignedDuration, Timestamp};
 use regex::Regex;
 
 use super::functions::{text, to_text};
+use super::meter::Meter;
 use super::ops::whole;
 use super::{Expr, Fault, MISSING, OVERFLOW};
 use crate::value::Value;
 
 const NO_ZONE: Fault = "the time is a local time, and no time zone is configured";
 const NOT_A_TIME: Fault = "the text is not a date and time in the expected format";
+/// The times this close to a change of the clocks show in which order a device sends its readings.
+const AROUND_CHANGE: SignedDuration = SignedDuration::from_hours(6);
 const UNITS: [(&str, usize); 4] = [("s", 9), ("ms", 6), ("us", 3), ("ns", 0)];
 
 /// The compiled constants of a function.
@@ -50,7 +53,12 @@ impl Parser {
     }
 
     /// Parse a value. A local time that occurs twice is the instant that is closer to `near_ns`.
-    pub(super) fn parse(&self, value: &Value, near_ns: i64) -> Result<Value, Fault> {
+    pub(super) fn parse(
+        &self,
+        value: &Value,
+        near_ns: i64,
+        meter: &impl Meter,
+    ) -> Result<Value, Fault> {
         match self {
             Self::Pattern(pattern) => {
                 let groups = pattern.captures(text(value)?).ok_or(MISSING)?;
@@ -71,6 +79,7 @@ impl Parser {
                     format,
                     zone.as_ref(),
                     near_ns,
+                    meter,
                 )?)
             }
         }
@@ -84,7 +93,13 @@ fn digits_of(unit: &str) -> Option<usize> {
         .map(|known| known.1)
 }
 
-fn instant(text: &str, format: &str, zone: Option<&TimeZone>, near_ns: i64) -> Result<i128, Fault> {
+fn instant(
+    text: &str,
+    format: &str,
+    zone: Option<&TimeZone>,
+    near_ns: i64,
+    meter: &impl Meter,
+) -> Result<i128, Fault> {
     let local = if format.contains('%') {
         let parts = strtime::parse(format, text).map_err(|_| NOT_A_TIME)?;
         if let Ok(instant) = parts.to_timestamp() {
@@ -111,18 +126,31 @@ fn instant(text: &str, format: &str, zone: Option<&TimeZone>, near_ns: i64) -> R
         local.map_err(|_| NOT_A_TIME)?,
         zone.ok_or(NO_ZONE)?,
         near_ns,
+        meter,
     )
 }
 
-fn in_zone(local: DateTime, zone: &TimeZone, near_ns: i64) -> Result<i128, Fault> {
+fn in_zone(
+    local: DateTime,
+    zone: &TimeZone,
+    near_ns: i64,
+    meter: &impl Meter,
+) -> Result<i128, Fault> {
     let candidates = || zone.to_ambiguous_timestamp(local);
     if matches!(candidates().offset(), AmbiguousOffset::Gap { .. }) {
         return Err("the local time does not exist in this time zone");
     }
-    [candidates().earlier(), candidates().later()]
-        .into_iter()
-        .flatten()
-        .map(Timestamp::as_nanosecond)
-        .min_by_key(|ns| ns.abs_diff(near_ns.into()))
-        .ok_or(OVERFLOW)
+    let earlier = candidates().earlier().map_err(|_| OVERFLOW)?;
+    let later = candidates().later().map_err(|_| OVERFLOW)?;
+    let mut instants = [earlier, later].map(Timestamp::as_nanosecond);
+    instants.sort_by_key(|ns| ns.abs_diff(near_ns.into()));
+    let [closer, other] = instants;
+    meter.record_clock_change(|| {
+        let before = zone.to_offset(earlier.checked_sub(AROUND_CHANGE).ok()?);
+        let after = zone.to_offset(later.checked_add(AROUND_CHANGE).ok()?);
+        i64::try_from(other - closer)
+            .ok()
+            .filter(|_| before > after)
+    });
+    Ok(closer)
 }

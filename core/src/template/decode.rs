@@ -3,12 +3,14 @@
 use serde::Deserialize;
 
 use super::{Behavior, Outcome, Tick};
-use crate::decoder::{Decoder, Failure, Message, to_json};
+use crate::decoder::{Budget, Decoder, Failure, Message, to_json};
 use crate::expr::{Expr, bytes, text};
 use crate::value::Value;
 
 const READINGS: usize = 0;
 const SKIPPED: usize = 1;
+const AMBIGUOUS: &str =
+    "its local time occurs twice, and it has arrived long after both; send times with an offset";
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -36,19 +38,26 @@ impl Behavior for Decode {
             .or_else(|_| to_json(&payload))?;
         let topic = self.topic.eval(&tick.item)?;
         let time = tick.item.time;
-        let decoded = self.decoder.decode(&Message {
+        let message = Message {
             payload: Some(&payload),
             topic: text(&topic).unwrap_or_default(),
             key: topic.clone(),
             headers: self.headers.eval(&tick.item)?,
             time,
-        });
+        };
+        let decoded = self.decoder.decode(&message, &Budget::default());
         for reading in decoded.readings {
             let origin = tick.origin_at(reading.key, reading.time.unwrap_or(time))?;
             if !(-self.behind_max..=self.ahead_max).contains(&origin.time.saturating_sub(time)) {
                 return Err("the time of a reading exceeds ahead_max or behind_max".into());
             }
+            let is_ambiguous = reading.clock_change.is_some_and(|distance| {
+                distance < 0 && origin.time.saturating_sub(time) < distance / 2
+            });
             match reading.value {
+                Ok(_) if is_ambiguous => {
+                    tick.emit_from(&origin, SKIPPED, &Value::text(AMBIGUOUS))?;
+                }
                 Ok(value) => tick.emit_from(&origin, READINGS, &value)?,
                 Err(Failure::Refused(reason)) => return Err(reason),
                 Err(Failure::Skipped(reason) | Failure::Bad(reason)) => {

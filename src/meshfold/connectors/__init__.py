@@ -13,6 +13,7 @@ from meshfold_connectors.connector_classes import load_class
 from meshfold_connectors.tls import Tls
 from meshfold_core.ports.connectors import DeletesEvents, Reading, Readings, Sink, Source
 from meshfold_core.ports.connectors import Setup as Setup
+from meshfold_core.ports.message_budget import MessageBudget
 
 if TYPE_CHECKING:
     from meshfold_connectors.api.server import HttpApi
@@ -42,6 +43,7 @@ __all__ = (
     "InputDevice",
     "KafkaSink",
     "KafkaSource",
+    "MessageBudget",
     "Modbus",
     "MqttSink",
     "MqttSource",

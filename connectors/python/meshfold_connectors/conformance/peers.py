@@ -51,7 +51,11 @@ class _Peer(Protocol):
 
 
 class SourcePeer(_Peer, Protocol):
-    """The external system that a source reads. The `peer` fixture yields it before it is started."""
+    """The external system that a source reads. The `peer` fixture yields it before it is started.
+
+    If its messages vary in size, also give it `async def send_costly(self) -> None`. That sends an invalid
+    message which expands as much as the protocol allows, for example by compression or by repeated names.
+    """
 
     def connector(self) -> Callable[[], Source]:
         """Return a factory that creates the source for a route of floats.

@@ -1,20 +1,25 @@
 """The conformance tests for sources.
 
 They check how a source behaves when its peer is down or slow, when its node is killed, and when it receives a
-malformed record.
+malformed or costly record.
 """
 
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
+from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from meshfold_connectors.conformance.harness import NUMBERS, SLOW_S, WAIT_S, Harness, run_scenario, until
 from meshfold_connectors.conformance.peers import SourcePeer
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 
 __all__ = ("SourceConformance",)
+
+#: The most that Python may allocate while a source rejects one message.
+MESSAGE_MEMORY_BYTES_MAX: Final = 64 << 20
 
 
 class _Scenario:
@@ -65,6 +70,18 @@ class _Scenario:
             await until(lambda: "bad" in levels() and levels()[-1] == "good")
 
 
+async def _check_memory(send: Callable[[], Awaitable[None]], rejections: Callable[[], int]) -> None:
+    before = rejections()
+    tracemalloc.start()
+    try:
+        await send()
+        await until(lambda: rejections() > before)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < MESSAGE_MEMORY_BYTES_MAX, f"one message took {peak_bytes >> 20} MiB: use Setup.budget"
+
+
 class SourceConformance:
     """The conformance tests for a source.
 
@@ -107,7 +124,10 @@ class SourceConformance:
         run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)
 
     def test_a_bad_record_and_a_slow_peer(self, peer: SourcePeer, tmp_path: Path, monkeypatch: Any) -> None:
-        """A bad record is stored or reported as bad quality. Neither it nor a slow peer stops the source."""
+        """A bad record is stored or reported as bad quality. Neither it nor a slow peer stops the source.
+
+        The message of `send_costly` is rejected with little memory.
+        """
 
         async def test(scenario: _Scenario) -> None:
             refused = scenario.harness.collect(refused_route(NUMBERS))
@@ -126,6 +146,9 @@ class SourceConformance:
                 await asyncio.sleep(SLOW_S)
                 peer.resume()
                 await scenario.deliver()
+                if (send_costly := getattr(peer, "send_costly", None)) is not None:
+                    await _check_memory(send_costly, lambda: len(refused) + run.counters["failures"])
+                    await scenario.deliver()
                 await scenario.check(has_gap=False)
 
         run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)

@@ -12,6 +12,7 @@ from meshfold_core.durations import Instant
 from meshfold_core.model.event import Event
 from meshfold_core.model.problems import Problems
 from meshfold_core.model.route import Route
+from meshfold_core.ports.message_budget import MessageBudget
 
 __all__ = (
     "DeletesEvents",
@@ -102,6 +103,8 @@ class Setup:
     #: set by a probe. A source that decodes messages calls it with the topic, the payload and the readings of
     #: each, and with the reason if there are no readings
     on_message: Callable[[str, bytes | None, Sequence[Reading], str], None] | None = None
+    #: limits the memory for each message. A source charges it for all that it decompresses or builds from one
+    budget: MessageBudget = field(default_factory=MessageBudget, repr=False, compare=False)
     _secrets: set[str] = field(default_factory=set[str], repr=False)
 
     def reveal(self, secret: Secret) -> str:
