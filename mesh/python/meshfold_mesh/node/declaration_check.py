@@ -123,9 +123,9 @@ class DeclarationCheck:
             self._scope.clear(subject)
             return True
         is_overdue = bool(pending.consumers) and self._scope.loop.time() - pending.since_s >= UNDECLARED_S
-        found = await self._voters.ask_once(DECLARATION_FIND, FindDeclaration(route.address, is_overdue))
-        declared = found.declared
-        self._warn(pending, is_undeclared=is_overdue and declared is None and not found.is_expected)
+        lookup = await self._voters.ask_once(DECLARATION_FIND, FindDeclaration(route.address, is_overdue))
+        declared = lookup.declared
+        self._warn(pending, is_undeclared=is_overdue and declared is None and not lookup.is_expected)
         if declared is None or not is_read or (declared.storage != "live") == route.is_durable:
             self._scope.clear(subject)
             return declared is not None

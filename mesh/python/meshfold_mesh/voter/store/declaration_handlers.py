@@ -160,10 +160,10 @@ class DeclarationHandlers:
             action = Action.META_READ if address.plane == "read" else Action.WRITE_REQUEST
             self._book.require(sender.tag, action, address)
         await self._catalog.lead()
-        found = await self._find(sender, address)
-        if found.declared is not None or not query.with_rules:
-            return found
-        return structs.replace(found, is_expected=await self._is_expected(sender, address))
+        lookup = await self._find(sender, address)
+        if lookup.declared is not None or not query.with_rules:
+            return lookup
+        return structs.replace(lookup, is_expected=await self._is_expected(sender, address))
 
     async def _is_expected(self, sender: Identity, address: Address) -> bool:
         rules = self._catalog.rules.current
