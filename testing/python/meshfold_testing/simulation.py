@@ -22,13 +22,14 @@ from typing import Any, Final, TypeVar
 
 from meshfold_core.errors import WiringError
 from meshfold_core.ports.graph_host import new_graph_host
+from meshfold_testing.invariants import InvariantChecker
 from meshfold_testing.machine.event_loop import EventLoop
 from meshfold_testing.machine.graph_host import host_of_new_graph
 from meshfold_testing.machine.network import Network
 from meshfold_testing.machine.scheduler import Machine, Process, Scheduler, World, current, nanoseconds
 from meshfold_testing.machine.system import simulated_system
 from meshfold_testing.machine.threads import start_program
-from meshfold_testing.timeline import Timeline
+from meshfold_testing.timeline import MeshFailed, Timeline
 
 __all__ = ("Simulation",)
 
@@ -58,6 +59,7 @@ class Simulation:
         self.scheduler.context.run(new_graph_host.set, host_of_new_graph)
         self.network = Network(self.scheduler, seed)
         self.timeline = Timeline(self.network, self.folder)
+        self.invariants = InvariantChecker(self.timeline)
         self.world = World(seed, self.scheduler, self.network, self._on_failure)
         self._random_state = random.Random(f"{seed} module").getstate()
         self._loop = EventLoop(Process(self.add_machine("test")))
@@ -85,12 +87,16 @@ class Simulation:
         """Run the simulation until `await work()` has ended. Return its result, or raise its exception.
 
         :raises TimeoutError: if it has waited for five simulated minutes, and has set no timeout
+        :raises MeshFailed: if an object has violated its invariants
         """
         if current.process is not None:
             raise WiringError("a simulation cannot run inside another one", item="mesh")
 
         async def main() -> T:
-            return await work()
+            try:
+                return await work()
+            finally:
+                self.invariants.check_all()
 
         with self._entered():
             if not self._has_begun:
@@ -104,13 +110,19 @@ class Simulation:
                 watch.stop()
         if not task.done():
             raise TimeoutError(f"the test has waited for {HANGS_S} simulated seconds, at:\n{_waits_at(task)}")
-        return task.result()
+        result = task.result()
+        if violation := self.invariants.violation:
+            raise MeshFailed(
+                f"{violation.who}: {violation.text}\nThis is a bug in Meshfold. Please report it."
+            )
+        return result
 
     @contextlib.contextmanager
     def _entered(self) -> Generator[None]:
         """Change what all threads of the real process share, and change it back."""
         with contextlib.ExitStack() as undo:
             undo.enter_context(simulated_system())
+            undo.enter_context(self.invariants.installed())
             undo.enter_context(_environment(MESHFOLD_CONTEXTS=str(self.folder / "contexts")))
             if gc.isenabled():
                 undo.callback(gc.enable)
