@@ -1,6 +1,6 @@
 # Shortcuts for uv, pytest and Cargo. Every target works in a new clone, and installs uv into target/uv if you have none.
 .DEFAULT_GOAL := help
-.PHONY: help uv bootstrap up test test-slow coverage soak rehearse test-deploy test-connectors test-clients test-library test-install advisories lint check imports clippy mypy pyright \
+.PHONY: help uv bootstrap up test test-slow coverage mutate soak rehearse test-deploy test-connectors test-clients test-library test-install advisories lint check imports clippy mypy pyright \
 	build-rust-tests test-rust collect fix hooks docs lock wheel ci
 
 # Do not print the commands: `make up ARGS="--for 15s --json"` must print only a JSON document.
@@ -22,6 +22,7 @@ help:
 	echo 'make test             run the Rust and Python tests'
 	echo 'make test-slow        run the slower tests of CI: faults, commands, a NATS cluster, a container, a browser'
 	echo 'make coverage         run the Python tests of "make test" and the slow simulated ones, and list what they do not cover'
+	echo 'make mutate           plant 60 random faults in the classes behind the guarantees, and count those that tests catch'
 	echo 'make soak             run more seeds, larger sizes and long runs: chaos, the life test and fuzzing (takes hours)'
 	echo 'make rehearse         rehearse a release; PARTS selects from upgrade, hosts, power, restore, kubernetes, fleet and platforms'
 	echo 'make test-deploy      test the handbook for three hosts, the image, containers, Kubernetes and Jaeger'
@@ -77,6 +78,9 @@ test-slow: bootstrap
 
 coverage: bootstrap
 	$(PYTEST) $(PARALLEL) --cov --cov-context=test -m "(not slow or in_simulation) and not soak and not deploy and not rehearsal and not peers" $(ARGS)
+
+mutate: bootstrap
+	$(BIN)/python -m tools.mutate $(ARGS)
 
 soak: bootstrap
 	echo 'soak: long tests'
