@@ -56,7 +56,8 @@ def test_up_delivers_sealed_routes_and_refuses_the_outsider(up: Callable[..., An
     arrived = spans["process hub/host/pressure"]
     assert (derived["service"], arrived["service"]) == ("hub", "edge")
     assert (derived["parent"], arrived["parent"]) == (None, derived["span_id"])
-    assert len(derived["links"]) == 2
+    # The edge publishes more than it samples, and only a sampled input has a span to link to.
+    assert 1 <= len(derived["links"]) <= derived["attributes"]["meshfold.inputs"] == 2
     assert derived["event"] == document["why"]["event"]
     assert process.leftovers() == []
 
