@@ -97,7 +97,9 @@ def _replace(lines: Sequence[str], place: CodeRange, node: cst.CSTNode) -> str:
     if isinstance(node, cst.BaseExpression):
         # A place does not include the parentheses around an expression.
         node = node.with_changes(lpar=(), rpar=())
-    code = cst.Module([]).code_for_node(node).strip()
+    code = cst.Module([]).code_for_node(node)
+    if not isinstance(node, cst.ComparisonTarget):
+        code = code.strip()
     if isinstance(node, cst.BooleanOperation | cst.NamedExpr | cst.IfExp | cst.Tuple) or (
         isinstance(node, cst.BaseExpression) and "\n" in code
     ):
