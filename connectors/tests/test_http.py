@@ -14,7 +14,14 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from connectors.tests.support.direct import declared, events_of, opened, read_until
+from connectors.tests.support.direct import (
+    TRACE_ID,
+    TRACEPARENT,
+    declared,
+    events_of,
+    opened,
+    read_until,
+)
 from connectors.tests.support.http_server import Answer, HttpServer, Request
 from meshfold.connectors import HttpSink, HttpSource, Setup, Sink, Source
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
@@ -323,3 +330,18 @@ async def test_the_url_can_have_the_device_and_the_key(server: HttpServer) -> No
     await sink.close()
     assert (server.requests[0].method, server.requests[0].target) == ("PUT", "/line%2F7/tags?name=a%26b")
     assert len(server.requests) == 2
+
+
+async def test_a_trace_continues_from_a_response_to_the_request_of_a_sink(
+    bench: Harness, server: HttpServer
+) -> None:
+    headers = {"Traceparent": TRACEPARENT, "tracestate": "vendor=1"}
+    await serve(server, (200, 1.0, {"traceparent": "invalid"}), (200, 2.0, headers))
+    events = bench.collect(NUMBERS)
+    async with bench.gateway(HttpSource(server.url, every="50ms")):
+        await until(lambda: len(events) > 1)
+    async with opened(sink := HttpSink(server.url)):
+        await sink.write(events[:2], b"")
+    untraced, traced = (request.headers for request in server.requests if request.method == "POST")
+    assert "traceparent" not in untraced
+    assert TRACE_ID in traced["traceparent"] and traced["tracestate"] == "vendor=1"

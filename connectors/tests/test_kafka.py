@@ -19,6 +19,7 @@ from connectors.tests.support.certificates import Certificates
 from connectors.tests.support.direct import (
     EXPANDING,
     check_expanding_backlog,
+    check_trace_round_trip,
     declared,
     events_of,
     opened,
@@ -221,3 +222,8 @@ async def test_messages_that_expand_are_spread_over_several_reads(kafka: Read) -
     source = KafkaSource(kafka.url, topics=["numbers"], fields=EXPANDING)
     async with opened(source, declared("str")):
         await check_expanding_backlog(source, 40)
+
+
+async def test_the_trace_context_passes_through(kafka: Read) -> None:
+    await kafka.start()
+    await check_trace_round_trip(KafkaSink(kafka.url, topic="numbers"), kafka.connector()())

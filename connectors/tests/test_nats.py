@@ -17,6 +17,7 @@ from connectors.tests.support.certificates import Certificates
 from connectors.tests.support.direct import (
     EXPANDING,
     check_expanding_backlog,
+    check_trace_round_trip,
     declared,
     events_of,
     opened,
@@ -240,3 +241,8 @@ async def test_messages_that_expand_are_spread_over_several_reads(stored: Stored
     source = NatsSource(stored.url, subject="line.>", stream="LINE", fields=EXPANDING)
     async with opened(source, declared("str")):
         await check_expanding_backlog(source, 40)
+
+
+async def test_the_trace_context_passes_through(stored: Stored) -> None:
+    await stored.start()
+    await check_trace_round_trip(NatsSink(stored.url, subject="line.a", stream="LINE"), stored.connector()())

@@ -27,6 +27,7 @@ CHOICES = re.compile(
 #: Numbers with such a name that are no times, fields of records that are in ns like `Event.time`, and what
 #: only Meshfold calls.
 OTHERS = {
+    "Context shutdown_timeout_s",
     "Image time",
     "KeyState time",
     "Node wait_s",

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final, TypeVar
 
 import msgspec
 
 from meshfold_connectors.local_times import LocalTimes
 from meshfold_connectors.skipped_input import SkippedInput
+from meshfold_connectors.trace_headers import continue_trace
 from meshfold_core.errors import ConfigError, WiringError
 from meshfold_core.operators.message_fields import MessageFields, conversion_shape
 from meshfold_core.ports.connectors import Reading, Setup
@@ -95,7 +96,7 @@ class MessageDecoder:
         topic: str,
         key: str | bytes | None,
         time_ns: int | None = None,
-        headers: Iterable[tuple[str, str | bytes | None]] | None = None,
+        headers: Collection[tuple[str, str | bytes | None]] | None = None,
         *,
         may_be_empty: bool = False,
         has_budget: bool = False,
@@ -113,6 +114,8 @@ class MessageDecoder:
         readings, reason, unknown, clock_changes = self._engine.decode(
             payload, topic, key, document, time_ns, now_ns
         )
+        if headers:
+            continue_trace(readings, headers)
         for index, distance_ns in clock_changes:
             self._local_times.add(readings[index], topic, distance_ns, time_ns or now_ns)
         if readings:

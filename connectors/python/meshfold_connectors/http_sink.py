@@ -13,6 +13,7 @@ import httpx
 from meshfold_connectors.http_client import HttpClient, HttpLogin, http_endpoint, url_of
 from meshfold_connectors.messages import has_placeholder, json_of, name_for, payload_of
 from meshfold_connectors.tls import Tls
+from meshfold_connectors.trace_headers import trace_headers
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.model.event import Event
 from meshfold_core.ports.connectors import Secret, Setup
@@ -136,7 +137,7 @@ class HttpSink:
     async def _send(self, events: list[Event[Any]]) -> None:
         ids = [event.id for event in events]
         key = ids[0] if self._format == "single" else hashlib.sha256(" ".join(ids).encode()).hexdigest()
-        headers = {"Content-Type": self._content_type, "Idempotency-Key": key}
+        headers = {"Content-Type": self._content_type, "Idempotency-Key": key, **trace_headers(*events)}
         url = name_for(self._url, events[0], "", escape=_escape)
         body = self._body(events)
         self._unanswered = ids

@@ -35,13 +35,13 @@ class RequestTemplate:
         self._content_type = content_type.lower()
         if "{" in self._path.split("/")[2]:
             raise ConfigError("the host cannot have a placeholder", item="url")
-        found: list[tuple[str, str]] = _PLACEHOLDER.findall(f"{url} {body}")
-        for name, form in found:
+        placeholders: list[tuple[str, str]] = _PLACEHOLDER.findall(f"{url} {body}")
+        for name, form in placeholders:
             if form and not (name.endswith("time") and (form in _UNITS_NS or "%" in form)):
                 fix = "only a time has a format, which is s, ms, us, ns or a strftime pattern"
                 raise ConfigError(f"{{{name}:{form:.40}}} is not a placeholder", fix=fix, item="url")
         #: the placeholders that are used
-        self.names = frozenset(name for name, _ in found)
+        self.names = frozenset(name for name, _ in placeholders)
 
     def url(self, values: _Values) -> str:
         """Return the URL. Raises `ConfigError` if a value would lead to another folder."""

@@ -19,6 +19,7 @@ from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.messages import payload_of
 from meshfold_connectors.reading_buffer import READ_MAX
 from meshfold_connectors.tls import Tls
+from meshfold_connectors.trace_headers import trace_headers
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.model.event import Event
 from meshfold_core.model.keys import key_path
@@ -324,7 +325,8 @@ class KafkaSink:
         producer = self._producer
         errors: list[KafkaError | None] = []
         payloads = [payload_of(event, envelope=self._envelope) for event in events]
-        await self._cluster.call(self._produce, producer, events, payloads, errors)
+        headers = [{"meshfold-id": event.id, **trace_headers(event)} for event in events]
+        await self._cluster.call(self._produce, producer, events, payloads, headers, errors)
         while await self._cluster.call(producer.flush, POLL_S):
             pass
         failed = [error for error in errors if error is not None]
@@ -341,16 +343,17 @@ class KafkaSink:
         producer: Any,
         events: Sequence[Event[Any]],
         payloads: list[bytes],
+        headers: list[dict[str, str]],
         errors: list[KafkaError | None],
     ) -> None:
         try:
-            for event, payload in zip(events, payloads, strict=True):
+            for event, payload, own_headers in zip(events, payloads, headers, strict=True):
                 producer.produce(
                     self._topic,
                     None if payload == b"null" and event.route.schema.kind == "json" else payload,
                     key_path(event),
                     timestamp=event.time // 1_000_000,
-                    headers={"meshfold-id": event.id},
+                    headers=own_headers,
                     on_delivery=lambda error, _: errors.append(error),
                 )
         except KafkaException as error:

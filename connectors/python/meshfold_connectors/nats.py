@@ -24,6 +24,7 @@ from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.messages import name_for, payload_of
 from meshfold_connectors.reading_buffer import ReadingBuffer
 from meshfold_connectors.tls import Tls
+from meshfold_connectors.trace_headers import trace_headers
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.durations import instant_ns
 from meshfold_core.errors import ConfigError, Rejected
@@ -38,7 +39,7 @@ TIMEOUT_S: Final = 5
 ACK_S: Final = 5.0
 FETCH_MAX: Final = 512
 #: The size of the headers that a sink adds, at most.
-HEADER_BYTES: Final = 256
+HEADER_BYTES: Final = 1024
 _TOO_LARGE_FOR_STREAM: Final = 10_054
 _REMOVED: Final = "the stream has removed messages that were not read"
 
@@ -352,7 +353,8 @@ class NatsSink:
         """
         subject = name_for(self._subject, event, " *>")
         message_id = f"{event.id}-{hashlib.sha256(subject.encode()).hexdigest()[:16]}"
-        return subject, payload_of(event, envelope=self._envelope), {"Nats-Msg-Id": message_id}
+        headers = {"Nats-Msg-Id": message_id, **trace_headers(event)}
+        return subject, payload_of(event, envelope=self._envelope), headers
 
     async def close(self) -> None:
         """See `Sink.close`."""

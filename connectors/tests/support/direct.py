@@ -67,3 +67,18 @@ async def check_expanding_backlog(source: Source, count: int) -> None:
         assert len(batch) < 20
         keys += batch
     assert keys == [str(number) for number in range(count)]
+
+
+TRACE_ID = "4bf92f3577b34da6a3ce929d0e0e4736"
+TRACEPARENT = f"00-{TRACE_ID}-00f067aa0ba902b7-01"
+
+
+async def check_trace_round_trip(sink: Sink, source: Source) -> None:
+    """Check that a source reads the trace context that a sink has written for a sampled event."""
+    traced = Graph().publish(NUMBERS, 1.0, key="a", traceparent=TRACEPARENT, tracestate="vendor=1")
+    async with opened(sink):
+        await sink.write([traced, *events_of(NUMBERS, 2.0)], b"")
+    async with opened(source):
+        readings = await read_until(source, lambda items: len(items) == 2)
+    contexts = [(reading.traceparent, reading.tracestate) for reading in readings]
+    assert contexts == [(traced.traceparent, "vendor=1"), (None, None)]

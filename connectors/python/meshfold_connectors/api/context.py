@@ -46,6 +46,7 @@ class RequestContext:
         self.request = request
         self.principal = principal
         self.traceparent = request.headers.get("traceparent")
+        self.tracestate = request.headers.get("tracestate")
 
     @property
     def target(self) -> str:

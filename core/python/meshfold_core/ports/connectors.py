@@ -50,6 +50,7 @@ class Reading:
         unusable message, which goes to the route for rejected records
     :param reason: why the quality is not `good`
     :param raw: the original message, which is preserved if the reading is rejected
+    :param traceparent, tracestate: the W3C trace context that the event continues. An invalid one is ignored
     """
 
     value: Any = None
@@ -59,6 +60,8 @@ class Reading:
     quality: Literal["good", "uncertain", "bad", "refused"] = "good"
     reason: str = ""
     raw: bytes | None = None
+    traceparent: str | None = None
+    tracestate: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, Unpack
 
 import msgspec
 
@@ -18,6 +18,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError, QueueFull, WiringError, WouldBlock
 from meshfold_core.graph import Graph
 from meshfold_core.model.clocks import SystemClock
+from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.problems import Problems
 from meshfold_core.model.route import Route
 from meshfold_core.ports.connectors import REASON_CHARS_MAX, Reading, Readings
@@ -171,7 +172,7 @@ class SourceStore:
                 changes += await self._take_all(readings)
             for change in changes:
                 quality = Quality(self._options.name, change.quality, _printable(change.reason))
-                await self._publish(self._quality, quality, change.key, change.time_ns)
+                await self._publish(self._quality, quality, key=change.key, time=change.time_ns)
             await self._seal()
             self._require_open()
             values = self._ids.take_values() | {self._key: _SOURCE.encode(self._saved)}
@@ -260,7 +261,14 @@ class SourceStore:
                         self._has_unknown_key |= key not in stored_ns and reading.quality == "good"
                     if reading.quality == "good":
                         _check_size(route, reading.value)
-                        publish(route, reading.value, key=key, time=time_ns)
+                        publish(
+                            route,
+                            reading.value,
+                            key=key,
+                            time=time_ns,
+                            traceparent=reading.traceparent,
+                            tracestate=reading.tracestate,
+                        )
                         published += 1
                         timed += time_ns is not None
                         change = self.qualities.heard(key, now_s, good_ns)
@@ -286,7 +294,14 @@ class SourceStore:
         if reason is None:
             time_ns = self._options.checked_time(reading.time, now_ns)
             try:
-                await self._publish(self._options.route, reading.value, reading.key, time_ns)
+                await self._publish(
+                    self._options.route,
+                    reading.value,
+                    key=reading.key,
+                    time=time_ns,
+                    traceparent=reading.traceparent,
+                    tracestate=reading.tracestate,
+                )
             except _INVALID as error:
                 reason = str(error)
             else:
@@ -306,16 +321,16 @@ class SourceStore:
             self._options.name, _printable(reason), payload[:PAYLOAD_BYTES_MAX], len(payload)
         )
         key = None if reading.key is None else str(reading.key).encode(errors="replace")[:KEY_BYTES_MAX]
-        await self._publish(self._refused, record, key.decode(errors="ignore") if key else None, None)
+        await self._publish(self._refused, record, key=key.decode(errors="ignore") if key else None)
         self._tally["refused"] += 1
         self.last_rejection = record.reason
 
-    async def _publish(self, route: Route[Any], value: object, key: str | None, time_ns: int | None) -> None:
+    async def _publish(self, route: Route[Any], value: object, **envelope: Unpack[Envelope]) -> None:
         try:
-            self._graph.try_publish(route, value, key=key, time=time_ns)
+            self._graph.try_publish(route, value, **envelope)
         except (WouldBlock, QueueFull):
             await self._seal()
-            await self._graph.apublish(route, value, key=key, time=time_ns)
+            await self._graph.apublish(route, value, **envelope)
         self._attributions[route.address].count()
 
 

@@ -33,7 +33,8 @@ async def publish(context: RequestContext, body: PublishRequest) -> PublishRespo
     context.hold(route)
     context.count(events=len(body.events))
     records = [
-        (from_json(route.schema, event.value), _envelope(event, context.traceparent)) for event in body.events
+        (from_json(route.schema, event.value), _envelope(event, context.traceparent, context.tracestate))
+        for event in body.events
     ]
     producer = or_none(body.producer)
     if route.has_history:
@@ -52,7 +53,7 @@ async def publish(context: RequestContext, body: PublishRequest) -> PublishRespo
     return PublishResponse([event.id for event in events], route.is_durable)
 
 
-def _envelope(event: NewEvent, traceparent: str | None) -> Envelope:
+def _envelope(event: NewEvent, traceparent: str | None, tracestate: str | None) -> Envelope:
     envelope: Envelope = {}
     if event.device is not UNSET:
         envelope["device"] = event.device
@@ -70,6 +71,7 @@ def _envelope(event: NewEvent, traceparent: str | None) -> Envelope:
         envelope["traceparent"] = event.traceparent
     elif traceparent:
         envelope["traceparent"] = traceparent
+        envelope["tracestate"] = tracestate
     return envelope
 
 
