@@ -154,6 +154,14 @@ async def test_code_for_a_live_event_finishes(simulated_mesh: SimulatedMesh, kin
     assert await receipts(shop) == [1]
 
 
+async def test_live_events_that_wait_at_a_stop_are_logged_as_dropped(simulated_mesh: SimulatedMesh) -> None:
+    billing = Billing("live", 2)
+    await billing.order(simulated_mesh, await billing.start(simulated_mesh), 1, 2, 3)
+    await simulated_mesh.stop("billing")
+    assert billing.charged == [1]
+    assert any("drops the 2 live events" in line for line in simulated_mesh.timeline.lines())
+
+
 async def test_the_handler_of_a_replica_finishes(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     billing = Billing("handler", 12)

@@ -316,7 +316,8 @@ def purge(
 ) -> None:
     """Delete the declaration and all stored events of a route, or accept the loss of some.
 
-    This frees the route's space in the store. Stop its producers first.
+    This frees the route's space in the store. Stop its producers first. Consumers keep what they have already
+    read, such as the jobs of a queue, which `queue purge` removes.
 
     With --lost, the stored events are kept, and those that the store has lost are no longer reported. The
     route may then have placeholders. Without a route, the losses of all routes are accepted. Results that a
@@ -333,9 +334,10 @@ def purge(
     else:
         confirm(f"this removes the declaration and every stored event of {route}", yes=yes)
     done = "accepted the loss of" if lost else "removed about"
+    notes = [] if lost else ["a queue keeps the jobs that it has already read: see `meshfold queue purge`"]
     call.emit(
         call.run(lambda node: node.admin.query(DURABLE_PURGE, PurgeRequest(route, lost))),
-        lambda purged: [f"{done} {purged.events} events of {purged.route}"],
+        lambda purged: [f"{done} {purged.events} events of {purged.route}", *notes],
     )
 
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError, TransportTimeout
+from meshfold_core.logs import get_logger
 from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.route import Route
@@ -24,6 +25,8 @@ __all__ = ("LiveHandler",)
 
 #: Seconds that `ready` waits for a first producer.
 PRODUCER_S: Final = 1.0
+
+_log = get_logger("meshfold.node")
 
 
 class LiveHandler(Bridge):
@@ -56,6 +59,7 @@ class LiveHandler(Bridge):
         self._calls: HandlerCalls[int] | None = None
         # Subscribe before the first await, so that the handler receives what the program publishes next.
         self._events = GraphEvents(me.graph, route, spec.name, self._is_old, provisional=spec.provisional)
+        self._scope.defer(self._count_unhandled)
         self._scope.defer(self._events.close)
         self._handling = self._scope.child("handler")
         self._scope.spawn_threadsafe("handling", self._run)
@@ -100,6 +104,18 @@ class LiveHandler(Bridge):
                 return
         self._recover()
 
+    def _count_unhandled(self) -> None:
+        """Count the events that still wait at the end. Only a `latest` route delivers them again."""
+        unhandled = self._tally["closed"] = self.counters["waiting"]
+        if unhandled and not self.route.latest:
+            _log.warning(
+                "the handler %s has stopped, and drops the %d live events of %s that it has not handled;"
+                " a route with retention= keeps them",
+                self._spec.name,
+                unhandled,
+                self.route.text,
+            )
+
     @property
     def counters(self) -> dict[str, Any]:
         """See `Handler.counters`."""
@@ -107,8 +123,10 @@ class LiveHandler(Bridge):
         return {
             "handled": self._tally["handled"],
             "failed": self._tally["failed"],
-            "waiting": queue.pending + (0 if self._calls is None else self._calls.waiting),
+            "waiting": queue.pending
+            + (0 if self._calls is None else self._calls.waiting)
+            - self._tally["closed"],
             "dead_letters": 0,
             "discarded": self._events.discarded_events,
-            "dropped": dict(queue.dropped),
+            "dropped": dict(Counter(queue.dropped) + Counter(closed=self._tally["closed"])),
         }
