@@ -7,6 +7,7 @@ SDK's exporters get them directly, because its batch processor drops spans witho
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import os
 import socket
@@ -123,6 +124,18 @@ def require_exporter() -> None:
             raise _missing(error) from error
 
 
+def _host_address() -> str:
+    """Return an IPv4 address of this host, without a DNS query, which could block."""
+    import psutil
+
+    with contextlib.suppress(OSError):
+        for addresses in psutil.net_if_addrs().values():
+            for entry in addresses:
+                if entry.family == socket.AF_INET and not entry.address.startswith("127."):
+                    return entry.address
+    return "127.0.0.1"
+
+
 class SpanFactory:
     """Converts records of a node to `ReadableSpan` objects.
 
@@ -155,6 +168,8 @@ class SpanFactory:
             "service.instance.id": node,
             "meshfold.incarnation": incarnation,
             "host.name": socket.gethostname(),
+            # Without this tag, Jaeger suspects clock skew even between the spans of one host.
+            "ip": _host_address(),
             "service.name": settings.service or node,
         }
         self._resource = Resource.create(attributes).merge(OTELResourceDetector().detect())
@@ -191,7 +206,8 @@ class SpanFactory:
                 kind=SpanKind[seen.kind],
                 status=Status(StatusCode.ERROR, seen.error) if seen.error else Status(),
                 start_time=record.start,
-                end_time=record.end,
+                # Jaeger warns about a span without a duration.
+                end_time=max(record.end, record.start + 1),
                 instrumentation_scope=self._scope,
             )
 
