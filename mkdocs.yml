@@ -39,6 +39,7 @@ nav:
       - guide/testing.md
       - guide/apps.md
       - guide/trace-a-problem.md
+      - guide/jaeger.md
   - More tasks:
       - Send and receive:
           - guide/consuming.md

@@ -30,8 +30,6 @@ BUILD = HERE.parent / "tools/build_jaeger.sh"
 WAIT_S = 60.0
 #: How often to try to start Jaeger. Another process may take a free port before Jaeger does.
 STARTS_MAX = 3
-#: How many traces Jaeger keeps.
-TRACES_MAX = 100_000
 
 
 def find_jaeger() -> Path:
@@ -68,6 +66,8 @@ class JaegerSpan:
     links: tuple[tuple[str, str], ...]
     tags: dict[str, Any]
     start_us: int
+    #: what Jaeger finds wrong with the span or its trace
+    warnings: tuple[str, ...]
 
 
 class JaegerServer:
@@ -103,7 +103,8 @@ class JaegerServer:
             },
             "exporters": {"jaeger_storage_exporter": {"trace_storage": "traces"}},
             "extensions": {
-                "jaeger_storage": {"backends": {"traces": {"memory": {"max_traces": TRACES_MAX}}}},
+                # The backend `memory` of Jaeger 2.12 finds nothing for `error=true`.
+                "jaeger_storage": {"backends": {"traces": {"badger": {"ephemeral": True}}}},
                 "jaeger_query": {
                     "storage": {"traces": "traces"},
                     "http": {"endpoint": query},
@@ -157,13 +158,16 @@ class JaegerServer:
         found = self._get(f"/api/traces/{trace_id}")
         return _spans(found["data"][0]) if found and found["data"] else []
 
-    def find(self, service: str, **tags: str) -> list[list[JaegerSpan]]:
+    def find(
+        self, service: str, *, operation: str = "", min_duration: str = "", **tags: str
+    ) -> list[list[JaegerSpan]]:
         """Return the traces with a span of the service that has these tags.
 
         Write `_` for each dot in the name of a tag.
         """
         wanted = {name.replace("_", "."): value for name, value in tags.items()}
         query = {"service": service, "tags": json.dumps(wanted), "limit": "20", "lookback": "1h"}
+        query |= {"operation": operation, "minDuration": min_duration}
         found = self._get(f"/api/traces?{urllib.parse.urlencode(query)}")
         return [_spans(trace) for trace in found["data"] or ()] if found else []
 
@@ -185,7 +189,7 @@ class JaegerServer:
 def _spans(trace: dict[str, Any]) -> list[JaegerSpan]:
     services = {name: process["serviceName"] for name, process in trace["processes"].items()}
     instances = {
-        name: next(tag["value"] for tag in process["tags"] if tag["key"] == "service.instance.id")
+        name: next((tag["value"] for tag in process["tags"] if tag["key"] == "service.instance.id"), "")
         for name, process in trace["processes"].items()
     }
 
@@ -203,6 +207,7 @@ def _spans(trace: dict[str, Any]) -> list[JaegerSpan]:
             references(span, "FOLLOWS_FROM"),
             {tag["key"]: tag["value"] for tag in span["tags"]},
             span["startTime"],
+            (*(trace["warnings"] or ()), *(span["warnings"] or ())),
         )
         for span in trace["spans"]
     ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -155,3 +156,43 @@ def test_three_nodes_export_over_grpc_and_nothing_arrives_before_it_was_sent(
         assert why["trace_url"] == f"{jaeger.query_url}/trace/{root.trace}"
     finally:
         machine.stop()
+
+
+def test_jaeger_shows_a_failed_step_a_slow_step_and_the_reading_behind_an_unsampled_alarm(
+    jaeger: JaegerServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine = Machine(tmp_path / "machine", environ={"OTEL_EXPORTER_OTLP_ENDPOINT": jaeger.otlp_url})
+    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(machine.folder / "contexts"))
+    with LocalMesh(tmp_path / "state") as mesh, mesh.node("hub"):
+        app = machine.run(sys.executable, str(APP.with_name("incidents_app.py")))
+        assert app.returncode == 0, app.stderr
+        events = json.loads(app.stdout)
+        why = machine.ask("why", events["alarm"], "--export", "--values")
+    causes = whole(jaeger, why["exported_trace"], 6)
+    step = "map look_up_weight"
+
+    (failed,) = jaeger.find("office", error="true")
+    assert {span.tags["meshfold.event.id"] for span in failed} == {events["failed"]}
+    assert [span.tags["error.type"] for span in failed if span.name == step] == ["ValueError"] * 3
+    assert named(failed)["office: dead letter line/boxes/label"].tags["meshfold.device"] == "scanner-2"
+    assert "smudged" not in repr(failed)
+
+    (slow,) = (
+        spans
+        for spans in jaeger.find("office", operation=step, min_duration="400ms")
+        if spans[0].trace != failed[0].trace
+    )
+    assert named(slow)[f"office: {step}"].tags["meshfold.event.id"] == events["slow"]
+    assert "office: wait store line/boxes/label" in named(slow)
+
+    assert jaeger.trace(why["trace"]) == []
+    by_name = {span.name: span for span in causes}
+    reading = by_name["line/oven/celsius = 900.0"]
+    mean = by_name["office/oven/mean = 375.0"]
+    assert reading.tags["meshfold.event.id"] == events["reading"]
+    assert reading.parents == ((mean.trace, mean.span),)
+    assert mean.parents == ((mean.trace, by_name["office/oven/too-hot = true"].span),)
+
+    for spans in (failed, slow, causes):
+        assert len({span.span for span in spans}) == len(spans)
+        assert [(span.name, span.warnings) for span in jaeger.trace(spans[0].trace) if span.warnings] == []

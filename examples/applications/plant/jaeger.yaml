@@ -1,4 +1,4 @@
-# Jaeger 2, with its traces in memory, on this machine only.
+# Jaeger 2, with its traces in a temporary folder, on this machine only.
 receivers:
   otlp:
     protocols:
@@ -9,7 +9,8 @@ extensions:
   jaeger_storage:
     backends:
       traces:
-        memory: {max_traces: 100000}
+        # The backend `memory` of Jaeger 2.12 finds nothing for `error=true`.
+        badger: {ephemeral: true, ttl: {spans: 2h}}
   jaeger_query:
     storage: {traces: traces}
     http: {endpoint: "127.0.0.1:16686"}

@@ -28,7 +28,7 @@ from typing import Any, Final
 
 from meshfold_core.kernel.tracing import SpanRecord
 
-__all__ = ("SpanAttributes", "SpanView", "describe")
+__all__ = ("SpanAttributes", "SpanView", "describe", "iso_time")
 
 #: kind of record -> (kind of span, messaging.operation.name, messaging.operation.type)
 _KINDS: Final = {
@@ -122,7 +122,7 @@ def _call(record: SpanRecord) -> SpanView:
 def _of_event(record: SpanRecord, *, keys: bool) -> dict[str, Value]:
     attributes: dict[str, Value] = {
         "meshfold.event.id": record.event,
-        "meshfold.event.time": _instant(record.time),
+        "meshfold.event.time": iso_time(record.time),
         "meshfold.route": record.route,
         "meshfold.taints": tuple(record.taints),
     }
@@ -131,12 +131,13 @@ def _of_event(record: SpanRecord, *, keys: bool) -> dict[str, Value]:
     if keys and record.key is not None:
         attributes["meshfold.key"] = record.key
     if record.window is not None:
-        attributes["meshfold.window.start"] = _instant(record.window[0])
-        attributes["meshfold.window.end"] = _instant(record.window[1])
+        attributes["meshfold.window.start"] = iso_time(record.window[0])
+        attributes["meshfold.window.end"] = iso_time(record.window[1])
     return attributes
 
 
-def _instant(time_ns: int) -> str:
+def iso_time(time_ns: int) -> str:
+    """Return a Unix time in the format of attributes."""
     return (datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=time_ns // 1000)).isoformat()
 
 

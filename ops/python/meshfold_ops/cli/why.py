@@ -14,7 +14,9 @@ import typer
 from meshfold_core.errors import ConfigError
 from meshfold_core.history.gap import time_text
 from meshfold_mesh.protocol.event_search import Effect, FoundLineage
-from meshfold_mesh.protocol.lineage import EVENTS_MAX, PAGE_CAUSES, Cause, Missing
+from meshfold_mesh.protocol.lineage import EVENTS_MAX, PAGE_CAUSES, Cause
+from meshfold_ops.cli.cause_remarks import omission
+from meshfold_ops.cli.cause_trace import export_causes, export_settings
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
 
@@ -26,13 +28,6 @@ RETENTION_HINT: Final = (
     "a node retains causes only while it runs, and by default only those of its last 8"
     " events on a route; to retain more, call graph.flow.retain(route, history=1000)"
 )
-_MISSING: Final[dict[Missing, str]] = {
-    "expired": "it has expired",
-    "denied": "reading its route is not granted",
-    "no_key": "it is from before your permission (see `reads_since`), or its key was shredded",
-    "local": "its route is stored only on {node}; run `meshfold why` on that machine",
-    "not_stored": "it is not in the store; it may not be uploaded yet, or was replaced or lost",
-}
 
 
 @on_mesh
@@ -65,11 +60,25 @@ def why(
         str | None,
         typer.Option("--jaeger", envvar="MESHFOLD_JAEGER", help="URL of Jaeger, for a link to the trace"),
     ] = None,
+    export: Annotated[
+        bool, typer.Option("--export", help="export the causes over OTLP as a new trace, and print its id")
+    ] = False,
+    otlp: Annotated[
+        str | None,
+        typer.Option(
+            "--otlp", help="like --export, but to this OTLP/HTTP URL, such as http://127.0.0.1:4318"
+        ),
+    ] = None,
+    values: Annotated[
+        bool, typer.Option("--values", help="include keys and values in the exported trace")
+    ] = False,
 ) -> None:
     """Show the events that caused an event, across all nodes.
 
     Events of durable routes are read from the store, so their producers may be offline. Those of a local
     route can be read only on the machine of its node.
+
+    --export works whether or not the event was sampled, and uses the variables `OTEL_EXPORTER_OTLP_*`.
 
     Exits with 1 if the event is unknown or a node does not respond.
 
@@ -81,7 +90,14 @@ def why(
             fix="pass an event id, or use --route, --trace or --correlation",
             item="event",
         )
+    settings = export_settings(otlp) if export or otlp is not None else None
+    if values and settings is None:
+        raise ConfigError("--values applies only to an exported trace", fix="add --export", item="--values")
     if event is None:
+        if settings is not None:
+            raise ConfigError(
+                "the results of a search cannot be exported", fix="pass the id of one event", item="event"
+            )
         _show_search(
             call,
             call.run(
@@ -93,10 +109,19 @@ def why(
         )
     tree = call.run(lambda node: node.diagnostics.why(event, offset=offset))
     silent = sorted(silent_in(tree))
-    url = f"{jaeger.rstrip('/')}/trace/{tree.trace}" if jaeger and tree.trace else None
-    link = [f"trace, if it was sampled: {url}"] if url else []
+    exported = None
+    if settings is not None and tree.known:
+        exported = export_causes(tree, settings, lambda text: typer.echo(text, err=True), values=values)
+    shown = exported or tree.trace
+    url = f"{jaeger.rstrip('/')}/trace/{shown}" if jaeger and shown else None
+    if exported:
+        link = [f"exported as trace {exported}" + (f": {url}" if url else "")]
+    elif settings is not None:
+        link = ["nothing was exported, because the event is unknown"]
+    else:
+        link = [f"trace, if it was sampled (otherwise, use --export): {url}"] if url else []
     call.emit(
-        msgspec.to_builtins(tree) | {"trace_url": url},
+        msgspec.to_builtins(tree) | {"trace_url": url, "exported_trace": exported},
         lambda _: [
             *cause_lines(tree, expand=expand),
             *_next_page(tree, offset),
@@ -153,7 +178,7 @@ def cause_lines(tree: Cause, indent: str = "", *, expand: bool = False) -> Itera
     yield indent + ("" if tree.direct else "(start of the chain) ") + event_line(tree)
     indent += "  "
     if not tree.known:
-        yield f"{indent}(causes unknown: {_why_unknown(tree)})"
+        yield f"{indent}({omission(tree)})"
         return
     for (route, *_), group in groupby(
         tree.causes, lambda cause: (cause.route, cause.node, cause.known, cause.missing)
@@ -166,8 +191,7 @@ def cause_lines(tree: Cause, indent: str = "", *, expand: bool = False) -> Itera
         for cause in same:
             yield from cause_lines(cause, indent, expand=expand)
     if tree.truncated:
-        followed = sum(cause.direct for cause in tree.causes)
-        yield f"{indent}(followed {followed} of {tree.parents or 'its'} causes)"
+        yield f"{indent}({omission(tree)})"
 
 
 def _next_page(tree: Cause, offset: int) -> list[str]:
@@ -176,17 +200,6 @@ def _next_page(tree: Cause, offset: int) -> list[str]:
         tree.stored and tree.truncated and len(tree.causes) >= PAGE_CAUSES and following < (tree.parents or 0)
     )
     return [f"--offset {following} shows the next causes"] if has_more else []
-
-
-def _why_unknown(tree: Cause) -> str:
-    if tree.missing is not None:
-        return _MISSING[tree.missing].format(node=tree.node)
-    if tree.silent:
-        return "no response"
-    if tree.truncated:
-        return "too deep or too many; run `meshfold why` for this event"
-    # A node does not reveal the route, or whether it knows the event, to a user who may not read it.
-    return "no reachable node retains it" + ("" if tree.route else ", or it is not granted")
 
 
 def _retention_hint(tree: Cause) -> list[str]:
