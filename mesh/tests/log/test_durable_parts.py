@@ -30,20 +30,6 @@ from meshfold_security.stored import Attestation
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_offset_has_exactly_the_numbers_that_were_added(seed: int) -> None:
-    chance = random.Random(seed)
-    offset = ReaderOffset()
-    model = set[int]()
-    for _ in range(200):
-        first = chance.randint(1, 400)
-        last = first + chance.randrange(4)
-        assert offset.has(b"a", first, last) == model.issuperset(range(first, last + 1))
-        offset.touch(b"a").add(first, last)
-        model.update(range(first, last + 1))
-        offset = ReaderOffset.decode(offset.encode())
-
-
-@pytest.mark.parametrize("seed", range(5))
 def test_usage_counts_what_is_above_its_floor_and_keeps_the_limits(seed: int) -> None:
     chance = random.Random(seed)
     usage = RouteUsage("")

@@ -8,6 +8,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Sequence
+from itertools import pairwise
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
@@ -65,6 +66,12 @@ class SequenceRanges(msgspec.Struct, array_like=True):
     is_skipped: bool = False
     #: If some numbers are known only from a snapshot: when that was stored, in ms by the broker's clock.
     snapshot_ms: int = 0
+
+    def check_invariants(self) -> None:
+        """Assert the order on which the binary search depends."""
+        assert all(first <= last for first, last in self.ranges), "a range is empty"
+        for (_, last), (first, _) in pairwise(self.ranges):
+            assert last + 1 < first, "the ranges are not sorted with gaps between them"
 
     @property
     def last(self) -> int:
@@ -205,6 +212,14 @@ class ReaderOffset(msgspec.Struct, array_like=True):
     #: By route tag: the last entry of a route that another partition had read beyond `stream_offset`, before
     #: this one took it over.
     route_offsets: dict[bytes, StreamOffset] = {}
+
+    def check_invariants(self) -> None:
+        """Assert that the numbers of each source are valid, and that the counts are within their bounds."""
+        for seen in self.sources.values():
+            seen.check_invariants()
+        assert all(count > 0 for _, _, count in self.again), "a finished entry is to be read again"
+        for writers in self.writers.values():
+            assert len(writers) <= ROUTE_SOURCES_MAX, "the writers of a route exceed their limit"
 
     @property
     def furthest(self) -> tuple[int, int]:

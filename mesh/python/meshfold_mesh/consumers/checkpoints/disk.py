@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from meshfold_core.errors import MeshfoldError, StoreDamaged
+from meshfold_core.ports.invariants import register_invariants
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.outputs import Outputs
@@ -77,6 +78,17 @@ class DiskCheckpoints(Checkpoints):
         self._state: ChangelogState | None = None
         self._snapshot_bytes = 0
         self._changes_bytes = 0
+        register_invariants(self)
+
+    def check_invariants(self) -> None:
+        """Assert that the state results from a snapshot and consecutive changes."""
+        if (state := self._state) is None:
+            return
+        state.check_invariants()
+        assert not state.token, "a checkpoint on disk has a fencing token"
+        assert not state.unreachable, "a change was written without the checkpoint before it"
+        assert self._snapshot_bytes or not state.number, "the first checkpoint is not a snapshot"
+        assert state.size_bytes <= self._snapshot_bytes + self._changes_bytes, "the state is not all on disk"
 
     @property
     def state(self) -> ChangelogState:

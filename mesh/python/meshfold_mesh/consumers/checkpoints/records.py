@@ -117,6 +117,15 @@ class ChangelogState:
     #: those commits, since the last snapshot
     after_gap: list[ChangelogRecord] = field(default_factory=list[ChangelogRecord])
 
+    def check_invariants(self) -> None:
+        """Assert that nothing is left of removed parts, and that every gap is known."""
+        assert self.appended.keys() <= self.parts.keys(), "increments belong to no part"
+        assert self.number or not (self.parts or self.outputs), "there is a state without a commit"
+        for record in self.after_gap:
+            assert record.kind == "change", "a record that needs no earlier one was not applied"
+            assert record.number <= self.unreachable, "a gap is not reported"
+            assert record.token <= self.token, "a commit has not fenced the earlier runs"
+
     def fill_gap(self, copy: ChangelogState) -> None:
         """Continue from a newer copy of the state, and apply the stored commits that follow it."""
         self.number = copy.number

@@ -20,6 +20,7 @@ from msgspec import structs
 from meshfold_consensus import Lease
 from meshfold_core.errors import Fenced, StoreDamaged, StoreUnavailable, TooLarge
 from meshfold_core.model.route import Route
+from meshfold_core.ports.invariants import register_invariants
 from meshfold_mesh.consumers.checkpoints.records import (
     CHANGELOG_RECORD,
     FRAME_BYTES,
@@ -56,6 +57,13 @@ class ChangelogReader:
         #: the records since the last snapshot, and the bytes that they take in the store
         self.changes = 0
         self.changes_bytes = 0
+        register_invariants(self)
+
+    def check_invariants(self) -> None:
+        """Assert that the state is valid, and that only records since the last snapshot are kept."""
+        self.state.check_invariants()
+        assert len(self.state.after_gap) <= self.changes, "commits from before a snapshot stay in memory"
+        assert self.changes * FRAME_BYTES <= self.changes_bytes, "the records are miscounted"
 
     def apply(self, batch: Batch) -> bool:
         """Apply the next batch from the log reader. Return whether it is a valid record."""
@@ -134,6 +142,13 @@ class TaskChangelog:
         self.snapshot_seq = 0
         #: A commit to report to the voters: every snapshot, and one in every `CHANGES_MAX` commits.
         self.next_mark = 0
+        register_invariants(self)
+
+    def check_invariants(self) -> None:
+        """Assert that the voters learn of commits in time, and only of stored ones."""
+        assert self.next_mark <= min(self.state.number, self.last_sent), "an unstored commit is marked"
+        assert self.next_mark or not self.snapshot_seq, "a snapshot is not marked"
+        assert 0 <= self._unmarked < CHANGES_MAX, "too many commits are not marked"
 
     @property
     def state(self) -> ChangelogState:

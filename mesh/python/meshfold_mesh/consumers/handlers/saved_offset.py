@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from meshfold_core.operators.state_changes import Increment
+from meshfold_core.ports.invariants import register_invariants
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.checkpoints.records import SavedParts, framed, unframed
 from meshfold_mesh.log import ReaderOffset
@@ -51,6 +52,13 @@ class SavedOffset:
         for data in unframed(saved.get(_PART, b"")):
             self._apply(bytes(data))
         self._captured: tuple[bool, bytes] = (False, b"")
+        register_invariants(self)
+
+    def check_invariants(self) -> None:
+        """Assert that the saved offset is valid."""
+        if self.offset is not None:
+            self.offset.check_invariants()
+            assert self._whole_bytes, "changes were appended to nothing"
 
     def capture(self, offset: ReaderOffset | None, *, whole: bool) -> SavedParts:
         """Return its part of the next checkpoint. Call `committed` when that is stored.

@@ -17,6 +17,7 @@ import msgspec
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_core.model.route import Route
+from meshfold_core.ports.invariants import register_invariants
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.disk.local_store import LocalStore, OutboxTotals
 from meshfold_mesh.log.disk.resealer import ROW_EPOCHS, is_plain
@@ -127,6 +128,18 @@ class LocalRows:
         self._is_unsaved = False
         self._is_loaded = False
         self._loading = asyncio.Lock()
+        register_invariants(self)
+
+    def check_invariants(self) -> None:
+        """Assert that keys and descriptions are kept while rows need them, and can be erased afterwards."""
+        needed_until = self._metadata.needed_until
+        assert self.confirmed <= self.sent, "a row is confirmed before it was sent"
+        assert self._metadata.descriptions.keys() <= needed_until.keys(), "a description is never erased"
+        for name in filter(None, self._in_use):
+            assert needed_until.get(name) == 0, "the key or schema of the next row can be erased"
+        assert list(needed_until.values()).count(0) <= len(self._in_use), (
+            "an old key or schema is never erased"
+        )
 
     @property
     def _metadata_key(self) -> str:
@@ -190,7 +203,6 @@ class LocalRows:
             if in_use[0]:
                 self.keys.keep(in_use[0])
             self._save_late()
-            self._is_unsaved = True
 
     async def replace(self, rows: list[Row]) -> None:
         """Write re-encrypted rows, after their keys."""
@@ -274,11 +286,7 @@ class LocalRows:
         self.store.put_lazily(self._metadata_key, self._encode())
 
     async def _save_if_changed(self) -> None:
-        """Save the metadata if it has changed.
-
-        A lazily written value is lost if the write that carries it fails, so a value with new keys is written
-        again.
-        """
+        """Save the metadata if its keys have changed. Erasing a key must not wait for the next write."""
         if self._is_unsaved or self.keys.needs_export:
             self._is_unsaved = False
             try:

@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
+from functools import partial
 from itertools import chain, takewhile
 from pathlib import Path
 from queue import SimpleQueue
@@ -97,7 +98,7 @@ class LocalStore:
         self._closed = False
         self._db: sqlite3.Connection | None = None
         self._log = WriteAheadLog(path.with_name(f"{path.name}-rows"))
-        #: The values that the next write includes, and when the oldest was added. Only the event loop uses
+        #: The values that the next write includes, and since when they wait for one. Only the event loop uses
         #: them.
         self._late_values: dict[str, bytes] = {}
         self._late_since = 0.0
@@ -188,8 +189,10 @@ class LocalStore:
 
         The data is on disk when the future completes. A failed call can be retried.
         """
-        values = {**self._late_values, **values}
-        self._late_values = {}
+        # Rows may need the late values, so every write includes them until one has succeeded.
+        late = {key: values.get(key, value) for key, value in self._late_values.items()}
+        self._late_values.update(late)
+        values = {**late, **values}
         for row in rows:
             if isinstance(row, OpenRow):
                 self._open_routes.add(row.route)
@@ -204,7 +207,17 @@ class LocalStore:
                     _insert_rows(db, rows)
                     _write_values(db, values)
 
-        return self._call(operation)
+        written = self._call(operation)
+        if late:
+            self._late_since = time.monotonic()
+            written.add_done_callback(partial(self._remove_late_values, late))
+        return written
+
+    def _remove_late_values(self, late: Mapping[str, bytes], written: asyncio.Future[None]) -> None:
+        if not written.cancelled() and written.exception() is None:
+            self._late_values = {
+                key: value for key, value in self._late_values.items() if late.get(key) != value
+            }
 
     async def recover_open_row(self, route: str) -> None:
         """Turn the `OpenRow` that an earlier writer has left into a row. This works on a full disk."""
@@ -225,7 +238,7 @@ class LocalStore:
         return (self._log.values[key] or None) if key in self._log.values else _get(db, key)
 
     def put_lazily(self, key: str, value: bytes) -> None:
-        """Add a value to the next write. It is lost if that write fails, or if the process exits first."""
+        """Add a value to the next write that succeeds. It is lost if the process exits first."""
         if not self._late_values:
             self._late_since = time.monotonic()
         self._late_values[key] = value

@@ -18,6 +18,7 @@ import msgspec
 
 from meshfold_core.errors import StoreUnavailable
 from meshfold_core.model.route import Route
+from meshfold_core.ports.invariants import register_invariants
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.disk.local_rows import LocalRows, is_report
 from meshfold_mesh.log.disk.local_store import OutboxTotals
@@ -118,6 +119,22 @@ class Outbox:
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
         #: called by `notify`
         self.on_change: Callable[[], None] = lambda: None
+        register_invariants(self)
+
+    def check_invariants(self) -> None:
+        """Assert the order of the row numbers, and the bounds of what is in memory."""
+        if not self.is_open:
+            return
+        numbers = [0, self.confirmed, *(receipt.number for receipt in self.receipts), self.last]
+        assert numbers == sorted(numbers), "rows are not added, sent and confirmed in order"
+        assert max(self.last_batch, self.last_at_start) <= self.last, "a row number is used again"
+        assert self.size_bytes >= 0, "the size is negative"
+        for number, row in enumerate(self._recent, self.last - len(self._recent) + 1):
+            assert row.number == number, "the rows in memory are not the newest ones"
+            assert number > self.sent or is_report(row), "sent events stay in memory"
+        assert self._recent_bytes == sum(len(row.frames) for row in self._recent), "memory is miscounted"
+        assert self._recent_bytes <= RECENT_BYTES_MAX, "the rows in memory exceed their limit"
+        assert len(self._pending_save.receipts) <= RECEIPTS_SAVED_MAX, "too many receipts are saved"
 
     @property
     def written(self) -> int:
@@ -302,6 +319,7 @@ class Outbox:
         by_number = {row.number: row for row in rows}
         self._recent = deque(by_number.get(row.number, row) for row in self._recent)
         self._recent_bytes = sum(len(row.frames) for row in self._recent)
+        self._drop_recent()
         with contextlib.suppress(TimeoutError, StoreUnavailable):
             async with asyncio.timeout(REPLACE_S):
                 await self.until(lambda: self.written >= rows[-1].number)

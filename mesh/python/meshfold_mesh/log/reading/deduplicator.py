@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.model.route import Route
+from meshfold_core.ports.invariants import register_invariants
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryHeader
@@ -76,6 +77,11 @@ class Deduplicator:
         self.on_forged_key: Callable[[Header], object] | None = None
         #: called for each frame of events whose key this node does not get
         self.on_unreadable: Callable[[Route[Any], Header], object] | None = None
+        register_invariants(self)
+
+    def check_invariants(self) -> None:
+        """Assert that the offset of the reader is valid."""
+        self.offset.check_invariants()
 
     def finish(self, entry: StreamMessage) -> None:
         """Advance the offset past an entry, unless a reader that resumes there would miss chunks."""

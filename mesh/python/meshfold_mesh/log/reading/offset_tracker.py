@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Final
 
+from meshfold_core.ports.invariants import register_invariants
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.log.offset import ReaderOffset, UnfinishedRange
 from meshfold_mesh.protocol.store import StreamOffset
@@ -64,6 +65,16 @@ class OffsetTracker:
     def __init__(self) -> None:
         self._open: dict[OpenBatch, None] = {}
         self._size_bytes = 0
+        register_invariants(self)
+
+    def check_invariants(self) -> None:
+        """Assert that exactly the open batches count towards the limits, and contain the pending events."""
+        assert self._size_bytes == sum(opened.size_bytes for opened in self._open), "memory is miscounted"
+        for opened in self._open:
+            for _, first, last, _ in opened.unfinished():
+                assert opened.batch.first_seq <= first <= last <= opened.batch.last_seq, (
+                    "an event is not in its batch"
+                )
 
     @property
     def is_idle(self) -> bool:

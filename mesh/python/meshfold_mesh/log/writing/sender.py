@@ -263,6 +263,8 @@ class OutboxSender:
         self._require_current_key()
         sent = outbox.sent
         last = min(outbox.sendable, self._refill_until) if sent < self._refill_until else outbox.sendable
+        if last <= sent:
+            return  # Early sending has ended while the node was offline, so the next row waits for the disk.
         rows = await outbox.read(sent, last, self._log.jetstream.uplink.entry_bytes)
         if not rows:
             # An earlier run sent them, and ended before they were on disk.

@@ -1,0 +1,230 @@
+"""After a crash at any time, a task finds its last checkpoint on disk, with its offset and its outputs."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from mesh.tests.support.models import Model, Steps, check_model, next_state
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import StoreDamaged
+from meshfold_core.operators.state_changes import Increment
+from meshfold_mesh.consumers.checkpoints import disk
+from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints, FailoverMarker
+from meshfold_mesh.consumers.checkpoints.records import ChangelogState, OutputBatch, unframed
+from meshfold_mesh.consumers.handlers import saved_offset
+from meshfold_mesh.consumers.handlers.saved_offset import SavedOffset
+from meshfold_mesh.log import ProducerId, ReaderOffset
+from meshfold_mesh.log.disk.committer import Committer
+from meshfold_mesh.log.disk.local_store import LocalStore
+from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.member.consumer_names import TaskName
+from meshfold_security import NodeKeys
+from meshfold_testing.machine.scheduler import current
+
+TASK = TaskName("sums", "0")
+KEY = f"checkpoint of {TASK.text}"
+CHANGES_BYTES = 150
+SMALL_BYTES = 60
+
+
+class RecordedOutputs:
+    """Stands for the writers of the routes `durable`, `latest` and `live`, which need a broker."""
+
+    def __init__(self) -> None:
+        self.calls: list[str] = []
+
+    async def open(self) -> None:
+        self.calls.append("open")
+
+    async def stage(self, outputs: list[OutputBatch], producer_id: ProducerId) -> list[Row]:
+        return [
+            Row("outbox", output.first_seq, 0, 1, b"x") for output in outputs if output.address == "durable"
+        ]
+
+    def is_forwarded(self, output: OutputBatch) -> bool:
+        return output.address != "durable"
+
+    def is_live(self, output: OutputBatch) -> bool:
+        return output.address == "live"
+
+    def written(self) -> None:
+        self.calls.append("written")
+
+    async def forward(self, outputs: list[OutputBatch], producer_id: ProducerId) -> None:
+        self.calls.append("forward")
+
+    async def wait_until_sent(self) -> None:
+        self.calls.append("wait")
+
+
+class DiskModel(Model):
+    async def start(self) -> Steps:
+        self.keys = NodeKeys.generate()
+        self.state: dict[str, bytes] = {}
+        self.latest: list[OutputBatch] = []
+        self.outbox: list[int] = []
+        self.marker = FailoverMarker()
+        self.number = 0
+        #: the number of the last snapshot
+        self.snapshot = 1
+        await self.open()
+        return {
+            self.commit: 12,
+            self.replace: 1,
+            self.set_marker: 1,
+            self.crash_and_reopen: 2,
+            self.damage: 1,
+        }
+
+    def create(self, keys: NodeKeys) -> DiskCheckpoints:
+        node: Any = SimpleNamespace(keys=keys, identity=SimpleNamespace(tag=b"node tag"))
+        return DiskCheckpoints(node, self.committer, TASK, cast(Any, self.outputs))
+
+    async def open(self) -> None:
+        self.store = LocalStore(self.folder / "db")
+        self.committer = Committer(Scope("node"), self.store)
+        self.outputs = RecordedOutputs()
+        self.checkpoints = self.create(self.keys)
+        await self.checkpoints.open()
+        self.has_committed = False
+        assert self.outputs.calls == ["open"]
+        assert self.checkpoints.producer_id == ProducerId.of_task(TASK, failover=False)
+
+    async def crash_and_reopen(self) -> None:
+        await self.committer.scope.close()
+        # This commit does not reach the disk.
+        lost = [OutputBatch("durable", self.number + 1, 1, b"", b"", b"")]
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(self.checkpoints.commit({}, lost, self.checkpoints.producer_id, 1), 1)
+        await self.store.close()
+        await self.open()
+
+    async def commit(self) -> None:
+        checkpoints = self.checkpoints
+        parts, state = next_state(self.chance, self.state)
+        number = self.number + 1
+        routes = self.chance.sample(["durable", "latest", "live"], 2)
+        payload = bytes(self.chance.choice([0, 0, 200]))
+        outputs = [OutputBatch(route, number, 1, b"", payload, b"") for route in routes]
+        self.outputs.calls.clear()
+        committing = checkpoints.commit(parts, outputs, checkpoints.producer_id, 1)
+        if checkpoints.wants_snapshot():
+            self.snapshot = number
+            await committing
+        elif self.maybe(0.8):
+            await committing
+        else:
+            # The run is cancelled while the disk is full. The next one must start from its commit.
+            assert current.process is not None
+            current.process.machine.disk_full_faults.append(self)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(committing, 0.1)
+            assert (checkpoints.state.joined(), self.outputs.calls) == (self.state, [])
+            current.process.machine.disk_full_faults.clear()
+            await checkpoints.open()
+            self.outputs.calls.remove("open")
+        await checkpoints.send(outputs, checkpoints.producer_id)
+        await checkpoints.wait_until_stored()
+        assert self.outputs.calls == ["written", "forward", "wait"]
+        self.state = state
+        self.number = number
+        self.latest = [output for output in outputs if output.address == "latest"]
+        self.outbox += [number] * ("durable" in routes)
+        self.has_committed = True
+
+    async def replace(self) -> None:
+        _, self.state = next_state(self.chance, {})
+        self.number = self.snapshot = self.number + 1
+        self.marker = FailoverMarker(token=self.number)
+        self.latest = []
+        await self.checkpoints.replace(self.state, self.marker)
+
+    async def set_marker(self) -> None:
+        self.marker = FailoverMarker(has_failover=True, token=self.number)
+        await self.checkpoints.set_marker(self.marker).wait()
+
+    async def damage(self) -> None:
+        """The checkpoint of another node, or one that lacks a change, is rejected."""
+        rows = await self.store.rows(KEY, 0, 2**30)
+        if len(rows) > 2:
+            with pytest.raises(StoreDamaged):
+                await self.create(NodeKeys.generate()).open()
+            await self.store.replace([rows[1]._replace(frames=rows[2].frames)])
+            with pytest.raises(StoreDamaged):
+                await self.create(self.keys).open()
+            await self.store.replace(rows)
+
+    async def compare(self) -> None:
+        checkpoints = self.checkpoints
+        checkpoints.check_invariants()
+        state = checkpoints.state
+        assert (state.number, state.joined(), state.outputs) == (self.number, self.state, self.latest)
+        assert (checkpoints.marker, checkpoints.needs_new_incarnation) == (
+            self.marker,
+            not self.has_committed,
+        )
+        assert [row.number for row in await self.store.rows("outbox", 0, 2**30)] == self.outbox
+        rows = await self.store.rows(KEY, 0, 2**30)
+        assert [(row.number, row.events) for row in rows] == [
+            (at, 0) for at in range(self.snapshot, self.number + 1)
+        ]
+        sizes = [len(row.frames) for row in rows]
+        assert checkpoints.wants_snapshot() == (not rows or sum(sizes[1:]) >= max(CHANGES_BYTES, sizes[0]))
+        assert not checkpoints.wants_snapshot({})
+
+
+def test_checkpoints_on_disk_agree_with_a_dictionary(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk, "CHANGES_BYTES", CHANGES_BYTES)
+    monkeypatch.setattr(disk, "LOAD_BYTES", 100)
+    check_model(DiskModel, histories=5, steps=80)
+
+
+class SavedOffsetModel(Model):
+    async def start(self) -> Steps:
+        self.state = ChangelogState()
+        self.committed: ReaderOffset | None = None
+        await self.crash_and_reopen()
+        return {self.read: 4, self.evict: 1, self.commit: 4, self.crash_and_reopen: 1}
+
+    async def crash_and_reopen(self) -> None:
+        self.saved = SavedOffset(self.state.joined())
+        self.saved.committed()
+        self.offset = (self.committed or ReaderOffset()).copy()
+
+    async def read(self) -> None:
+        self.offset.missed += 1
+        self.offset.touch(b"source %d" % self.chance.randrange(8)).entry_seq = self.offset.missed
+
+    async def evict(self) -> None:
+        self.offset.sources = dict(list(self.offset.sources.items())[1:])
+
+    async def commit(self) -> None:
+        offset = None if self.maybe(0.05) else self.offset.copy()
+        whole = self.maybe(0.1)
+        parts = self.saved.capture(offset, whole=whole)
+        sizes = [len(data) for data in unframed(self.state.joined().get("offset", b""))]
+        if whole or not offset or not self.committed or sizes[0] < max(SMALL_BYTES, sum(sizes[1:])):
+            assert parts == SavedOffset.parts_of(offset)
+        else:
+            assert isinstance(part := parts["offset"], Increment)
+            assert bool(part.data) == (offset != self.committed)
+            for source, seen in offset.sources.items():
+                assert (source in part.data) == (seen != self.committed.sources.get(source))
+        if self.maybe(0.9):
+            self.state.apply(self.state.change(0, self.state.number + 1, parts, []))
+            self.saved.committed()
+            self.committed = offset
+
+    async def compare(self) -> None:
+        self.saved.check_invariants()
+        # The bytes also have the order of the sources, which decides their eviction.
+        assert SavedOffset.parts_of(self.saved.offset) == SavedOffset.parts_of(self.committed)
+
+
+def test_an_offset_that_is_saved_in_increments_is_restored_exactly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(saved_offset, "SMALL_BYTES", SMALL_BYTES)
+    check_model(SavedOffsetModel, histories=5, steps=400)
