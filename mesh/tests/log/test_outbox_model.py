@@ -393,3 +393,22 @@ async def test_sent_rows_stay_sent_if_early_sending_ends_while_the_node_is_offli
     await OutboxSender(log, ROUTE, b"", outbox, Mock(), Mock(), None)._send()
     await model.store.close()
     assert outbox.sent == 1
+
+
+@pytest.mark.parametrize(("is_report", "sent", "last_batch"), [(True, 2, 1), (True, 3, 3), (False, 0, 2)])
+async def test_after_a_restart_only_a_final_report_on_disk_is_not_a_batch(
+    tmp_path: Path, is_report: bool, sent: int, last_batch: int
+) -> None:
+    model = OutboxModel(Random(0), tmp_path)
+    await model.start()
+    outbox = model.outbox
+    # A snapshot has no events either.
+    rows = [outbox.add(model.frames(1), 1, 1), outbox.add(model.frames(0 if is_report else 1), 0, 1)]
+    await model.store.write(rows, {})
+    outbox.add(model.frames(1), 1, 1)
+    outbox.acknowledged([BrokerReceipt(sent, 1, b"d")])
+    await outbox.save()
+    reopened = Outbox(outbox.rows, ROUTE, LIMIT_BYTES, send_early=True)
+    await reopened.open()
+    await model.store.close()
+    assert reopened.last_batch == last_batch
