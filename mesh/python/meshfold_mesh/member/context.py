@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from meshfold_core.errors import ConfigError, StoreDamaged, UnsupportedFormat
+from meshfold_core.files import replace_file
 from meshfold_core.formats import Format
 from meshfold_core.logs import get_logger
 from meshfold_core.record_codec import Codec
@@ -110,7 +111,7 @@ class Context:
         return None if contexts is None else contexts / f"{self.mesh}-{self.pid}.json"
 
     def save(self, *, link: bool = True) -> Path:
-        """Write the file and its link. Both are replaced atomically.
+        """Write the file and its link. Both are replaced atomically, and the file is synced to disk.
 
         :raises ConfigError: if the folder cannot be written
         """
@@ -122,10 +123,7 @@ class Context:
         record["voters"] = [voter.hex() for voter in self.voters]
         try:
             Format.STATE_FOLDER.mark_folder(self.state_dir)
-            fresh = self.path.with_suffix(".new")
-            fresh.touch(mode=0o600)
-            fresh.write_bytes(_CONTEXT.encode(_File(**record)))
-            fresh.replace(self.path)
+            replace_file(self.path, _CONTEXT.encode(_File(**record)), 0o600)
         except OSError as error:
             raise ConfigError(
                 f"cannot write the context file {self.path}: {error.strerror}",
