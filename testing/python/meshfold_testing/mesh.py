@@ -547,8 +547,9 @@ class SimulatedMesh:
     def cut_power(self, *who: Who, unsynced: Duration = 0) -> None:
         """Kill several processes at the same instant, as a power failure of their host would.
 
-        The folders of nodes keep everything that was written. Start the processes again with `launch` or
-        `start`.
+        Each file that Python code has written on these machines returns to its contents at the last
+        `os.fsync`, so a new file that was never synced is empty. Changes of folders, SQLite transactions and
+        the writes of native code are kept. Start the processes again with `launch` or `start`.
 
         :param unsynced: the broker loses the messages that it stored within this duration, as a real server
             with that `sync_interval` can
@@ -558,6 +559,7 @@ class SimulatedMesh:
         for name in who:
             self.kill(name)
         for program in programs:
+            program.machine.world.page_cache.discard(program.machine)
             if isinstance(program, BrokerProgram) and unsynced_ns:
                 self.timeline.add("fault", f"{program.machine.name} loses its last {unsynced_ns / 1e9:g} s")
                 for stream in program.store.streams.values():

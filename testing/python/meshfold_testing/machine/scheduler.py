@@ -36,6 +36,8 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import IO, Any, Final, Protocol, TextIO
 
+from meshfold_testing.machine.page_cache import PageCache
+
 __all__ = (
     "Machine",
     "Process",
@@ -344,6 +346,7 @@ class World:
     file_locks: dict[int, Process] = field(default_factory=dict[int, "Process"])
     #: the file that was last locked with this descriptor
     locked_files: dict[int, IO[Any]] = field(default_factory=dict[int, IO[Any]])
+    page_cache: PageCache = field(default_factory=PageCache)
 
 
 @dataclass(eq=False)

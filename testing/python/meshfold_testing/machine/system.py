@@ -44,7 +44,7 @@ __all__ = ("simulated_system",)
 #: The id of every simulated process. It is the same for all, so that a test can call its nodes.
 PROCESS_ID: Final = 4242
 #: Modules that keep the real functions. Keys have to notice a real fork.
-_UNCHANGED: Final = ("_thread", "_queue", "_signal", "posix", fork.__name__)
+_UNCHANGED: Final = ("_io", "_thread", "_queue", "_signal", "posix", fork.__name__)
 #: Packages whose global locks stay real, because they are held only for a moment,
 #: also by threads outside the simulation.
 _OWN_LOCKS: Final = {*sys.stdlib_module_names, *OWN_PACKAGES}
@@ -122,6 +122,12 @@ _FUNCTIONS: Final[dict[Any, Callable[..., Any]]] = {
     getattr(os, "fdatasync", os.fsync): disk.sync_file,
     os.write: partial(disk.write_file, os.write),
     os.pwrite: partial(disk.write_file, os.pwrite),
+    open: disk.open_file,
+    os.open: disk.open_descriptor,
+    os.truncate: partial(disk.truncate_file, os.truncate),
+    os.ftruncate: partial(disk.truncate_file, os.ftruncate),
+    os.rename: partial(disk.rename_file, os.rename),
+    os.replace: partial(disk.rename_file, os.replace),
     fcntl.flock: disk.lock_file,
     shutil.disk_usage: disk.disk_usage,
     sqlite3.connect: disk.connect_database,
