@@ -144,6 +144,17 @@ class Elections:
             crowd = list(known)
         else:
             return
+        if self._lead() is not table:
+            # The table of an earlier term lacks the renewals of this one.
+            raise NoQuorum(
+                "the leader of the voters has changed",
+                fix="try again shortly",
+                group=self._log.status().group,
+            )
+        # After a change of the leader, the table lacks the elections that nobody has asked about since.
+        for key in crowd:
+            if not table.knows(name := key.removeprefix(PREFIX)):
+                table.inherit(name, _read(key, known[key].value), known[key].version)
         idle = [name for name in table.idle(self._now_ns()) if PREFIX + name in crowd]
         if not idle:
             raise QueueFull(

@@ -20,6 +20,7 @@ import msgspec
 from meshfold_consensus.timing import LEASE_S, LeaseTiming
 from meshfold_consensus.token import Token
 from meshfold_core.errors import Fenced
+from meshfold_core.ports.invariants import register_invariants
 
 __all__ = ("Busy", "Leadership", "LeaseHolder", "LeaseTable", "Vacant")
 
@@ -87,6 +88,18 @@ class LeaseTable:
         self._leases: dict[str, _Lease] = {}
         self._pending: dict[str, LeaseHolder] = {}
         self._barred: dict[str, tuple[str, int]] = {}
+        register_invariants(self)
+
+    def check_invariants(self) -> None:
+        """Assert that tokens are unique, and that a step-down excludes only the holder, beyond its lease."""
+        numbers = {lease.number for lease in self._leases.values()}
+        assert len(numbers) == len(self._leases), "two leases have the same fencing token"
+        for name, lease in self._leases.items():
+            assert lease.number > 0, f"the lease {name} has no log entry"
+            assert lease.free_at_ns > self._since_ns, f"the lease {name} was not extended for this term"
+            if lease.stepping_down and name in self._barred:
+                expected = lease.holder.id, lease.free_at_ns + BARRED_NS
+                assert self._barred[name] == expected, f"the lease {name} was renewed after a step-down"
 
     def knows(self, name: str) -> bool:
         """Return whether the table has the current state of the election."""
