@@ -24,6 +24,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.ports.access import Decision, Reason
 from meshfold_core.ports.clock import Clock
+from meshfold_core.ports.invariants import register_invariants
 from meshfold_security.capability import Capability, matches
 from meshfold_security.caveat import CaveatKind
 from meshfold_security.grant import NO_END, Grant, Link
@@ -98,6 +99,25 @@ class GrantStore:
         self._issuer_expiries: Mapping[bytes, int] = {}
         #: how many grants had their signatures checked
         self.verifications = 0
+        register_invariants(self)
+
+    def check_invariants(self) -> None:
+        """Assert the limits, and that no cached permission outlasts its grant."""
+        assert len(self._grants) <= HOLDERS_MAX, "too many holders"
+        assert len(self._decisions) <= DECISIONS_MAX, "too many cached decisions"
+        assert len(self._refused) <= REFUSED_MAX, "too many rejected grants"
+        for tag, held in self._grants.items():
+            assert 0 < len(held) <= GRANTS_EACH_MAX, f"a holder has {len(held)} grants"
+            assert all(grant.tag == tag for grant in held.values()), "a node has the grant of another"
+        for (tag, _, address), (decision, until_ns) in self._decisions.items():
+            if decision.allowed:
+                grant = self._grants.get(tag, {}).get(decision.grant)
+                assert grant is not None, f"a removed grant allows {address}"
+                for link in grant.links:
+                    items = link.hash, link.subject_pub, link.issuer_pub
+                    assert self.policy.revoked.isdisjoint(items), f"a revoked grant allows {address}"
+                    end_ns = (self.end_ms(link) + SKEW_MS + 1) * 1_000_000
+                    assert until_ns <= end_ns, f"the permission for {address} outlasts its grant"
 
     def add(self, grant: Grant, now_ms: int) -> None:
         """Verify a grant and store it.
@@ -113,15 +133,13 @@ class GrantStore:
         # Check the limits first, because checking signatures is expensive.
         if held is None and len(self._grants) >= HOLDERS_MAX:
             raise FrameRejected("limit", f"more than {HOLDERS_MAX} nodes with grants")
-        replaced = None
+        replaced: list[bytes] = []
         if held is not None and len(held) >= GRANTS_EACH_MAX:
-            self._evict_invalid(held)
-            if len(held) >= GRANTS_EACH_MAX:
-                replaced = _superseded_by(grant, held.values())
+            replaced = self._evictable(held) or [_superseded_by(grant, held.values()).hash]
         self._verify(grant, now_ms)
         held = self._grants.setdefault(grant.tag, {})
-        if replaced is not None:
-            del held[replaced.hash]
+        for grant_hash in replaced:
+            del held[grant_hash]
         held[grant.hash] = grant
         self._decisions.clear()
 
@@ -164,15 +182,14 @@ class GrantStore:
                     self._refused.popitem(last=False)
             raise
 
-    def _evict_invalid(self, held: dict[bytes, Grant]) -> None:
-        """Remove expired grants, or revoked ones if none has expired.
+    def _evictable(self, held: dict[bytes, Grant]) -> list[bytes]:
+        """Return the hashes of the expired grants, or of the revoked ones if none has expired.
 
         Revoked grants are kept longer to explain rejections.
         """
         faults = {key: fault[0] for key, grant in held.items() if (fault := self._fault(grant)) is not None}
         least = min(faults.values(), default=None)
-        for grant_hash in [key for key, reason in faults.items() if reason is least]:
-            del held[grant_hash]
+        return [key for key, reason in faults.items() if reason is least]
 
     def set_policy(self, policy: Policy) -> None:
         """Apply a newer policy.
@@ -264,6 +281,7 @@ class GrantStore:
     def _decide(self, principal: bytes, action: Action, address: Address) -> tuple[Decision, int]:
         """Return a decision, and until when it can be cached, in ns since 1970."""
         denied = Decision(Reason.NOT_GRANTED, "")
+        has_expired = False
         for grant in self._grants.get(principal, {}).values():
             name = f"grant {grant.hash.hex()[:12]}"
             for capability in grant.capabilities:
@@ -278,11 +296,12 @@ class GrantStore:
                         Decision(Reason.ALLOWED, because, grant.hash, _limits(capability)),
                         (until_ms + 1) * 1_000_000,
                     )
+                has_expired |= fault[0] is Reason.EXPIRED
                 if fault[0] >= denied.reason:
                     denied = Decision(fault[0], f"{name} is {fault[1]}")
         if denied.because:
             # Do not cache that a grant has expired: the clock may have been ahead, and may be corrected.
-            return denied, 0 if denied.reason is Reason.EXPIRED else _NEVER_NS
+            return denied, 0 if has_expired else _NEVER_NS
         for tag, error in self._refused.values():
             if tag == principal:
                 because = f"the grant that it presented is not valid ({error.reason}: {error.detail})"
