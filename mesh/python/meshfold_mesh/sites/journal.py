@@ -14,6 +14,7 @@ import msgspec
 
 from meshfold_core.errors import FrameRejected
 from meshfold_core.formats import Format
+from meshfold_core.ports.invariants import register_invariants
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.log.disk.sqlite import connect, typed_errors
 from meshfold_mesh.log.entry import unpack
@@ -120,6 +121,27 @@ class LinkJournal:
         self._committed_changes = db.total_changes
         #: callbacks that run after each commit that changed something
         self.watchers: list[Callable[[], None]] = []
+        register_invariants(self)
+
+    def check_invariants(self) -> None:
+        """Assert the limits, and the order of each channel's offsets."""
+        assert max(len(self.outgoing), len(self.incoming)) <= CHANNELS_MAX, "too many channels"
+        keys = sorted(channel.key for channel in self.channels)
+        assert keys == list(range(1, len(keys) + 1)), "the keys of the channels are not consecutive"
+        assert self._saved.keys() <= {0, *keys}, "a saved channel is missing"
+        for channel in self.channels:
+            floor = channel.floor
+            head = channel.head
+            is_before = floor.bundles < head.bundles and floor.size_bytes < head.size_bytes
+            assert floor == head or is_before, f"the floor of {channel.route} is after its head"
+        for route, channel in self.incoming.items():
+            early = channel.early
+            assert channel.floor.bundles <= channel.done, f"an unstored bundle of {route} was removed"
+            assert channel.done <= channel.head.bundles, f"a missing bundle of {route} counts as stored"
+            if early.first is None:
+                assert early.events == early.size_bytes == 0, f"{route} counts early bundles that it lacks"
+            else:
+                assert early.first > channel.head.bundles, f"an early bundle of {route} is in the hash chain"
 
     def run_clock(self, mono_ms: Callable[[], int]) -> None:
         """Advance the journal's clock with the given monotonic clock from now on."""

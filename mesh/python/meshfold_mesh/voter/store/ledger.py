@@ -15,6 +15,7 @@ from msgspec import structs
 
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.address import Address
+from meshfold_core.ports.invariants import register_invariants
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.entry import LABEL_HEADER, REFILL_HEADER, EntryLabel, ticket_for
 from meshfold_mesh.member.diagnostics import Diagnostics
@@ -122,6 +123,16 @@ class Ledger:
         self.damaged = False
         #: set when the end of the stream was reached for the first time. Until then, stored rows seem missing
         self.has_counted = asyncio.Event()
+        register_invariants(self)
+
+    def check_invariants(self) -> None:
+        """Assert the order of the offsets, the limits, and that the usages match the quotas."""
+        assert self.head.counted.seq <= self._settled.counted.seq, "the next leader would skip messages"
+        assert self._settled.counted.seq <= self.signed.seq, "an entry is settled before it is attested"
+        assert self.signed.seq <= self.counted.seq, "an entry is attested before it is counted"
+        assert len(self._mirrored) <= MIRRORED_MAX, "too many digests"
+        assert self._addresses.keys() <= self.routes.keys(), "a removed route is still cached"
+        self._usages.check_invariants()
 
     @property
     def saved_seq(self) -> int:

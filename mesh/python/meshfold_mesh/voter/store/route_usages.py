@@ -8,6 +8,7 @@ all usages.
 from __future__ import annotations
 
 import contextlib
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import Final
@@ -25,7 +26,7 @@ from meshfold_mesh.voter.store.purger import Purger
 from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.stream import StoreStream
-from meshfold_mesh.voter.store.usage import RouteUsage
+from meshfold_mesh.voter.store.usage import SPANS_MAX, RouteUsage
 from meshfold_security import Header, Identity
 
 __all__ = ("RouteUsages",)
@@ -70,6 +71,19 @@ class RouteUsages:
             self.purger.add(address, usage, usage.floor_seq)
             for node, size_bytes in usage.charges.items():
                 self.quotas.charge(node, size_bytes)
+
+    def check_invariants(self) -> None:
+        """Assert the limits, and that each stored byte is charged once. The ledger calls this."""
+        assert len(self._names) <= NAMES_MAX, "too many names"
+        charges = Counter[str]()
+        for address in self._usages.keys() & self._routes.keys():
+            usage = self._usages[address]
+            assert len(usage.spans) <= SPANS_MAX, f"{address} has too many spans"
+            size_bytes = sum(span.size_bytes for span in usage.spans)
+            assert size_bytes == usage.size_bytes, f"the size of {address} is not that of its spans"
+            assert size_bytes == sum(usage.charges.values()), f"the charges for {address} are not its size"
+            charges.update(usage.charges)
+        assert charges == self.quotas.used, "the quotas are not charged with the sum of the usages"
 
     def of(self, address: str) -> RouteUsage:
         """The usage of a route."""

@@ -1,0 +1,540 @@
+"""The ledger charges, attests and removes the messages that a model expects, also after a crash."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections import Counter
+from collections.abc import Callable
+from fnmatch import fnmatchcase
+from functools import cache
+from random import Random
+from types import SimpleNamespace
+from typing import Any, NamedTuple, cast
+from unittest.mock import patch
+
+from hypothesis import given, note, settings
+from hypothesis import strategies as st
+from msgspec import structs
+
+from meshfold_consensus.raft_log import RaftLog
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
+from meshfold_core.ports.control_log import Versioned
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.log.client.entry_reader import StreamMessage
+from meshfold_mesh.log.entry import LABEL_HEADER, REFILL_HEADER, EntryLabel, EntryRows, ticket_for
+from meshfold_mesh.protocol.purge import Tombstone
+from meshfold_mesh.protocol.store import Quota, Retention, Writer
+from meshfold_mesh.protocol.subjects import Subjects
+from meshfold_mesh.voter.state.rules_log import RulesLog
+from meshfold_mesh.voter.store import foreign_messages, ledger
+from meshfold_mesh.voter.store.ledger import IDLE_HEAD_MS, SKEW_MS_MAX, Ledger
+from meshfold_mesh.voter.store.revocation_times import RevocationTimes
+from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog, StreamHead
+from meshfold_security import Capability
+from meshfold_security.grant_store import GrantStore, Policy
+from meshfold_security.stored import Attestation
+from security.tests.parties import CLUSTER, NOW_MS, Mesh, Party
+
+SUBJECTS = Subjects(CLUSTER)
+PLAIN, LATEST, OTHER = (Address.of("edge", "line", name).text for name in ("plain", "latest", "other"))
+MIRROR = Address.parse(PLAIN).at_site("ship").text
+ROUTES = [PLAIN, LATEST, OTHER, MIRROR]
+AGE_MS = 10**8
+SIZE_BYTES = 2**20
+OVER_QUOTA_BYTES = 10**9 - 1
+HEADERS_BYTES = 100
+MIRRORED_MAX = 2
+FOREIGN_MAX = 2
+REJECTED_COPY = b"rejected"
+#: Builds a stand-in that has only the attributes which the ledger uses.
+parts: Any = SimpleNamespace
+
+
+@cache
+def members() -> Mesh:
+    mesh = Mesh()
+    for party in (mesh.edge, mesh.hub):
+        party.grants = [mesh.grant(party, Capability(Action.OWN, ">"), not_after_ms=2 * NOW_MS)]
+    return mesh
+
+
+class MemoryLog:
+    """The part of a control log that the catalog uses."""
+
+    def __init__(self) -> None:
+        self.state = self
+        self.values: dict[str, Versioned] = {}
+
+    def snapshot(self, prefix: str) -> dict[str, Versioned]:
+        return {key: saved for key, saved in self.values.items() if key.startswith(prefix)}
+
+    def observe(self, prefix: str, update: Callable[[str, bytes, int], None]) -> None:
+        for key, saved in self.snapshot(prefix).items():
+            update(key, saved.value, 1)
+
+    async def put(self, key: str, value: bytes) -> None:
+        self.values[key] = Versioned(value, 1)
+
+    async def delete(self, key: str) -> None:
+        self.values.pop(key, None)
+
+
+class MemoryStream:
+    """The part of `StoreStream` that the ledger uses."""
+
+    def __init__(self, model: Model) -> None:
+        self.jetstream = model
+        self.entries_subject = SUBJECTS.entries
+        self.messages: dict[int, StreamMessage] = {}
+        self.last_seq = 0
+        self.ahead_ms = 0
+        self.max_bytes: int | None = None
+        self.reads = 0
+
+    async def info(self, name: str) -> Any:
+        return parts(
+            state=parts(last_seq=self.last_seq),
+            settings=parts(max_bytes=self.max_bytes),
+            removed=self.last_seq - len(self.messages),
+            now_ns=(self.jetstream.now_ms + self.ahead_ms) * 10**6,
+        )
+
+    def matching(self, pattern: str) -> list[int]:
+        return [seq for seq, message in self.messages.items() if fnmatchcase(message.subject, pattern)]
+
+    async def entries(self, name: str, address: str) -> int:
+        self.reads += 1
+        return len(self.matching(SUBJECTS.entries(address)))
+
+    async def message(self, name: str, seq: int = 0, last_by_subj: str = "") -> StreamMessage | None:
+        assert seq or last_by_subj
+        return self.messages.get(seq or max(self.matching(last_by_subj), default=0))
+
+    async def delete(self, name: str, seq: int) -> None:
+        self.messages.pop(seq, None)
+
+    async def purge(self, name: str, pattern: str, before_seq: int, timeout_s: float) -> None:
+        for seq in self.matching(pattern):
+            if seq < before_seq:
+                del self.messages[seq]
+
+
+class Charge(NamedTuple):
+    address: str
+    account: str
+    size_bytes: int
+    events: int
+
+
+def digest_of(message: StreamMessage) -> bytes:
+    return hashlib.sha256(message.data).digest()
+
+
+class Model:
+    """Each step acts on `address` as `writer`."""
+
+    def __init__(self, random: Random) -> None:
+        self.random = random
+        self.mesh = members()
+        self.now_ms = NOW_MS
+        self.clock = HybridClock(self)
+        log = cast("RaftLog", MemoryLog())
+        self.stream: Any = MemoryStream(self)
+        self.catalog = StoreCatalog(log, RulesLog(log, self.clock, is_open=True))
+        self.book = GrantStore(CLUSTER, self.mesh.roots, clock=self)
+        self.revocations = RevocationTimes(self.clock, self.book, self.catalog)
+        self.rejected_copies = {REJECTED_COPY}
+        self.secrets: dict[str, bytes] = {}
+        #: the messages that the stream must keep, by number
+        self.kept: dict[int, Charge] = {}
+        self.accepted: set[bytes] = set()
+        self.attested = Counter[bytes]()
+        self.address = PLAIN
+        self.writer = self.mesh.edge
+        self.writer_run = 1
+
+    def now(self) -> tuple[int, int]:
+        return self.now_ms * 10**6, (self.now_ms - NOW_MS) * 10**6
+
+    @property
+    def head(self) -> StreamHead:
+        return self.catalog.head() or StreamHead("stream", "first")
+
+    async def declare(self, address: str) -> RouteRecord:
+        secret = self.secrets[address] = self.random.randbytes(32)
+        delivery = "latest" if address == LATEST else "at_least_once"
+        record = RouteRecord(delivery, Retention(AGE_MS / 1000, SIZE_BYTES), "sealed", secret, "edge", "edge")
+        await self.catalog.put_route(address, record)
+        for party in (self.mesh.edge, self.mesh.hub):
+            self.book.add(party.grant, NOW_MS)
+            await self.catalog.put_writer(
+                address, party.keys.tag, Writer(party.identity.raw, [party.grant.raw])
+            )
+        return record
+
+    def append(self, subject: str = "", size: int = 10, data: bytes = b"", **changes: Any) -> StreamMessage:
+        """Store a message with a valid label."""
+        subject = subject or SUBJECTS.entries(self.address)
+        self.now_ms += 1
+        seq = self.stream.last_seq = self.stream.last_seq + 1
+        data = data or seq.to_bytes(4)
+        rows = EntryRows(seq, seq, 3, self.now_ms, self.now_ms)
+        label = EntryLabel(self.writer.keys.tag, self.writer_run, seq, 3, hashlib.sha256(data).digest())
+        label = label._replace(**{"schema_tag": seq.to_bytes(4), "rows": rows, **changes})
+        ticket = ticket_for(self.secrets.get(subject.split(".", 4)[4], b"unknown"), label.writer)
+        headers = {LABEL_HEADER: label.encode(ticket, subject, size), "Nats-Msg-Size": str(size)}
+        if seq % 2:
+            headers |= {REFILL_HEADER: "1", "Nats-Expected-Stream": "stream"}
+        headers_bytes = HEADERS_BYTES + len(f"Nats-Msg-Size: {size}\r\n")
+        message = StreamMessage(seq, self.now_ms * 10**6, subject, data, headers, 0, headers_bytes)
+        self.stream.messages[seq] = message
+        return message
+
+    def keep(self, message: StreamMessage, events: int = 3, payer: Party | None = None) -> StreamMessage:
+        address = message.subject.split(".", 4)[4]
+        account = "@ship" if address == MIRROR else (payer or self.writer).identity.name
+        size_bytes = 34 + len(message.subject) + HEADERS_BYTES + int(message.headers["Nats-Msg-Size"])
+        self.kept[message.seq] = Charge(address, account, size_bytes, events)
+        return message
+
+    def accept(self, message: StreamMessage, events: int = 3) -> StreamMessage:
+        self.accepted.add(digest_of(message))
+        return self.keep(message, events)
+
+    def drop(self, address: str) -> None:
+        self.kept = {seq: charge for seq, charge in self.kept.items() if charge.address != address}
+
+    def chunk_subject(self) -> str:
+        return SUBJECTS.chunk(b"name", Address.parse(self.address))
+
+    async def store(self, subject: str, record: bytes, *_: object) -> tuple[int, bytes]:
+        """Store an attestation for the ledger."""
+        attestation = Attestation.parse(record)
+        self.attested.update(attestation.digests)
+        payer = self.mesh.edge if attestation.producer_pub == self.mesh.edge.keys.node_pub else self.mesh.hub
+        return self.keep(
+            self.append(subject, data=record, writer=self.mesh.voter.keys.tag), 0, payer
+        ).seq, b""
+
+    async def count(self) -> None:
+        for seq, message in list(self.stream.messages.items()):
+            if seq > self.real.counted.seq:
+                await self.real.count(message)
+                assert self.real.counted == message.stream_offset
+        self.real.check_invariants()
+
+    def has_indexed(self, message: StreamMessage) -> bool:
+        usage = self.real.usage(self.address)
+        has_extent = any(
+            low <= message.seq <= high for low, high in usage.extents.get(self.writer.keys.tag, ())
+        )
+        assert has_extent == usage.uses_schema(message.seq.to_bytes(4))
+        return has_extent
+
+    async def crash_and_reopen(self) -> None:
+        voter = self.mesh.voter
+        self.real = Ledger(
+            me=parts(
+                clock=self.clock, name="voter", keys=voter.keys, identity=voter.identity, context=SUBJECTS
+            ),
+            trust=parts(
+                book=self.book,
+                directory=parts(lookup=self.mesh.identities.get, admit=lambda raw: None),
+                starts=parts(is_refused=lambda tag, incarnation: incarnation in self.rejected_copies),
+            ),
+            subjects=SUBJECTS,
+            diagnostics=parts(audit=None, refusals=parts(reject=lambda *_: None)),
+            catalog=self.catalog,
+            stream=self.stream,
+            revocations=self.revocations,
+            head=self.head,
+            term=7,
+        )
+        assert self.real.term == 7 and not self.real.urgent and not self.real.has_counted.is_set()
+        assert not await self.real.has_same_messages()
+        await self.count()
+
+    async def settle(self) -> None:
+        await self.count()
+        await self.real.settle()
+        assert self.attested.keys() == self.accepted
+        assert self.real.signed == self.real.counted and not self.real.urgent
+        await self.count()
+
+    async def save(self) -> None:
+        await self.settle()
+        await self.real.settle(attest=False)
+        for address in ROUTES:
+            await self.real.purger.purge(address)
+        await self.real.save()
+        assert self.real.saved_seq == self.real.counted.seq
+        assert self.stream.messages.keys() == self.kept.keys()
+
+    async def write(self) -> None:
+        tag = self.writer.keys.tag
+        first = self.accept(self.append(rows=None))
+        chunk = self.keep(self.append(self.chunk_subject()), 0)
+        is_new_run = self.random.random() < 0.5
+        self.writer_run += is_new_run
+        last = self.accept(self.append())
+        chunk = self.keep(self.append(chunk.subject, run=self.writer_run - is_new_run), 0)
+        await self.count()
+        usage = self.real.usage(self.address)
+        assert self.has_indexed(first) and self.has_indexed(last) and not self.has_indexed(chunk)
+        assert (usage.extents[tag][-1][0] == last.seq) == is_new_run or len(usage.extents[tag]) > 8
+        assert usage.recorded.last_row(tag)[0] == last.seq
+        assert self.real.last_run(self.address, tag) == self.writer_run
+        assert self.real.last_run(self.address, bytes(8)) == 0
+        await self.real.settle(attest=False)
+        assert self.real.signed.seq < first.seq
+        await self.random.choice([self.real.save, self.real.save_usages, self.settle, self.count])()
+
+    async def write_foreign(self) -> None:
+        await self.settle()
+        original = self.accept(self.append())
+        attestations = SUBJECTS.attestations(self.writer.keys.tag, Address.parse(self.address))
+        defects: list[dict[str, Any]] = [
+            {"number": original.seq},
+            {"incarnation": REJECTED_COPY},
+            {"size": OVER_QUOTA_BYTES},
+            {"subject": attestations},
+            {"subject": attestations, "writer": self.mesh.voter.keys.tag, "size": 10**9},
+            {"subject": attestations, "writer": self.mesh.voter.keys.tag, "run": 0, "number": 0},
+            {"subject": f"{SUBJECTS.root}.s.wrong.{self.address}"},
+            {"subject": SUBJECTS.entries(self.address + "x")},
+        ]
+        self.append(**self.random.choice(defects))
+        await self.count()
+        assert not self.real.urgent
+        message = self.append()
+        header = self.random.choice([LABEL_HEADER, "Nats-Msg-Size", "Nats-Expected-Stream", "Nats-Rollup"])
+        self.stream.messages[message.seq] = message._replace(headers={**message.headers, header: "x"})
+        await self.count()
+        assert self.real.urgent
+        await self.save()
+
+    def revoke(self, *items: bytes) -> None:
+        self.book.set_policy(Policy(self.book.policy.epoch + 1, frozenset(items)))
+        self.revocations.notice()
+
+    async def lose_ownership(self) -> None:
+        await self.save()
+        await self.real.has_same_messages()
+        last = self.accept(self.append())
+        self.revoke(self.writer.grant.hash)
+        self.now_ms += 1
+        await self.real.has_same_messages()
+        late = self.append()
+        # The broker's clock is behind, but the ledger has seen the end of the stream after the revocation.
+        self.stream.messages[late.seq] = late._replace(time_ns=last.time_ns)
+        chunk = self.append(self.chunk_subject())
+        await self.settle()
+        await self.real.save()
+        assert self.real.saved_seq == last.seq
+        assert late.seq in self.stream.messages and chunk.seq not in self.stream.messages
+        if self.random.random() < 0.5:
+            self.revoke()
+            self.accept(late, 0)
+            self.accept(self.append())
+            await self.count()
+            assert self.has_indexed(late)
+        else:
+            await self.crash_and_reopen()
+            self.now_ms += 2001
+        await self.save()
+        self.revoke()
+
+    async def reject_copy_after_attestation(self) -> None:
+        incarnation = self.random.randbytes(8)
+        message = self.accept(self.append(incarnation=incarnation))
+        await self.settle()
+        self.rejected_copies.add(incarnation)
+        await self.crash_and_reopen()
+        await self.save()
+        assert self.attested[digest_of(message)] == 1
+
+    async def inherit_messages(self) -> None:
+        """What an earlier generation has left in the stream needs neither a grant nor a quota."""
+        await self.save()
+        self.append(incarnation=REJECTED_COPY)
+        message = self.accept(self.append(size=OVER_QUOTA_BYTES))
+        await self.catalog.put_head(structs.replace(self.head, cleaned_ns=message.time_ns))
+        await self.crash_and_reopen()
+        assert self.has_indexed(message)
+        await self.real.save_usages()
+        await self.catalog.put_head(structs.replace(self.head, cleaned_ns=0))
+        await self.random.choice([self.crash_and_reopen, self.count])()
+        await self.real.has_same_messages()
+        await self.real.expire()
+        self.drop(self.address)
+        await self.save()
+
+    async def exceed_size(self) -> None:
+        await self.save()
+        overhead = self.kept[self.accept(self.append(size=0)).seq].size_bytes
+        used = sum(charge.size_bytes for charge in self.kept.values() if charge.address == self.address)
+        excess = self.random.randrange(2)
+        self.accept(self.append(size=SIZE_BYTES + SIZE_BYTES // 8 - used - overhead + excess))
+        await self.count()
+        assert self.real.urgent == excess
+        self.drop(self.address)
+        await self.save()
+
+    async def exceed_age(self) -> None:
+        await self.save()
+        for wait_ms, ahead_ms in ((0, 2 * AGE_MS), (2 * AGE_MS, -2 * AGE_MS), (0, 0)):
+            self.check()
+            self.now_ms += wait_ms
+            self.stream.ahead_ms = ahead_ms
+            await self.real.has_same_messages()
+            await self.real.expire()
+        self.kept.clear()
+        await self.save()
+
+    async def stay_idle(self) -> None:
+        self.accept(self.append())
+        await self.settle()
+        await self.real.has_same_messages()
+        await self.save()
+        saved_ms = self.now_ms
+        for wait_ms, expected_ms in ((IDLE_HEAD_MS - 1, saved_ms), (1, saved_ms + IDLE_HEAD_MS)):
+            self.now_ms += wait_ms
+            await self.real.has_same_messages()
+            await self.save()
+            assert self.head.after_ms == expected_ms
+
+    async def trim(self) -> None:
+        await self.save()
+        uncounted = self.accept(self.append())
+        await self.real.trim(self.address, await self.real.end_seq(), uncounted.seq)
+        self.drop(self.address)
+        first = self.accept(self.append())
+        await self.save()
+        assert self.real.usage(self.address).mark == uncounted.seq
+        assert not await self.real.lacks(self.address, uncounted.seq, b"")
+        assert await self.real.lacks("unknown", uncounted.seq, b"")
+        with patch.dict(self.stream.messages, clear=True):
+            assert await self.real.lacks(self.address, first.seq, b"")
+
+    async def remove_route(self) -> None:
+        tag = self.writer.keys.tag
+        last = self.accept(self.append())
+        await self.save()
+        await self.real.remove(self.address)
+        self.real.check_invariants()
+        self.drop(self.address)
+        assert self.address not in self.real.routes and self.catalog.route(self.address) is None
+        ticket = ticket_for(self.secrets[self.address], tag)
+        expected = Tombstone(
+            ticket, "first", self.stream.last_seq + 1, last.seq, last.time_ns // 10**6, self.now_ms
+        )
+        assert self.catalog.tombstone(self.address, tag) == expected
+        assert await self.real.is_intact(self.address)
+        self.real.routes[self.address] = await self.declare(self.address)
+        assert self.real.last_run(self.address, tag) == 0
+
+    async def check_stream(self) -> None:
+        await self.save()
+        real = self.real
+        self.stream.reads = 0
+        self.stream.max_bytes = self.random.choice([None, -1, 10**8])
+        assert await real.is_intact(None) and real.needs_check and not await real.has_same_messages()
+        assert real.quotas.stream_limit_bytes == (10**8 if self.stream.max_bytes == 10**8 else 0)
+        is_changed = self.random.random() < 0.5
+        if is_changed:
+            self.append(incarnation=REJECTED_COPY)
+            await self.save()
+        assert await real.is_intact(None)
+        assert self.stream.reads == len({charge.address for charge in self.kept.values() if charge.events})
+        assert await real.is_intact(self.address)
+        for ahead_ms in (-SKEW_MS_MAX - 1, SKEW_MS_MAX, 0):
+            self.stream.ahead_ms = ahead_ms
+            assert await real.has_same_messages() != is_changed
+            assert real.needs_check == (ahead_ms < 0)
+        with patch.object(real, "damaged", True):
+            assert real.needs_check and not await real.is_intact(None) and not await real.has_same_messages()
+        with patch.multiple(self.stream, last_seq=self.stream.last_seq - len(self.kept), messages={}):
+            assert self.stream.last_seq >= real.counted.seq or not await real.has_same_messages()
+
+    async def lose_messages(self) -> None:
+        real = self.real
+        messages = [self.accept(self.append()) for _ in range(MIRRORED_MAX + 1)]
+        last = messages[-1]
+        await self.count()
+        assert await real.lacks(self.address, last.seq, b"other")
+        assert not await real.lacks(self.address, last.seq, digest_of(last))
+        with patch.object(self.stream, "last_seq", last.seq - 1):
+            assert not await real.is_intact(self.address) and await real.end_seq() == last.seq + 1
+        with patch.dict(self.stream.messages, {last.seq: last._replace(time_ns=1)}):
+            assert not await real.is_intact(self.address)
+        with patch.dict(self.stream.messages):
+            await self.stream.purge("", last.subject, last.seq + 1, 0)
+            assert not await real.is_intact(self.address)
+            assert sorted([await real.is_intact(None), await real.is_intact(None)]) == [False, True]
+            lacking = [
+                await real.lacks(self.address, message.seq, digest_of(message)) for message in messages
+            ]
+            assert lacking == [True] + [self.address != MIRROR] * MIRRORED_MAX
+
+    async def lose_stream(self) -> None:
+        for self.address in (PLAIN, LATEST):
+            await self.remove_route()
+            self.accept(self.append())
+            self.accept(self.append())
+        await self.count()
+        await self.real.save_usages()
+        await self.catalog.put_head(StreamHead("stream", "second", self.real.counted))
+        assert self.real.saved_seq == 0
+        await self.catalog.put_head(StreamHead("stream", "second"))
+        self.stream = MemoryStream(self)
+        await self.crash_and_reopen()
+        assert await self.real.is_intact(None)
+        assert [await self.real.accept_losses([address]) for address in (PLAIN, LATEST, PLAIN)] == [6, 3, 0]
+        self.real.begin_refill(PLAIN)
+        await self.real.save_usages()
+        await self.crash_and_reopen()
+        assert [self.real.usage(address).expected_events for address in (PLAIN, LATEST)] == [0, 6]
+
+    def check(self) -> None:
+        self.real.check_invariants()
+        quotas = self.real.quotas
+        charges = self.kept.values()
+        for name in ("edge", "hub", "@ship"):
+            used = sum(charge.size_bytes for charge in charges if charge.account == name)
+            expected = Quota(
+                "first", self.real.counted.seq, used, quotas.limit_bytes(name), quotas.credit_bytes
+            )
+            assert self.real.quota(name) == expected
+        for address in ROUTES:
+            assert self.real.usage(address).events == sum(
+                charge.events for charge in charges if charge.address == address
+            )
+        assert self.kept.keys() <= self.stream.messages.keys()
+
+    async def run(self) -> None:
+        await self.catalog.put_signer(self.mesh.voter.keys.node_pub)
+        for address in ROUTES:
+            await self.declare(address)
+        steps = [self.write, self.write_foreign, self.crash_and_reopen] * 3
+        steps += [self.lose_ownership, self.reject_copy_after_attestation, self.inherit_messages, self.trim]
+        steps += [self.exceed_size, self.exceed_age, self.stay_idle, self.remove_route]
+        with patch.object(asyncio.get_running_loop(), "time", lambda: self.now()[1] / 1e9):
+            await self.crash_and_reopen()
+            assert self.real.saved_seq == 0
+            for step in self.random.choices([*steps, self.check_stream, self.lose_messages], k=30):
+                self.address = self.random.choice(ROUTES)
+                self.writer = self.random.choice([self.mesh.edge, self.mesh.hub])
+                note(step.__name__)
+                await step()
+                self.check()
+            await self.lose_stream()
+
+
+@settings(max_examples=20)
+@given(st.integers(0))
+def test_a_ledger_agrees_with_the_model(seed: int) -> None:
+    limits = patch.multiple(ledger, AT_ONCE=2, CHECKED_MAX=len(ROUTES) - 1, MIRRORED_MAX=MIRRORED_MAX)
+    with limits, patch.object(foreign_messages, "AT_ONCE", FOREIGN_MAX):
+        asyncio.run(Model(Random(seed)).run())
