@@ -232,14 +232,17 @@ async def test_an_expired_owner_keeps_what_it_stored_while_no_voter_ran_and_eras
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with contextlib.AsyncExitStack() as later:
-        async with mesh.node("hub"), mesh.node("operator") as operator:
+        async with mesh.node("hub") as hub, mesh.node("operator") as operator:
             owning = await grant(mesh, operator, "spare", Action.OWN)
             spare = await later.enter_async_context(mesh.node("spare"))
+            books = [parts_of(node).trust.book for node in (hub, operator, spare)]
             contractor = await Contractor.declare(mesh, spare)
             shared = spare.share(COUNTS.with_options(retention_bytes=MIB))
             await store(spare, shared, [1])
         await store(spare, shared, [2])
-    # The grant ends now.
+    # The grant ends now, which is earlier than the stopped nodes have cached.
+    for book in books:
+        book._decisions.clear()
     ended_ms = time.time_ns() // 10**6 + 1
     for module in ("mesh.voter.store.owners", "security.grant_store"):
         monkeypatch.setattr(f"meshfold_{module}.SKEW_MS", ended_ms - owning.not_after_ms)
