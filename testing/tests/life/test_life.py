@@ -89,7 +89,7 @@ def test_a_seed_gives_the_same_life_in_another_process(seeds: str) -> None:
 
 
 def drawn_actions(*, all_actions: bool) -> set[str]:
-    plans = [Life(seed, all_actions).plan for seed in range(3000)]
+    plans = [Life(seed, all_actions).plan for seed in range(8000)]
     return {action.name for plan in plans for actions in plan.rounds for action in actions}
 
 
