@@ -15,12 +15,14 @@ CELSIUS = mf.route("line/oven/celsius", float, retention="1d")
 MEANS = mf.route("office/oven/mean", float, retention="1d")
 ALARMS = mf.route("office/oven/too-hot", bool, retention="1d")
 UNSAMPLED = f"00-{'ab' * 16}-{'cd' * 8}-00"
+#: The planted delay, which a search by duration must find.
+LOOKUP_S = 0.4
 
 
 def look_up_weight(label: str) -> int:
     """Fail for a label that is not a number, and be slow for one that is."""
     weight = int(label)
-    time.sleep(0.4)
+    time.sleep(LOOKUP_S)
     return weight
 
 
