@@ -48,7 +48,7 @@ def why(
         int, typer.Option("--limit", min=1, max=EVENTS_MAX, help="maximum number of events to select")
     ] = 20,
     expand: Annotated[
-        bool, typer.Option("--expand", help="list similar causes instead of summarising them")
+        bool, typer.Option("--expand", help="list all causes, instead of only some of each route")
     ] = False,
     offset: Annotated[
         int,
@@ -76,7 +76,8 @@ def why(
     """Show the events that caused an event, across all nodes.
 
     Events of durable routes are read from the store, so their producers may be offline. Those of a local
-    route can be read only on the machine of its node.
+    route can be read only on the machine of its node. --trace and --correlation search only the recent events
+    in the memory of running nodes.
 
     --export works whether or not the event was sampled, and uses the variables `OTEL_EXPORTER_OTLP_*`.
 
