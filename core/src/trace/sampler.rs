@@ -4,6 +4,9 @@
 //! sampled. The first block is as large as the previous second, so a steady rate needs no other. In a burst, each
 //! further block doubles the total and gets half of the limit. A run leaves most batches without a sampled event, so
 //! that they stay in columns.
+//!
+//! After a burst and a pause, either a few events or the next burst may follow. A small first block samples all of the
+//! former, and the second block is as large as the last burst.
 
 use crate::event::mix;
 
@@ -16,6 +19,8 @@ pub(super) struct Sampler {
     second: i64,
     /// The events of this second so far.
     seen: u64,
+    /// The size of the burst before a pause, until its block begins.
+    burst: u64,
     /// The current block: the value of `seen` at its end, its size, and the offset and the length of its run.
     end: u64,
     size: u64,
@@ -50,18 +55,23 @@ impl Sampler {
         }
         let second = now.div_euclid(SECOND_NS);
         if second > self.second {
-            let expected = if second - 1 == self.second {
-                self.seen
+            let (previous, has_paused) = (self.seen, second - 1 != self.second);
+            (self.second, self.seen, self.burst) = (second, 0, 0);
+            if has_paused && previous > self.rate {
+                let few = self.rate.div_ceil(10);
+                self.burst = previous;
+                self.begin_block(few, few);
             } else {
-                0
-            };
-            (self.second, self.seen) = (second, 0);
-            self.begin_block(expected.max(self.rate), self.rate);
+                self.begin_block(previous.max(self.rate), self.rate);
+            }
         }
         let mut left = events;
         while left > 0 {
             if self.seen == self.end {
-                self.begin_block(self.seen, self.rate / 2);
+                match std::mem::take(&mut self.burst) {
+                    0 => self.begin_block(self.seen, self.rate / 2),
+                    burst => self.begin_block(burst, self.rate),
+                }
             }
             let place = (self.seen + self.offset) % self.size;
             if place < self.run {
@@ -97,5 +107,27 @@ impl Pace {
         let room = self.count < max;
         self.count += u32::from(room);
         room
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{SECOND_NS, Sampler};
+
+    #[test]
+    fn repeated_bursts_stay_near_the_rate_and_reach_every_position() {
+        let mut sampler = Sampler::new(100);
+        let mut reached = [false; 1000];
+        for poll in 0..200 {
+            let mut count = 0;
+            for tag in &mut reached {
+                let is_sampled = sampler.admit(poll * 10 * SECOND_NS);
+                *tag |= is_sampled;
+                count += u32::from(is_sampled);
+            }
+            assert!(poll == 0 || count <= 110, "{count} in poll {poll}");
+        }
+        assert!(!reached.contains(&false));
+        assert!(sampler.admit(5000 * SECOND_NS), "a rare event after them");
     }
 }

@@ -39,6 +39,8 @@ DENIALS_PER_S: Final = 20
 #: How often records are exported, in seconds, and the most in one request.
 INTERVAL_S: Final = 0.1
 BATCH_SPANS: Final = 512
+#: With a limit on the spans per second, the buffers last longer, and fewer requests save CPU time.
+LIMITED_INTERVAL_S: Final = 0.5
 #: How long `close` waits for the last export, and then for its cancellation.
 FLUSH_S: Final = 3.0
 GIVE_UP_S: Final = 2.0
@@ -160,8 +162,9 @@ class Recorder:
                     self._this_second()["publish"] += tracing.counts()[0]
 
     def _run(self) -> None:
+        interval_s = INTERVAL_S if self.settings.spans_per_s is None else LIMITED_INTERVAL_S
         while True:
-            closing = self._wake.wait(INTERVAL_S)
+            closing = self._wake.wait(interval_s)
             self._drain()
             if closing:
                 return
