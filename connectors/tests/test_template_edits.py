@@ -91,6 +91,14 @@ class Catalog:
             "http_request": {"url": "http://127.0.0.1:1/a"},
             "http_listen": {"listen": "127.0.0.1:0", **tls},
         }
+        #: for the parameters that the example of their template does not use
+        self._other_examples: dict[str, dict[str, Any]] = {
+            "convert.do": {"do": "upper"},
+            "convert.path": {"do": "field", "path": "a"},
+            "convert.value": {"do": "set", "path": "a", "value": 1},
+            "window.zone": {"every": "1d", "aggregate": "mean"},
+            "window.expire": {"size": 3, "aggregate": "mean"},
+        }
         self._values: dict[str, list[Any]] = {
             "path": [f"{folder}/data/b"],
             "url": ["http://127.0.0.1:1/b"],
@@ -121,6 +129,7 @@ class Catalog:
         """
         timers = [own for own in info.parameters if own.type.startswith("Seconds") or own.name == "seconds"]
         example = info.example | self._examples.get(info.name, {})
+        example = self._other_examples.get(f"{info.name}.{parameter.name}", example)
         example |= {own.name: LONG[0] for own in timers if own.name in example or own.default}
         values = [*re.findall(r"'(\w+)'", parameter.type), *self._values.get(parameter.name, ()), *VALUES]
         # Some parameters exclude another one.
