@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -53,3 +55,15 @@ def test_nodes_of_one_mesh_count_once_and_the_issuer_is_chosen(
         Context.load()
     assert str(hub.path) in str(told.value)
     assert "edge" not in str(told.value)
+
+
+def test_two_nodes_of_one_folder_can_save_its_context_at_the_same_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    context = Context("plant", bytes(16), "nats://127.0.0.1:4222", tmp_path, None, (), os.getpid())
+    saved = context.save(link=False).read_bytes()
+    both_have_written = threading.Barrier(2, timeout=30)
+    monkeypatch.setattr(os, "fsync", lambda descriptor: both_have_written.wait())
+    with ThreadPoolExecutor(2) as threads:
+        assert list(threads.map(lambda _: context.save(link=False).read_bytes(), range(2))) == [saved] * 2
+    assert not list(tmp_path.glob("*.new"))

@@ -123,7 +123,7 @@ class Context:
         record["voters"] = [voter.hex() for voter in self.voters]
         try:
             Format.STATE_FOLDER.mark_folder(self.state_dir)
-            replace_file(self.path, _CONTEXT.encode(_File(**record)), 0o600)
+            replace_file(self.path, _CONTEXT.encode(_File(**record)), 0o600, is_shared=True)
         except OSError as error:
             raise ConfigError(
                 f"cannot write the context file {self.path}: {error.strerror}",
