@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import AsyncMock
@@ -61,7 +62,7 @@ async def test_a_lease_is_busy_until_it_ran_out_and_the_next_token_is_higher(tmp
 
 
 def test_a_lease_is_not_renewed_while_the_grant_to_its_successor_is_being_written() -> None:
-    table = LeaseTable(LeaseTiming(), 0)
+    table = LeaseTable(LeaseTiming(), 0, capacity=1)
     assert table.campaign("x", A, 0) == Vacant()
     first = table.granted("x", 1, 0)
     expired_ns = table.timing_of(A).kept_ns
@@ -205,6 +206,24 @@ async def test_elections_are_bounded_and_make_room_where_nobody_leads(
     clock.forward(304)
     assert isinstance(await elections.campaign("z", A), Token)
     assert len(await log.snapshot("election/")) == 2
+    await log.close()
+
+
+@pytest.mark.parametrize("limit", ["ELECTIONS_MAX", "ELECTIONS_EACH_MAX"])
+async def test_concurrent_campaigns_do_not_exceed_the_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    monkeypatch.setattr(f"meshfold_consensus.elections.{limit}", 2)
+    clock = Hands()
+    log = RaftLog.alone(tmp_path)
+    elections = Elections(log, clock)
+    for names in ("abcde", "fghij"):  # the second round replaces expired leases
+        campaigns = [elections.campaign(name, A) for name in names]
+        outcomes = await asyncio.gather(*campaigns, return_exceptions=True)
+        elections._table.check_invariants()
+        assert Counter(map(type, outcomes)) == {Token: 2, QueueFull: 3}
+        assert len(await log.snapshot("election/")) == 2
+        clock.forward(304)
     await log.close()
 
 

@@ -85,7 +85,7 @@ class Voter:
         """Begin a new leadership."""
         self.up = True
         self.life += 1
-        self.table = LeaseTable(self.world.timing, self.clock())
+        self.table = LeaseTable(self.world.timing, self.clock(), capacity=1)
 
     def stop(self) -> None:
         """Stop the voter, and start it again after a while."""
@@ -261,7 +261,7 @@ def test_a_voter_that_forgot_to_extend_would_be_caught() -> None:
 
         def start() -> None:
             Voter.start(voter)
-            voter.table = Hasty(world.timing, voter.clock())
+            voter.table = Hasty(world.timing, voter.clock(), capacity=1)
 
         voter.start = start  # type: ignore[method-assign]
         nodes = [Node(world, voter, name) for name in ("a", "b", "c")]

@@ -60,7 +60,7 @@ class Elections:
         self._has_leader_lease = has_leader_lease
         self._owner_of = owner_of
         self._term = log.status().term
-        self._table = LeaseTable(timing, self._now_ns())
+        self._table = LeaseTable(timing, self._now_ns(), ELECTIONS_MAX)
 
     def _now_ns(self) -> int:
         return self._clock.now()[1]
@@ -86,7 +86,7 @@ class Elections:
             )
         if status.term != self._term:
             self._term = status.term
-            self._table = LeaseTable(self.timing, self._now_ns())
+            self._table = LeaseTable(self.timing, self._now_ns(), ELECTIONS_MAX)
         return self._table
 
     async def _known(self, name: str) -> tuple[LeaseTable, int]:
@@ -117,7 +117,7 @@ class Elections:
         record = _LEASE.encode(candidate)
         try:
             if version == 0:
-                await self._make_room(table, candidate)
+                await self._make_room(table, name, candidate)
             index = await self._log.compare_and_set(PREFIX + name, record, version)
             still_leads = self._lead() is table
         except BaseException:
@@ -128,20 +128,28 @@ class Elections:
             return Busy("", self.timing.keep_alive_ms)
         return table.granted(name, index, self._now_ns())
 
-    async def _make_room(self, table: LeaseTable, candidate: LeaseHolder) -> None:
-        known = await self._log.snapshot(PREFIX)
+    async def _make_room(self, table: LeaseTable, new: str, candidate: LeaseHolder) -> None:
+        """Delete an expired election if the election `new` would exceed a limit."""
+        saved = await self._log.snapshot(PREFIX)
+        # The table also has the grants that are still being written.
+        holders = table.holders()
+        del holders[new]
+        # After a change of the leader, the table lacks the elections that nobody has asked about since.
+        for key, entry in saved.items():
+            if not table.knows(name := key.removeprefix(PREFIX)):
+                holders[name] = _read(key, entry.value)
         owner = self._owner_of(candidate.name)
-        own: list[str] = []
-        if len(known) >= ELECTIONS_EACH_MAX:
-            own = [
-                key for key, saved in known.items() if self._owner_of(_read(key, saved.value).name) == owner
-            ]
+        own: set[str] = set()
+        if len(holders) >= ELECTIONS_EACH_MAX:
+            own = {name for name, holder in holders.items() if self._owner_of(holder.name) == owner}
         if len(own) >= ELECTIONS_EACH_MAX:
             whose = f"{owner} leads"
             crowd = own
-        elif len(known) >= ELECTIONS_MAX:
+            capacity = ELECTIONS_EACH_MAX
+        elif len(holders) >= ELECTIONS_MAX:
             whose = "this mesh already has leaders for"
-            crowd = list(known)
+            crowd = set(holders)
+            capacity = ELECTIONS_MAX
         else:
             return
         if self._lead() is not table:
@@ -151,20 +159,19 @@ class Elections:
                 fix="try again shortly",
                 group=self._log.status().group,
             )
-        # After a change of the leader, the table lacks the elections that nobody has asked about since.
-        for key in crowd:
-            if not table.knows(name := key.removeprefix(PREFIX)):
-                table.inherit(name, _read(key, known[key].value), known[key].version)
-        idle = [name for name in table.idle(self._now_ns()) if PREFIX + name in crowd]
+        for name in sorted(crowd):
+            if not table.knows(name):
+                table.inherit(name, holders[name], saved[PREFIX + name].version)
+        idle = [name for name in table.idle(self._now_ns()) if name in crowd]
         if not idle:
             raise QueueFull(
-                f"{whose} {len(crowd)} elections, which is the maximum",
+                f"{whose} {capacity} elections, which is the maximum",
                 fix="resign from an election that is no longer needed",
-                capacity=len(crowd),
+                capacity=capacity,
                 route="",
             )
-        table.forget(idle[0])
-        await self._log.delete(PREFIX + idle[0])
+        with table.evicting(idle[0]):
+            await self._log.delete(PREFIX + idle[0])
 
     async def keep_alive(self, name: str, holder_id: str, number: int) -> None:
         """Renew the lease of the node `holder_id`, whose token has this number.

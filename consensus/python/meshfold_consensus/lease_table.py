@@ -12,6 +12,8 @@ Invariants:
 
 from __future__ import annotations
 
+from collections.abc import Generator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
@@ -81,17 +83,23 @@ class LeaseTable:
     If `knows` is false for an election and the log has an entry for it, call `inherit` first.
     """
 
-    def __init__(self, timing: LeaseTiming, since_ns: int) -> None:
-        """Create an empty table for a leader since `since_ns` on the monotonic clock."""
+    def __init__(self, timing: LeaseTiming, since_ns: int, capacity: int) -> None:
+        """Create an empty table for a leader since `since_ns` on the monotonic clock.
+
+        The caller makes room before a grant, so that there are at most `capacity` leases.
+        """
         self.timing = timing
         self._since_ns = since_ns
+        self._capacity = capacity
         self._leases: dict[str, _Lease] = {}
         self._pending: dict[str, LeaseHolder] = {}
         self._barred: dict[str, tuple[str, int]] = {}
+        self._evicting: set[str] = set()
         register_invariants(self)
 
     def check_invariants(self) -> None:
-        """Assert that tokens are unique, and that a step-down excludes only the holder, beyond its lease."""
+        """Assert the size limit, that tokens are unique, and that a step-down excludes only the holder."""
+        assert len(self._leases) <= self._capacity, f"there are more than {self._capacity} leases"
         numbers = {lease.number for lease in self._leases.values()}
         assert len(numbers) == len(self._leases), "two leases have the same fencing token"
         for name, lease in self._leases.items():
@@ -103,7 +111,11 @@ class LeaseTable:
 
     def knows(self, name: str) -> bool:
         """Return whether the table has the current state of the election."""
-        return name in self._leases or name in self._pending
+        return name in self._leases or name in self._pending or name in self._evicting
+
+    def holders(self) -> dict[str, LeaseHolder]:
+        """Return who has, or is about to get, the lease of each election. It may have expired."""
+        return {name: lease.holder for name, lease in self._leases.items()} | self._pending
 
     def inherit(self, name: str, holder: LeaseHolder, number: int) -> None:
         """Add a lease from the log.
@@ -124,6 +136,16 @@ class LeaseTable:
         """
         self._leases.pop(name, None)
         self._pending.pop(name, None)
+
+    @contextmanager
+    def evicting(self, name: str) -> Generator[None]:
+        """Remove an expired lease. It is not inherited again while the caller deletes its log entry."""
+        del self._leases[name]
+        self._evicting.add(name)
+        try:
+            yield
+        finally:
+            self._evicting.discard(name)
 
     def campaign(self, name: str, candidate: LeaseHolder, now_ns: int) -> Vacant | Busy | Token:
         """Request the lease.
