@@ -35,3 +35,10 @@ def test_no_list_of_commands_cuts_off_a_sentence(
         for name, command in group.commands.items():
             beginning = command.help.split("\n")[0].split(". ")[0].split(";")[0].removesuffix(".")
             assert command.hidden or "".join(f"{name}{beginning}".split()) in "".join(shown.split())
+
+
+def test_a_command_is_built_without_most_others() -> None:
+    for name, command in command_tree().commands.items():
+        built = command_tree(name).commands
+        assert built[name].help == command.help
+        assert built.keys() == {name} or built.keys() == {"init", "invite", "join"}

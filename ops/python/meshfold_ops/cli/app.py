@@ -5,6 +5,7 @@ Commands import heavy modules only when they run, which keeps `--help` fast.
 
 from __future__ import annotations
 
+import copy
 import sys
 from collections.abc import Sequence
 from functools import cache
@@ -55,7 +56,7 @@ from meshfold_ops.cli.audit import log
 from meshfold_ops.cli.audit_flow import flow
 from meshfold_ops.cli.completion import completion, prepare
 from meshfold_ops.cli.options import AsJson
-from meshfold_ops.cli.overview import ByTask, summarize
+from meshfold_ops.cli.overview import TASKS, ByTask, summarize
 from meshfold_ops.cli.support import (
     drop_unwritable_output,
     emit,
@@ -170,9 +171,22 @@ def run() -> None:
 
 
 @cache
-def command_tree() -> Any:
-    """Return the root Click command, with all subcommands."""
-    tree = typer.main.get_command(app)
+def command_tree(first_word: str = "") -> Any:
+    """Return the root Click command, with its subcommands.
+
+    :param first_word: if it names a command, others may be left out, because building all of them is slow
+    """
+    root = copy.copy(app)
+    if any(first_word in names for names in TASKS.values()):
+        root.registered_commands = [
+            one
+            for one in app.registered_commands
+            if first_word in (one.name, getattr(one.callback, "__name__", None))
+        ]
+        root.registered_groups = [one for one in app.registered_groups if one.name == first_word]
+        if not root.registered_commands and not root.registered_groups:
+            root.add_typer(members.app)
+    tree = typer.main.get_group(root)
     summarize(tree)
     return tree
 
@@ -185,7 +199,7 @@ def run_command(words: Sequence[str]) -> int:
     if words and words[0] == "--version":
         words = ["version", *words[1:]]
     try:
-        code = command_tree()(list(words), standalone_mode=False)
+        code = command_tree(*words[:1])(list(words), standalone_mode=False)
     except MeshfoldError as error:
         say(f"meshfold: {_one_line(error)}")
         return exit_code_of(error)
