@@ -1,7 +1,7 @@
 # Shortcuts for uv, pytest and Cargo. Every target works in a new clone, and installs uv into target/uv if you have none.
 .DEFAULT_GOAL := help
 .PHONY: help uv bootstrap up test test-slow coverage mutate soak rehearse test-deploy test-connectors test-clients test-library test-install advisories lint check imports clippy mypy pyright \
-	build-rust-tests test-rust collect fix hooks docs lock wheel ci
+	test-rust collect fix hooks docs lock wheel ci
 
 # Do not print the commands: `make up ARGS="--for 15s --json"` must print only a JSON document.
 .SILENT:
@@ -46,32 +46,31 @@ $(CURDIR)/target/uv/bin/uv:
 	python3 -m venv target/uv
 	target/uv/bin/pip install --quiet --disable-pip-version-check uv >&2
 
-# uv shows no output while it builds, so say why the first time takes long.
-ANNOUNCE_BUILD = test -d $(or $(CARGO_TARGET_DIR),target)/editable || echo 'Compiling the Rust engine. This happens once, and takes about three minutes on two cores.' >&2
+# uv hides the output of a build, so Cargo gets a copy of stderr for its progress.
+SYNC := ENGINE_OUTPUT_FD=9 $(UV) sync --inexact --no-progress 9>&2
 
 bootstrap: $(UV)
-	$(ANNOUNCE_BUILD)
-	$(UV) sync --inexact
+	$(SYNC)
 
 up: $(UV)
-	$(ANNOUNCE_BUILD)
-	$(UV) sync --inexact --no-dev --group image --extra server
+	$(SYNC) --no-dev --group image --extra server
 	exec $(BIN)/meshfold up $(if $(filter --empty,$(ARGS)),,--tour) $(ARGS)
 
-# At the lowest priority, it uses only the cores that other targets leave idle.
-build-rust-tests:
-	nice -n 19 cargo test --locked --workspace --no-run
-
+# The tests share the compiled dependencies of the engine. Our own crates get the settings of a debug build.
+DEBUG_SETTINGS := opt-level=0 debug-assertions=true overflow-checks=true
+TESTED_CRATES := meshfold-core meshfold-stores meshfold-consensus
 test-rust:
-	cargo test --locked --workspace -- --quiet
+	cargo test --locked --workspace --profile editable \
+		$(foreach crate,$(TESTED_CRATES),$(addprefix --config profile.editable.package.$(crate).,$(DEBUG_SETTINGS))) -- --quiet
 
 # Compile the tests to bytecode once. Otherwise each worker of pytest does it, at the same time.
 collect: bootstrap
 	$(PYTEST) --collect-only >/dev/null || true # the test run reports the errors
 
+# These tests seldom wait, and each worker imports all of them, so one worker for each core is enough.
 test:
 	$(MAKE) -j2 collect test-rust
-	$(PYTEST) $(PARALLEL) -m "not slow and not soak and not deploy and not rehearsal and not peers" $(ARGS)
+	$(PYTEST) $(PARALLEL) --maxprocesses $$(getconf _NPROCESSORS_ONLN) -m "not slow and not soak and not deploy and not rehearsal and not peers" $(ARGS)
 
 test-slow: bootstrap
 	$(PYTEST) $(PARALLEL) -m "slow and not soak and not peers" $(ARGS)
@@ -114,7 +113,7 @@ test-clients: bootstrap
 	PATH="$$PATH:$(CURDIR)/target/schemathesis/bin" $(PYTEST) integration/http_api/test_clients.py $(ARGS)
 
 test-library: $(UV)
-	$(UV) sync --inexact --group library
+	$(SYNC) --group library
 	$(UV) pip install --python $(BIN)/python --editable 'library/media[audio,draw,model,scene]' --group library/media/pyproject.toml:test
 	tools/library_test.sh $(ARGS)
 
@@ -140,8 +139,9 @@ imports: bootstrap
 	$(BIN)/python -m mypy.stubtest meshfold_native --concise --ignore-disjoint-bases --allowlist tools/stubtest-allow.txt --ignore-unused-allowlist
 
 # With the engine's profile, Clippy shares the build of aws-lc's C code and of the macros.
+# maturin configures pyo3-ffi differently. Without a separate copy, the next build would compile the binding again.
 clippy:
-	cargo clippy --profile editable --locked --workspace --all-targets -- -D warnings
+	cargo clippy --profile editable --config profile.editable.package.pyo3-ffi.opt-level=0 --locked --workspace --all-targets -- -D warnings
 
 mypy: bootstrap
 	$(BIN)/mypy

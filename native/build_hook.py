@@ -1,11 +1,12 @@
 """A hook of Hatchling, which builds the engine with maturin, and adds it to the wheel `meshfold`.
 
-Two environment variables control it:
+Three environment variables control it:
 
 - `ENGINE_PROFILE` is the Cargo profile. The default is `release`, or `editable` for an editable
   install.
 - `ENGINE_WHEEL` is the path of a wheel from `maturin build`, whose engine is used instead. It serves
   cross-compilation, and builds in a manylinux container.
+- `ENGINE_OUTPUT_FD` is an inherited file descriptor for the output of the build, which installers hide.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ class EngineHook(BuildHookInterface):
         command += ["--locked", "--strip", "--profile", profile, "--compatibility", "linux"]
         # Each build has a new environment. Naming its Python would make Cargo compile PyO3 again.
         command += ["--interpreter", os.path.realpath(sys.executable), "--out", str(self._folder)]
-        subprocess.run(command, cwd=self.root, check=True)
+        output = int(number) if (number := os.environ.get("ENGINE_OUTPUT_FD")) else None
+        subprocess.run(command, cwd=self.root, check=True, stdout=output, stderr=output)
         (wheel,) = self._folder.glob("*.whl")
         return wheel
