@@ -27,6 +27,7 @@ from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, tzinfo
 from functools import partial
+from types import ModuleType
 from typing import Any, Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -186,15 +187,18 @@ class _Names:
 
     def __init__(self) -> None:
         self._pairs = {id(either): pair for pair in _STAND_INS for either in pair}
+        self._modules: dict[str, ModuleType] = {}
         self._seen: dict[str, object] = {}
         self._places: list[tuple[dict[str, Any], str, Any, Any]] = []
 
     def switch(self, *, simulated: bool) -> None:
         """Let them stand for the stand-ins, or for the real things again."""
-        for name, module in list(sys.modules.items()):
-            if self._seen.get(name) is not module:
-                self._seen[name] = module
-                self._search(name, module)
+        if sys.modules != self._modules:  # much faster than the loop
+            self._modules = sys.modules.copy()
+            for name, module in self._modules.items():
+                if self._seen.get(name) is not module:
+                    self._seen[name] = module
+                    self._search(name, module)
         for names, name, real, stand_in in self._places:
             if names.get(name) is (real if simulated else stand_in):
                 names[name] = stand_in if simulated else real
