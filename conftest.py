@@ -54,9 +54,10 @@ def _is_later_variant(item: pytest.Item) -> bool:
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Add the markers that follow from others, so that `-m` can select them."""
-    is_candidate = item.get_closest_marker("soak_variants") and not item.get_closest_marker("soak")
-    if is_candidate and _is_later_variant(item):
-        item.add_marker("soak")
+    if not item.get_closest_marker("soak") and _is_later_variant(item):
+        for marker in ("slow", "soak"):
+            if item.get_closest_marker(f"{marker}_variants"):
+                item.add_marker(marker)
     if "simulated_mesh" in getattr(item, "fixturenames", ()):
         item.add_marker("in_simulation")
 

@@ -35,6 +35,9 @@ NEEDS_MESH = {
 }
 NEEDS_JAEGER = {"mesh/trace_in_jaeger"}
 SLOW = {
+    "devices/dim_a_lamp",
+    "library/robot_poses",
+    "storage/change_a_schema",
     "storage/analyse_history",
     "start/test_two_nodes",
     "failover/work_queue",

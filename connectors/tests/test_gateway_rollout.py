@@ -99,6 +99,7 @@ def fleet(mesh: SimulatedMesh, tmp_path: Path) -> Fleet:
 
 
 @pytest.mark.mesh(rules="")
+@pytest.mark.slow
 async def test_one_file_reaches_every_site_and_rolls_back(mesh: SimulatedMesh, fleet: Fleet) -> None:
     await fleet.start("site-1", "site-2")
     assert "no role assigns a gateway file to site-1" in " ".join((await mesh.status()).warnings)
@@ -147,6 +148,7 @@ async def test_apply_says_that_a_gateway_which_has_just_gone_offline_does_not_re
 
 
 @pytest.mark.mesh(rules="")
+@pytest.mark.slow
 async def test_plan_predicts_each_rejection_and_the_previous_revision_runs(
     mesh: SimulatedMesh, fleet: Fleet
 ) -> None:

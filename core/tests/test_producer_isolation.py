@@ -13,6 +13,8 @@ import meshfold as mf
 from meshfold.core import KeyState
 from meshfold_native import producer_faults, progress_report, push_progress, set_storage_time
 
+pytestmark = pytest.mark.slow_variants
+
 S = 10**9
 START = 1_800_000_000 * S
 YEAR = 365 * 86_400 * S

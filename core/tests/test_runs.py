@@ -30,6 +30,8 @@ from core.tests.plans import (
 )
 from meshfold.core import Event, Graph, LogClock, Route, Tracing, transcript_of
 
+pytestmark = pytest.mark.slow_variants
+
 
 def _publish(
     graph: Graph, values: list[float], times: list[int], keys: list[str] | None, at_once: bool

@@ -101,6 +101,7 @@ def node_pods(objects: Objects) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("name", SETS)
+@pytest.mark.slow_variants
 def test_it_lints_renders_and_validates(chart: Chart, name: str) -> None:
     assert chart.lint(merged(BASE, SETS[name])) == []
     check(chart.render(SETS[name]))

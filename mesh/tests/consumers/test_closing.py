@@ -8,6 +8,8 @@ from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant
 from meshfold.core import Graph, route
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 COPIES = route("plant/line/copies", int, retention="7d")
 
 

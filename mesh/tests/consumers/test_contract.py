@@ -34,6 +34,8 @@ from meshfold_mesh.consumers.checkpoints.records import ChangelogRecord, Changel
 from meshfold_mesh.member.config.find_mesh import find_mesh
 from meshfold_mesh.telemetry.metrics import render
 
+pytestmark = pytest.mark.slow_variants
+
 TOTALS = mf.route("plant/line/totals", int, retention="7d")
 #: The event stays in a window whose function fails, and only the result is a dead letter.
 #: That cannot be redriven.

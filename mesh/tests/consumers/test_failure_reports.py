@@ -8,6 +8,8 @@ import meshfold as mf
 from mesh.tests.support.consumer_kinds import Job
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 
 async def failing_job(mesh: SimulatedMesh, kind: str, error: Exception) -> Job:
     mesh.allow_failures("no price")

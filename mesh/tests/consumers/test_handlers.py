@@ -24,6 +24,8 @@ from meshfold_mesh.consumers.checkpoints.records import ChangelogState
 from meshfold_mesh.consumers.handlers.saved_offset import SavedOffset
 from meshfold_mesh.log.offset import ReaderOffset, SequenceRanges
 
+pytestmark = pytest.mark.slow_variants
+
 NEWER = Route(COUNTS.addr, Schema.of(str, version=2)).with_options(retention="7d")
 
 

@@ -7,6 +7,8 @@ import pytest
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 OUTAGE = "12s"
 
 

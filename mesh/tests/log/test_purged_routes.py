@@ -9,6 +9,8 @@ import pytest
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 LITRES = mf.route("edge/tank/litres", int, retention="7d")
 PURGE = f"route purge {LITRES.text} --yes"
 

@@ -14,6 +14,8 @@ from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.rules import parse_rules
 
+pytestmark = pytest.mark.slow_variants
+
 CLOSED = """
 closed = true
 [roles.panel]

@@ -16,6 +16,8 @@ from meshfold.core.errors import ConfigError, TransportTimeout
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.member.config.settings import load_settings
 
+pytestmark = pytest.mark.slow
+
 ORDERS: Final = mf.route("shop/sales/orders", int, retention="1d")
 LIVE_ORDERS: Final = mf.route("shop/sales/live", int)
 RECEIPTS: Final = mf.route("billing/sales/receipts", int, retention="1d")

@@ -11,6 +11,8 @@ import meshfold as mf
 from meshfold.core.errors import MeshfoldError
 from meshfold.testing import SimulatedMesh
 
+pytestmark = pytest.mark.slow
+
 LITRES = mf.route("edge/tank/litres", int, retention="7d")
 
 

@@ -44,6 +44,8 @@ from meshfold_mesh.protocol.route_rows import ROWS, SECTIONS, RouteRow, Rows, Ro
 from meshfold_mesh.protocol.traces import TRACE, TraceQuery
 from meshfold_ops.cli.support import emit
 
+pytestmark = pytest.mark.slow
+
 PRESSURE = route("edge", "line", "pressure", schema=Schema.float("bar"))
 FALSE = route("edge", "line", "pressure", schema=Schema.float("evil"))
 OWN = route("outsider", "misc", "x", schema=Schema.int())
@@ -84,7 +86,6 @@ def catalog_row(r: Route[Any], **fields: Any) -> RouteRow:
     return replace(row, **fields)
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_an_answer_that_is_none_is_refused_and_its_sender_named(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder, mesh.node("operator") as operator:
@@ -188,7 +189,6 @@ async def test_who_may_not_read_all_routes_learns_of_problems_but_not_their_text
         }
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_what_a_node_says_of_routes_counts_as_far_as_its_grants_go(mesh: LocalMesh) -> None:
     async with (
@@ -216,7 +216,6 @@ async def test_what_a_node_says_of_routes_counts_as_far_as_its_grants_go(mesh: L
         assert (audit.code, audit.document["routes"], audit.document["unexplained"]) == (0, [], 0)
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_node_that_reads_by_name_is_neither_ended_nor_misled_by_another(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider", granted=False) as outsider:

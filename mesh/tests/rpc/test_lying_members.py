@@ -29,12 +29,13 @@ from meshfold_mesh.protocol.records import Heartbeat
 from meshfold_mesh.protocol.report import REPORT, ReportQuery, VoterReport
 from meshfold_security import Identity
 
+pytestmark = pytest.mark.slow
+
 SECRET = route("hub", "plan", "secret", schema=Schema.int())
 PRESSURE = route("edge", "line", "pressure", schema=Schema.float("bar"))
 READING = ("--action", "META_READ", "--action", "PAYLOAD_OPEN")
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_grant_goes_to_the_key_that_joined_under_the_name_and_not_to_who_calls_itself_so(
     mesh: LocalMesh,
@@ -55,7 +56,6 @@ async def test_a_grant_goes_to_the_key_that_joined_under_the_name_and_not_to_who
         }
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_commands_reach_the_voter_whoever_else_says_that_it_leads(mesh: LocalMesh) -> None:
     asked: list[str] = []
@@ -77,7 +77,6 @@ async def test_commands_reach_the_voter_whoever_else_says_that_it_leads(mesh: Lo
         assert not asked
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_revocation_that_the_voters_did_not_sign_is_no_success(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
@@ -92,7 +91,6 @@ async def test_a_revocation_that_the_voters_did_not_sign_is_no_success(mesh: Loc
         assert done.code != 0 and "revoked;" not in done.out
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_name_in_use_is_refused_until_its_member_is_retired(mesh: LocalMesh, tmp_path: Path) -> None:
     async with mesh.node("hub") as hub:
@@ -125,7 +123,6 @@ async def test_two_nodes_that_join_under_one_name_at_once_do_not_both_get_in(
         assert sum(isinstance(one, ConfigError) for one in joined) == 2, joined
 
 
-@pytest.mark.slow
 @pytest.mark.real_server("it runs commands, which need a real socket")
 async def test_a_member_without_grants_holds_its_name_too(mesh: LocalMesh, tmp_path: Path) -> None:
     assert mesh.context is not None

@@ -26,6 +26,8 @@ from meshfold_mesh.voter.links import link_handlers
 from meshfold_security import Issuer
 from meshfold_security.tunnel import Card, LinkKey
 
+pytestmark = pytest.mark.slow_variants
+
 FUEL = mf.route("engine/fuel/used", int, retention="30d")
 TOTALS = mf.route("office/fuel/total", int, retention="30d")
 LIMIT = mf.route("office/north/limit", float, latest=True)

@@ -28,6 +28,8 @@ from meshfold_mesh.sites.messages import (
 )
 from meshfold_security.tunnel import check_statement, link_id
 
+pytestmark = pytest.mark.slow_variants
+
 SEEDS = [
     pytest.param(seed, marks=[pytest.mark.slow] if seed else [])
     for seed in range(int(os.environ.get("LINK_SEEDS", "3")))

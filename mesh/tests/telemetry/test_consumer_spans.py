@@ -18,6 +18,8 @@ from meshfold.testing import SimulatedMesh
 from meshfold_core.kernel.active_span import active_span
 from meshfold_mesh.telemetry import Recorder, TelemetrySettings
 
+pytestmark = pytest.mark.slow
+
 CARDS = mf.route("edge/sales/cards", str, retention="1d")
 COPIES = mf.route("office/sales/copies", str, retention="1d")
 NUMBERS = mf.route("office/sales/numbers", int, retention="1d")
