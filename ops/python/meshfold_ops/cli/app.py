@@ -179,11 +179,11 @@ def command_tree(first_word: str = "") -> Any:
     root = copy.copy(app)
     if any(first_word in names for names in TASKS.values()):
         root.registered_commands = [
-            one
-            for one in app.registered_commands
-            if first_word in (one.name, getattr(one.callback, "__name__", None))
+            info
+            for info in app.registered_commands
+            if first_word in (info.name, getattr(info.callback, "__name__", None))
         ]
-        root.registered_groups = [one for one in app.registered_groups if one.name == first_word]
+        root.registered_groups = [group for group in app.registered_groups if group.name == first_word]
         if not root.registered_commands and not root.registered_groups:
             root.add_typer(members.app)
     tree = typer.main.get_group(root)
