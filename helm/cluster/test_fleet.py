@@ -34,7 +34,8 @@ class Release(Centre):
             image={"repository": repository, "tag": tag},
             mesh={"name": "water"},
             voters={"replicas": 1},
-            nats={"service": {"type": "NodePort"}},
+            # The stations connect through proxies, whose addresses are in no certificate.
+            nats={"service": {"type": "NodePort"}, "tls": {"enabled": False}},
             workers=[],
         )
         port = run("kubectl", "get", "service/water-meshfold-nats", "--output=jsonpath={..nodePort}")

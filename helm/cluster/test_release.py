@@ -11,11 +11,14 @@ import os
 import re
 import secrets
 import shlex
+import socket
+import ssl
 import subprocess
 import time
 import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -33,10 +36,12 @@ HERE = Path(__file__).parent
 CHART = HERE.parent / "meshfold"
 VOTERS = "demo-meshfold-voters"
 NATS = "statefulset/demo-meshfold-nats"
-#: The Secrets that the install hook and the controller create.
+#: The Secrets that the hooks and the controller create.
 ROOT = "demo-meshfold-root"
 UNLOCK = "demo-meshfold-unlock"
 MESH = "demo-meshfold-mesh"
+CA = "demo-meshfold-nats-ca"
+CERTIFICATE = "demo-meshfold-nats-tls"
 TIMEOUT = f"--timeout={WAIT_S}s"
 IMAGE = os.environ["MESHFOLD_TEST_IMAGE"]
 #: A checkout of the previous version, and its image.
@@ -44,6 +49,7 @@ PREVIOUS = os.environ.get("MESHFOLD_TEST_PREVIOUS")
 PREVIOUS_IMAGE = "meshfold-test/node:previous"
 VALUES: dict[str, Any] = {
     "voters": {"replicas": 3},
+    "nats": {"replicas": 3},
     "workers": [
         {"name": "source", "app": "numbers_app:publish", "updateStrategy": {"type": "Recreate"}},
         {"name": "sink", "app": "numbers_app:count"},
@@ -244,7 +250,7 @@ def test_the_voters_cannot_read_the_passphrase() -> None:
 
 def test_replacing_the_objects_of_the_chart_keeps_the_secrets_and_nats_restarts_without_a_loss() -> None:
     def entries() -> Any:
-        found = secret(ROOT)["data"] | secret(MESH)["data"]
+        found = secret(ROOT)["data"] | secret(MESH)["data"] | secret(CERTIFICATE)["data"]
         # Each leader publishes its own copy of the accounts.
         assert found.pop("accounts.conf")
         return found
@@ -271,10 +277,36 @@ def test_a_nats_server_lets_its_clients_move_before_it_stops() -> None:
         run("kubectl", "rollout", "status", NATS, TIMEOUT)
 
 
+def test_the_servers_load_a_renewed_certificate_without_a_restart_or_a_loss() -> None:
+    def of_servers(field: str) -> list[str]:
+        selector = "--selector=app.kubernetes.io/component=nats"
+        return run("kubectl", "get", "pods", selector, f"--output=jsonpath={{..{field}}}").split()
+
+    def entry(name: str) -> str:
+        return base64.b64decode(secret(CERTIFICATE)["data"][name]).decode()
+
+    def presents(address: str, certificate: str) -> bool:
+        with socket.create_connection((address, 4222)) as plain:
+            plain.recv(65536)
+            with trust.wrap_socket(plain, server_hostname="demo-meshfold-nats") as encrypted:
+                return encrypted.getpeercert(binary_form=True) == ssl.PEM_cert_to_DER_cert(certificate)
+
+    trust = ssl.create_default_context(cadata=entry("ca.crt"))
+    earlier = entry("tls.crt")
+    containers = sorted(of_servers("containerID"))
+    with nothing_lost():
+        run("kubectl", "delete", "secret", CERTIFICATE)
+        upgrade()
+        assert entry("tls.crt") != earlier
+        for address in of_servers("podIP"):
+            eventually(partial(presents, address, entry("tls.crt")))
+    assert sorted(of_servers("containerID")) == containers
+
+
 def test_the_voters_create_a_deleted_secret_of_the_mesh_again() -> None:
     before = secret(MESH)["data"]
     run("kubectl", "delete", "secret", MESH)
-    eventually(lambda: secret(MESH).get("data", {}).keys() >= {key for key in before if "retired" not in key})
+    eventually(lambda: secret(MESH).get("data", {}).keys() >= before.keys())
     after = secret(MESH)["data"]
     assert (after["cluster"], after["route-password"]) == (before["cluster"], before["route-password"])
 
@@ -288,19 +320,27 @@ def test_upgrades_add_and_remove_voters_when_the_passphrase_is_there_and_keep_a_
     with nothing_lost():
         upgrade("--set=voters.replicas=5")
         eventually(lambda: "cannot add voter-" in controller_log())
-        assert voters(5, unlock=True) > before
+        five = voters(5, unlock=True)
+        assert five > before
         upgrade()
         assert voters(unlock=True) == before
+        # The two pods return with the volumes of removed voters.
+        upgrade("--set=voters.replicas=5")
+        assert voters(5, unlock=True) & five == before
+        run("kubectl", "exec", f"{VOTERS}-4", "--", "ls", "node.invalid-1/voter")
+        upgrade()
+        assert voters(unlock=True) == before
+        upgrade("--set=voters.replicas=1")
+        eventually(lambda: "no majority of the 3 voters" in controller_log())
         install()
-    with pytest.raises(AssertionError, match="must be a majority"):
-        install("--set=voters.replicas=1")
+        assert voters() == before
 
 
 def test_uninstall_keeps_volumes_and_secrets_and_a_new_release_continues_the_mesh() -> None:
     before = voters()
     run("helm", "uninstall", "demo", "--wait", "--cascade=foreground", TIMEOUT)
     left = run("kubectl", "get", "secrets,statefulsets,deployments,roles", "--output=name")
-    assert left.split() == [f"secret/{MESH}", f"secret/{ROOT}"]
+    assert left.split() == [f"secret/{name}" for name in (MESH, CA, CERTIFICATE, ROOT)]
     install()
     assert voters() == before
     flowing()

@@ -82,7 +82,7 @@ class TwoSites:
         self.token = secrets.token_hex()
 
     def install(self) -> None:
-        """Install both releases, and link them with the commands of the guide."""
+        """Install both releases, and link them with commands, which the controllers must not undo."""
         run("kubectl", "create", "secret", "generic", "line-7", f"--from-literal=scales={self.token}")
         self._upgrade("harbour", HARBOUR)
         asyncio.run(self._weigh())
@@ -136,7 +136,8 @@ class TwoSites:
 
 
 @contextmanager
-def _server(address: str, *options: str) -> Iterator[None]:
+def nats_server(address: str, *options: str) -> Iterator[None]:
+    """Run a NATS server outside the cluster."""
     host, port = address.split(":")
     with subprocess.Popen([find_server(), "--addr", host, "--port", port, *options]) as server:
         try:
@@ -151,8 +152,8 @@ def running(chart: Path, image: str) -> Iterator[TwoSites]:
     sites = TwoSites(chart, image)
     with (
         tempfile.TemporaryDirectory() as store,
-        _server(RELAY),
-        _server(SCALES, "--auth", sites.token, "--jetstream", "--store_dir", store),
+        nats_server(RELAY),
+        nats_server(SCALES, "--auth", sites.token, "--jetstream", "--store_dir", store),
     ):
         sites.install()
         yield sites

@@ -35,6 +35,8 @@ dev:
 mesh:
   # -- Name of the mesh: a-z, 0-9 and -, at most 48 characters.
   name: mesh
+  # -- Restore the mesh from backups, instead of creating one. While it is set, the first voter waits for its backup, and no worker starts.
+  restore: false
   root:
     # -- Secret with the passphrase that encrypts the root key of the mesh. The voters can read it until you delete it. Empty: an install hook generates a passphrase, in an immutable secret that the voters cannot read and that stays after `helm uninstall`.
     existingSecret: ""
@@ -43,11 +45,20 @@ mesh:
 
 # -- Permissions of the nodes: the tables of `rules.toml`, or its text from `--set-file rules=rules.toml`. Workers of the kind `web` are the nodes `web-*`. Without a role, a node may only publish under its own name.
 rules: {}
+# -- Texts of the gateway files that roles in `rules` name, and of the files that those read, by path.
+gatewayFiles: {}
+
+# Links to other sites. `rules` defines what they carry, and a worker with the name `link` runs them.
+links:
+  # -- Tokens to create for other sites, by the name of the link, such as `{ships: {as: harbour, uses: 50, validFor: 30d}}`. The defaults are the name of the mesh, 1 and `1d`. Each token is stored in the secret `FULLNAME-mesh-links`.
+  invite: {}
+  # -- Sites to join, by name, such as `{harbour: {as: ship-7, existingSecret: harbour-link, tokenKey: token}}`. Only `existingSecret` is required. Removing an item removes its link.
+  join: {}
 
 broker:
   # -- URL of your NATS server, or several URLs separated by commas. Empty: the chart installs NATS.
   url: ""
-  # -- URL at which machines outside the cluster reach NATS. `meshfold invite` writes it into tokens.
+  # -- URL at which machines outside the cluster reach NATS. `meshfold invite` writes it into tokens, and the hook adds its host to the servers' certificate.
   externalUrl: ""
   auth:
     # -- How nodes log in to the NATS server: `mesh`, `creds`, `token`, `user`, `nkey`, or `none` (only with `dev.enabled`). For `mesh`, the server must use the accounts of the mesh. Empty: `token` if `existingSecret` is set, else `mesh`.
@@ -65,7 +76,7 @@ broker:
     # -- Key of the password in that secret.
     passwordKey: password
   tls:
-    # -- Secret with the CA certificates that nodes trust, and with a client certificate if the server requires one.
+    # -- With `broker.url`: a secret with the CA certificates that nodes trust, and with a client certificate if the server requires one.
     existingSecret: ""
     # -- Key of the CA certificates in that secret.
     caKey: ca.crt
@@ -74,8 +85,15 @@ broker:
     # -- Key of the private key of the client certificate in that secret.
     keyKey: ""
 
-# The NATS servers that the chart installs if `broker.url` is empty: one server for a single voter, and three otherwise.
+# The NATS servers that the chart installs if `broker.url` is empty.
 nats:
+  # -- Number of servers: 1 or 3. After a change, new servers do not start until you have moved the store, and their log names the steps.
+  replicas: 1
+  tls:
+    # -- Use TLS for clients and between the servers.
+    enabled: true
+    # -- Secret with `tls.crt`, `tls.key` and `ca.crt`, such as that of a cert-manager Certificate. Empty: a hook creates a CA once, and issues the certificate.
+    existingSecret: ""
   image:
     # -- Registry of the servers' image.
     registry: docker.io
@@ -93,8 +111,6 @@ nats:
   storageSize: 8Gi
   # -- How often a server syncs durable routes to disk: a duration, or `always`, which syncs before each acknowledgement. Empty: `always` for a single server, and `1s` for three, which replicate each event.
   syncInterval: ""
-  # -- Confirms that you have a backup of the store, which a single server deletes when it becomes a cluster. Set it only for the upgrade from one voter to more.
-  storeBackedUp: false
   # -- Resource requests and limits of each server.
   resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 1Gi}}
   # -- Additional lines of the servers' configuration.
@@ -121,7 +137,7 @@ nats:
 
 # The voters, which replicate the control log with Raft.
 voters:
-  # -- Number of voters: 1, 3, 5 or 7. With 3 or more, the mesh survives the loss of any pod, Kubernetes node or volume.
+  # -- Number of voters: 1, 3, 5 or 7. With 3 or more, and three NATS servers, the mesh survives the loss of any pod, Kubernetes node or volume.
   replicas: 1
   # -- App that the voters run: `sampler` or `reader`. Run your own apps as workers, because an app on a voter could read every key of the mesh.
   app: ""
@@ -164,6 +180,8 @@ workerDefaults:
   replicas: 2
   # -- App that the workers run: `sampler`, `reader`, `api`, or `package.module:function`.
   app: reader
+  # -- Command that runs instead of `app`, such as `[uvicorn, "web:app", --host, 0.0.0.0]`. One of its processes must open a node, which responds to the probes.
+  command: []
   # -- Routes that the workers read from the mesh.
   read: []
   persistence:
@@ -268,9 +286,9 @@ podDisruptionBudget:
 networkPolicy:
   # -- Allow incoming connections to nodes only at the health port and the ports of workers' services. The health port accepts them only from the peers in `ingressFrom`.
   enabled: true
-  # -- Peers that can connect to the health port. Empty: all pods of the namespace.
+  # -- Peers that can connect to the health port, in addition to the voters. Empty: all pods of the namespace.
   ingressFrom: []
-  # -- Allow outgoing connections only to DNS, the installed NATS servers and the peers in `egressTo`.
+  # -- Allow outgoing connections only to DNS, the voters' health port, the installed NATS servers and the peers in `egressTo`.
   restrictEgress: false
   # -- Egress rules for `restrictEgress`. Add the Kubernetes API server, and your own NATS server.
   egressTo: []

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import base64
 import json
-import subprocess
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -17,7 +16,7 @@ import yaml
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from helm.tests.chart_under_test import BASE, BUNDLED, RELEASE, Chart, Objects, merged, pods
+from helm.tests.chart_under_test import BASE, BUNDLED, CHART, RELEASE, Chart, Objects, merged, pods
 from meshfold_mesh.base.shutdown import CLOSING_S
 
 VOTERS = f"{RELEASE}-meshfold-voters"
@@ -45,7 +44,8 @@ SETS: dict[str, dict[str, Any]] = {
     "full": FULL,
     "own broker": BUNDLED,
     "highly available": merged(
-        BUNDLED, {"voters": {"replicas": 3}, "metrics": {"dashboard": {"enabled": True}}}
+        BUNDLED,
+        {"voters": {"replicas": 3}, "nats": {"replicas": 3}, "metrics": {"dashboard": {"enabled": True}}},
     ),
     "logins of the mesh": {"broker": {"auth": {"method": "mesh", "existingSecret": ""}}},
     "user and password": {"broker": {"auth": {"method": "user"}}},
@@ -244,10 +244,11 @@ def test_the_rules_are_given_as_tables_or_as_the_text_of_their_file(chart: Chart
     tables = {
         "roles": {"web": {"publishes": ["{self}/kiln/*", "kiln/>"], "store": "2GB", "admin": False}},
         "nodes": {"web": ["web-*"]},
+        "variables": {"web-*": {"port": 502, "limits": [1_000_000, 0.5, {"unit": 1}]}},
         "checks": [{"role": "web", "cannot": {"read": "*/kiln/reading"}}],
     }
     text = rendered(tables)
-    assert tomllib.loads(text) == tables
+    assert json.dumps(tomllib.loads(text), sort_keys=True) == json.dumps(tables, sort_keys=True)
     assert [role.name for role in parse_rules(text).roles] == ["web"]
     assert rendered(f"# in Git\n{text}") == f"# in Git\n{text}"
     assert rendered({}) == ""
@@ -332,28 +333,42 @@ def test_a_node_takes_the_settings_that_are_rendered(chart: Chart, tmp_path: Pat
         assert found.log_format == "json"
 
 
-@pytest.mark.parametrize("voters", [1, 5])
-def test_a_server_accepts_the_rendered_configuration(chart: Chart, tmp_path: Path, voters: int) -> None:
-    from meshfold_mesh.member.enrolment import AuthorityFolder, RootLock
-    from meshfold_mesh.transport.broker import server
+def test_the_output_depends_only_on_the_values(chart: Chart) -> None:
+    assert chart.files({}) == chart.files({})
+    assert not [path for path in (CHART / "templates").rglob("*.*") if "lookup" in path.read_text()]
 
-    objects = chart.render(merged(BUNDLED, {"voters": {"replicas": voters}}))
-    text = objects["ConfigMap", f"{RELEASE}-meshfold-nats"]["data"]["nats-server.conf"]
-    assert server.LIMITS_CONFIG in text
-    spec = objects["StatefulSet", f"{RELEASE}-meshfold-nats"]["spec"]
-    assert spec["replicas"] == min(voters, 3)
-    assert f'sync_interval: "{"always" if voters == 1 else "1s"}"' in text
-    authority = AuthorityFolder.found(tmp_path / "authority", bytes(16), RootLock(key=bytes(32)), 0)
-    (tmp_path / "accounts.conf").write_text(authority.accounts.config())
-    (tmp_path / "nats.conf").write_text(text)
-    env = {one["name"]: one.get("value", "p1") for one in spec["template"]["spec"]["containers"][0]["env"]}
-    subprocess.run([server.find_server(), "-t", "-n", "a", "-c", tmp_path / "nats.conf"], env=env, check=True)
+
+def test_no_number_changes_the_configuration_of_a_running_server(chart: Chart) -> None:
+    name = f"{RELEASE}-meshfold-nats"
+    single = chart.render(BUNDLED)
+    more_voters = chart.render(BUNDLED | {"voters": {"replicas": 3}})
+    more_servers = chart.render(BUNDLED | {"nats": {"replicas": 3}})
+    assert single["StatefulSet", name] == more_voters["StatefulSet", name]
+    assert single["ConfigMap", name] == more_voters["ConfigMap", name] == more_servers["ConfigMap", name]
+
+
+def test_nodes_get_only_the_ca_of_an_existing_certificate(chart: Chart) -> None:
+    objects = chart.render(BUNDLED | {"nats": {"tls": {"existingSecret": "own"}}, "workers": [{"name": "a"}]})
+    assert ("Job", f"{RELEASE}-meshfold-certificate") not in objects
+    for spec in node_pods(objects):
+        (secret,) = (volume["secret"] for volume in spec["volumes"] if '"own"' in json.dumps(volume))
+        assert secret["items"] == [{"key": "ca.crt", "path": "ca.crt"}]
+
+
+def test_only_a_hook_can_read_the_key_of_the_ca(chart: Chart) -> None:
+    hook = f"{RELEASE}-meshfold-certificate"
+    objects = chart.render(merged(BUNDLED, {"broker": {"externalUrl": "tls://a.example:1,tls://[::1]:2"}}))
+    assert {key for key, one in objects.items() if "nats-ca" in json.dumps(one)} == {
+        ("Role", hook),
+        ("Job", hook),
+    }
+    assert pods(objects)["Job", hook]["containers"][0]["args"][-2:] == ["a.example", "::1"]
 
 
 def test_the_servers_run_the_official_image_and_no_other_program_in_it(chart: Chart) -> None:
     def server(values: dict[str, Any]) -> Any:
         spec = pods(chart.render(BUNDLED | values))["StatefulSet", f"{RELEASE}-meshfold-nats"]
-        (container,) = spec["containers"]
+        container, _ = spec["containers"]
         return container
 
     container = server({"image": FULL["image"]})

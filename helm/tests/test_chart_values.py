@@ -5,8 +5,6 @@ and every documented value changes the rendered objects.
 from __future__ import annotations
 
 import json
-import re
-import shutil
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +12,7 @@ import helm_python
 import pytest
 import yaml
 
-from helm.tests.chart_under_test import BASE, BUNDLED, CHART, RELEASE, Chart, Objects, merged, pods
+from helm.tests.chart_under_test import BASE, BUNDLED, CHART, RELEASE, Chart, merged, pods
 
 VOTERS = f"{RELEASE}-meshfold-voters"
 DEV = {"dev": {"enabled": True}}
@@ -87,6 +85,15 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"mesh": {"name": "p" * 200}}, "'/mesh/name'"),
     ({"broker": {"url": ""}}, "broker.auth: the installed NATS servers accept only"),
     ({"workers": [{"name": "a"}, {"name": "a"}]}, "workers: the name a is taken"),
+    ({"nats": {"replicas": 2}}, "'/nats/replicas': value must be one of 1, 3"),
+    (BUNDLED | {"nats": {"extraConfig": "debug: true\ncluster { port: 1 }"}}, "can lose its store"),
+    (merged(BUNDLED, {"broker": {"externalUrl": "nats://a:1"}}), "begin the URL with tls://"),
+    (merged(BUNDLED, {"broker": {"tls": {"existingSecret": "ca"}}}), "use nats.tls"),
+    ({"gatewayFiles": {"a.toml": ""}}, "gatewayFiles: the files are applied with the rules"),
+    ({"gatewayFiles": {"a/../../b": ""}, "rules": "#"}, "does not match pattern"),
+    ({"links": {"invite": {"ships": {}}}}, "links: no worker runs them"),
+    ({"links": {"join": {"harbour": {"token": "s3cret"}}}}, "additional properties 'token'"),
+    ({"workers": [{"name": "a", "command": ["a"], "read": ["a/b/c"]}]}, "workers: a has a command"),
     ({"workers": [{"name": "nats"}]}, "workers: the name nats is taken"),
     ({"fullnameOverride": "a" * 36, "workers": [{"name": "b" * 16}]}, "has more than 52 characters"),
     ({"workers": [{"name": "a", "updateStrategy": {"type": "Recreate"}}]}, "workers: a is a StatefulSet"),
@@ -173,6 +180,9 @@ STAGES: dict[str, dict[str, Any]] = {
     "workerDefaults.autoscaling.metrics": {"workerDefaults": {"autoscaling": {"enabled": True}}},
     "workerDefaults.api.insecure": {"workerDefaults": {"app": "api", "api": {"tlsSecret": "certificate"}}},
     "workerDefaults.gateway.allow": GATEWAY,
+    "gatewayFiles": {"rules": {"nodes": {}}},
+    "links.invite": {"workers": [{"name": "link"}]},
+    "links.join": {"workers": [{"name": "link"}]},
     "networkPolicy.egressTo": {"networkPolicy": {"restrictEgress": True}},
     "voters.persistence.enabled": DEV,
     "metrics.alerts.labels": {"metrics": {"alerts": {"enabled": True}}},
@@ -191,6 +201,9 @@ OTHERS: dict[str, Any] = {
     "nats.image.digest": "sha256:" + "b" * 64,
     "nats.image.pullPolicy": "Always",
     "nats.image.pullSecrets": ["pull"],
+    "nats.replicas": 3,
+    "links.invite": {"ships": {}},
+    "links.join": {"harbour": {"existingSecret": "token"}},
     "nats.storageSize": "9Gi",
     "nats.syncInterval": "5s",
     "nats.service.type": "NodePort",
@@ -237,34 +250,6 @@ OTHERS: dict[str, Any] = {
 }
 
 
-def installed_over(objects: Objects, folder: Path) -> Chart:
-    """Return a copy of the chart whose `lookup` finds these objects, as in an upgrade."""
-    shutil.copytree(CHART, folder)
-    by_name = {f"{kind}/{name}": found for (kind, name), found in objects.items()}
-    (folder / "installed.json").write_text(json.dumps(by_name))
-    template = folder / "templates/validate.yaml"
-    lookup = r'get (.Files.Get "installed.json" | fromJson) (print \1 "/" \2) -}}'
-    template.write_text(
-        re.sub(r'lookup "\S+" ("\w+") .Release.Namespace (.*) -}}', lookup, template.read_text())
-    )
-    return Chart(folder)
-
-
-def test_one_server_becomes_three_only_after_a_backup_of_its_store(chart: Chart, tmp_path: Path) -> None:
-    three = merged(BUNDLED, {"voters": {"replicas": 3}})
-    over_one = installed_over(chart.render(BUNDLED), tmp_path / "one")
-    for text in (refused(over_one, three), chart.notes(BUNDLED)):
-        assert "exec demo-meshfold-voters-0 -- meshfold store backup - > store.backup" in text
-        assert "--set voters.replicas=3 --set nats.storeBackedUp=true" in text
-        assert "meshfold store restore - --yes < store.backup" in text
-    assert "meshfold store restore" in over_one.notes(merged(three, {"nats": {"storeBackedUp": True}}))
-    assert over_one.render(BUNDLED)
-    assert installed_over(chart.render(three), tmp_path / "three").render(
-        merged(three, {"voters": {"replicas": 5}})
-    )
-    assert installed_over(chart.render(), tmp_path / "own").render({"voters": {"replicas": 3}})
-
-
 def described() -> dict[str, Any]:
     """Return the default of every value that has a description."""
     from tools import chart_values
@@ -308,7 +293,7 @@ def nested(path: str, value: Any) -> dict[str, Any]:
 @pytest.mark.slow
 @pytest.mark.soak_variants
 def test_every_value_that_is_described_changes_what_is_rendered(chart: Chart, path: str) -> None:
-    stage = merged(merged(BASE, STAGE), BUNDLED if path.startswith("nats.") else STAGES.get(path, {}))
+    stage = BUNDLED if path.startswith("nats.") else merged(merged(BASE, STAGE), STAGES.get(path, {}))
     changed = merged(stage, nested(path, other(path, described()[path])))
     assert chart.files(changed) != chart.files(stage)
 

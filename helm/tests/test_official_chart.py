@@ -20,9 +20,9 @@ VALUES: dict[str, Any] = yaml.safe_load((CHART.parent / "nats-values.yaml").read
 
 
 def test_the_values_have_the_version_limits_and_secrets_of_the_installed_servers() -> None:
-    objects = Chart().render(merged(BUNDLED, {"voters": {"replicas": 3}}))
+    objects = Chart().render(merged(BUNDLED, {"nats": {"replicas": 3}}))
     spec = pods(objects)["StatefulSet", f"{RELEASE}-meshfold-nats"]
-    (container,) = spec["containers"]
+    container, _ = spec["containers"]
     assert container["image"].endswith(f":{VALUES['container']['image']['tag']}")
 
     config = VALUES["config"]["merge"]

@@ -5,7 +5,8 @@ from __future__ import annotations
 from msgspec import structs
 
 from meshfold_mesh.protocol.members import InviteRow, RecordedMember
-from meshfold_ops.deploy.kubernetes.plan import gone_members, is_due, of_fleet, voter_changes
+from meshfold_ops.deploy.kubernetes.plan import gone_members, is_due, voter_changes
+from meshfold_security.join import of_fleet
 
 DAY_MS = 86_400_000
 

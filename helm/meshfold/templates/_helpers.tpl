@@ -58,7 +58,14 @@ imagePullPolicy: {{ $image.pullPolicy }}
 {{- end -}}
 
 {{- define "meshfold.brokerUrl" -}}
-{{- default (printf "nats://%s-nats:4222" (include "meshfold.fullname" .)) .Values.broker.url -}}
+{{- default (printf "%s://%s-nats:4222" (ternary "tls" "nats" .Values.nats.tls.enabled) (include "meshfold.fullname" .)) .Values.broker.url -}}
+{{- end -}}
+
+{{/* The Secret with the certificate of the installed NATS servers. Empty if there are none, or they use no TLS. */}}
+{{- define "meshfold.natsTlsSecret" -}}
+{{- if and .Values.nats.tls.enabled (not .Values.broker.url) -}}
+{{- default (printf "%s-nats-tls" (include "meshfold.fullname" .)) .Values.nats.tls.existingSecret -}}
+{{- end -}}
 {{- end -}}
 
 {{- define "meshfold.authMethod" -}}
@@ -79,6 +86,9 @@ imagePullPolicy: {{ $image.pullPolicy }}
 {{- $all := list -}}
 {{- range .Values.workers -}}
 {{- $kind := mergeOverwrite (deepCopy $.Values.workerDefaults) . -}}
+{{- if $kind.command -}}
+{{- $_ := set $kind "app" "" -}}
+{{- end -}}
 {{- if $kind.gateway.files -}}
 {{- /* One process at a time has the folder of a gateway. */ -}}
 {{- $_ := set $kind "app" "/etc/meshfold/gateway/gateway.toml" -}}
@@ -133,18 +143,24 @@ spec:
 {{- printf "%s-voters" (include "meshfold.fullname" .) -}}
 {{- end -}}
 
-{{/* The configuration of the NATS servers. Argument: $. */}}
+{{/* The configuration of the NATS servers. Argument: (list $ mode), where the mode is `single` or `cluster`. */}}
 {{- define "meshfold.natsConfig" -}}
-{{- $clustered := gt (int .Values.voters.replicas) 1 -}}
+{{- $nats := (index . 0).Values.nats -}}
+{{- $clustered := eq (index . 1) "cluster" -}}
+{{- $certificate := `cert_file: "/etc/nats/tls.crt", key_file: "/etc/nats/tls.key", timeout: 10` -}}
 listen: 4222
 http: 8222
+pid_file: "/run/nats/pid"
 max_control_line: 65536
 max_payload: 1048576
 authorization { timeout: 40 }
 lame_duck_grace_period: 10s
 lame_duck_duration: 30s
-jetstream { store_dir: /var/lib/meshfold, sync_interval: {{ .Values.nats.syncInterval | default (ternary "1s" "always" $clustered) | quote }} }
+jetstream { store_dir: /var/lib/meshfold, sync_interval: {{ $nats.syncInterval | default (ternary "1s" "always" $clustered) | quote }} }
 include accounts.conf
+{{- if $nats.tls.enabled }}
+tls { {{ $certificate }} }
+{{- end }}
 {{- if $clustered }}
 cluster {
   name: meshfold
@@ -154,25 +170,29 @@ cluster {
   ping_max: 3
   authorization { user: route, password: $ROUTE_PASSWORD }
   routes: [$ROUTE_0, $ROUTE_1, $ROUTE_2]
+  {{- if $nats.tls.enabled }}
+  tls { {{ $certificate }}, ca_file: "/etc/nats/ca.crt" }
+  {{- end }}
 }
 {{- end }}
-{{ .Values.nats.extraConfig }}
+{{ $nats.extraConfig }}
 {{- end -}}
 
-{{/* The commands that carry the store of a single NATS server over into a cluster. */}}
-{{- define "meshfold.backUpStore" -}}
-kubectl --namespace {{ .Release.Namespace }} exec {{ include "meshfold.votersName" . }}-0 -- meshfold store backup - > store.backup
+{{/* Helm reads every number as a float, which TOML would show as 502.0. This converts the whole numbers in a map, in place. */}}
+{{- define "meshfold.restoreIntegers" -}}
+{{- range $key, $value := . -}}
+{{- if kindIs "map" $value -}}
+{{- include "meshfold.restoreIntegers" $value -}}
+{{- else if kindIs "slice" $value -}}
+{{- $items := list -}}
+{{- range $value -}}
+{{- $wrapped := dict "item" . -}}
+{{- include "meshfold.restoreIntegers" $wrapped -}}
+{{- $items = append $items $wrapped.item -}}
 {{- end -}}
-
-{{- define "meshfold.restoreStore" -}}
-kubectl --namespace {{ .Release.Namespace }} rollout status statefulset/{{ include "meshfold.fullname" . }}-nats
-  kubectl --namespace {{ .Release.Namespace }} rollout status statefulset/{{ include "meshfold.votersName" . }}
-  kubectl --namespace {{ .Release.Namespace }} exec --stdin {{ include "meshfold.votersName" . }}-0 -- meshfold store restore - --yes < store.backup
+{{- $_ := set $ $key $items -}}
+{{- else if and (kindIs "float64" $value) (eq (float64 (int64 $value)) $value) -}}
+{{- $_ := set $ $key (int64 $value) -}}
 {{- end -}}
-
-{{- define "meshfold.growStore" -}}
-A single NATS server deletes its stored events when it becomes a cluster. To keep them, first run:
-  {{ include "meshfold.backUpStore" . }}
-Then upgrade with --set voters.replicas={{ max 3 .Values.voters.replicas }} --set nats.storeBackedUp=true, and run:
-  {{ include "meshfold.restoreStore" . }}
+{{- end -}}
 {{- end -}}

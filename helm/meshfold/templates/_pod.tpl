@@ -63,6 +63,10 @@
 - name: MESHFOLD_PASSWORD_FILE
   value: /etc/meshfold/broker/{{ $auth.passwordKey }}
 {{- end }}
+{{- if include "meshfold.natsTlsSecret" $ }}
+- name: MESHFOLD_CA
+  value: /etc/meshfold/tls/ca.crt
+{{- end }}
 {{- with $.Values.broker.tls }}
 {{- if .existingSecret }}
 - name: MESHFOLD_CA
@@ -112,7 +116,7 @@
 {{- if not (has (include "meshfold.authMethod" .) (list "mesh" "none")) }}
 - {name: broker, mountPath: /etc/meshfold/broker, readOnly: true}
 {{- end }}
-{{- if .Values.broker.tls.existingSecret }}
+{{- if or .Values.broker.tls.existingSecret (include "meshfold.natsTlsSecret" .) }}
 - {name: broker-tls, mountPath: /etc/meshfold/tls, readOnly: true}
 {{- end }}
 {{- with .Values.extraVolumeMounts }}
@@ -133,6 +137,10 @@
 {{- with .Values.broker.tls.existingSecret }}
 - name: broker-tls
   secret: {secretName: {{ . | quote }}, defaultMode: 0440}
+{{- end }}
+{{- with include "meshfold.natsTlsSecret" . }}
+- name: broker-tls
+  secret: {secretName: {{ . | quote }}, items: [{key: ca.crt, path: ca.crt}]}
 {{- end }}
 {{- with .Values.extraVolumes }}
 {{ toYaml . }}
@@ -155,7 +163,11 @@
 {{- $part := index . 1 -}}
 - name: node
   {{- include "meshfold.image" . | nindent 2 }}
+  {{- with $part.command }}
+  command: {{ toJson . }}
+  {{- else }}
   args: [node, run]
+  {{- end }}
   env:
     {{- include "meshfold.env" (list $ $part) | nindent 4 }}
   {{- with $.Values.extraEnvFrom }}
@@ -196,18 +208,26 @@
 {{- end }}
 {{- end -}}
 
+{{/* The first fields of a container that runs meshfold_ops.deploy.kubernetes. Argument: (list $ role). */}}
+{{- define "meshfold.helperContainer" -}}
+{{- $ := index . 0 -}}
+- name: {{ index . 1 }}
+  {{- include "meshfold.image" (list $ dict) | nindent 2 }}
+  # -I: never import from a volume, to which other containers can write.
+  command: [env, --block-signal=TERM, python, -I, -m, meshfold_ops.deploy.kubernetes, {{ index . 1 }}]
+  workingDir: /
+  terminationMessagePolicy: FallbackToLogsOnError
+  resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 512Mi}}
+  securityContext: {{- toYaml $.Values.securityContext | nindent 4 }}
+{{- end -}}
+
 {{/* Joins the mesh before a worker starts. It alone gets the token, so it runs the common image and none of the app's code. Argument: $. */}}
 {{- define "meshfold.joinContainer" -}}
-- name: join
-  {{- include "meshfold.image" (list $ dict) | nindent 2 }}
-  command: [env, --block-signal=TERM, python, -I, -m, meshfold_ops.deploy.kubernetes, join]
-  workingDir: /
+{{ include "meshfold.helperContainer" (list $ "join") }}
   env: {{- include "meshfold.env" (list $ dict) | nindent 4 }}
   {{- with $.Values.extraEnvFrom }}
   envFrom: {{- toYaml . | nindent 4 }}
   {{- end }}
-  resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 512Mi}}
-  securityContext: {{- toYaml $.Values.securityContext | nindent 4 }}
   volumeMounts:
     {{- include "meshfold.mounts" $ | nindent 4 }}
     - {name: join, mountPath: /etc/meshfold/join, readOnly: true}
@@ -216,14 +236,9 @@
 {{/* A container of the controller. The other containers of the pod have no API token. Argument: (list $ role). */}}
 {{- define "meshfold.controllerContainer" -}}
 {{- $ := index . 0 -}}
-- name: {{ index . 1 }}
-  {{- include "meshfold.image" (list $ dict) | nindent 2 }}
-  # -I: never import from the volume, to which the node and its app can write.
-  command: [env, --block-signal=TERM, python, -I, -m, meshfold_ops.deploy.kubernetes, {{ index . 1 }}, "{{ include "meshfold.fullname" $ }}-mesh"]
-  workingDir: /
+{{ include "meshfold.helperContainer" . }}
+  args: ["{{ include "meshfold.fullname" $ }}-mesh"]
   env: {{- include "meshfold.env" (list $ dict) | nindent 4 }}
-  resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 512Mi}}
-  securityContext: {{- toYaml $.Values.securityContext | nindent 4 }}
   volumeMounts:
     {{- include "meshfold.mounts" $ | nindent 4 }}
     - {name: join, mountPath: /etc/meshfold/join}

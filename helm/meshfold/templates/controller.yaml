@@ -6,12 +6,15 @@
 {{- $plan = merge $plan (dict "root_secret" (include "meshfold.unlockSecret" .) "root_entry" $root.passphraseKey) }}
 {{- $_ := set $plan "selector" (include "meshfold.selector" . | replace ": " "=" | replace "\"" "" | replace "\n" ",") }}
 {{- $_ := set $plan "delete_root_secret" (empty $root.existingSecret) }}
+{{- $_ := set $plan "restore" .Values.mesh.restore }}
+{{- $_ := set $plan "gateway_files" .Values.gatewayFiles }}
+{{- $_ := set $plan "links" .Values.links }}
 {{- with .Values.rules }}
 {{- $_ := set $plan "rules" . }}
-{{- if kindIs "map" . }}{{ $_ := set $plan "rules" (toToml .) }}{{ end }}
+{{- if kindIs "map" . }}{{ include "meshfold.restoreIntegers" . }}{{ $_ := set $plan "rules" (toToml .) }}{{ end }}
 {{- end }}
-# The controller only reads this Secret. It creates the one that it writes, `-mesh`. The chart must not render that,
-# because replacing or pruning the chart's objects would erase its entries.
+# The controller only reads this Secret. It creates those that it writes. The chart must not render them,
+# because replacing or pruning the chart's objects would erase their entries.
 apiVersion: v1
 kind: Secret
 metadata: {{- include "meshfold.metadata" (list $ "mesh-plan") | nindent 2 }}
@@ -28,7 +31,10 @@ kind: Role
 metadata: {{- include "meshfold.metadata" (list $ "voters") | nindent 2 }}
 rules:
   - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ $full }}-mesh-plan"], verbs: [get]}
-  - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ $full }}-mesh"], verbs: [get, create, patch]}
+  - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ $full }}-mesh", "{{ $full }}-mesh-links"], verbs: [get, create, patch]}
+  {{- range .Values.links.join }}
+  - {apiGroups: [""], resources: [secrets], resourceNames: [{{ quote .existingSecret }}], verbs: [get]}
+  {{- end }}
   - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ include "meshfold.unlockSecret" . }}"], verbs: [get{{ if not $root.existingSecret }}, delete{{ end }}]}
   - {apiGroups: [""], resources: [pods, persistentvolumeclaims], verbs: [list]}
 ---

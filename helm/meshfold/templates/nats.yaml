@@ -2,6 +2,7 @@
 {{- $component := list $ "nats" }}
 {{- $full := include "meshfold.fullname" . }}
 {{- $nats := deepCopy .Values.nats }}
+{{- $mode := ternary "cluster" "single" (gt (int $nats.replicas) 1) }}
 {{- range list "nodeSelector" "tolerations" "priorityClassName" }}
 {{- $_ := set $nats . (get $nats . | default (get $.Values.voters .)) }}
 {{- end }}
@@ -9,7 +10,10 @@ apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "meshfold.metadata" $component | nindent 2 }}
 data:
-  nats-server.conf: {{ include "meshfold.natsConfig" . | quote }}
+  # A pod keeps the mode that its init container has checked, also if its server restarts after nats.replicas has changed.
+  {{- range list "single" "cluster" }}
+  {{ . }}.conf: {{ include "meshfold.natsConfig" (list $ .) | quote }}
+  {{- end }}
 ---
 apiVersion: v1
 kind: Service
@@ -35,7 +39,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata: {{- include "meshfold.metadata" $component | nindent 2 }}
 spec:
-  replicas: {{ min 3 .Values.voters.replicas }}
+  replicas: {{ $nats.replicas }}
   serviceName: "{{ $full }}-nats-peers"
   podManagementPolicy: Parallel
   selector:
@@ -49,13 +53,24 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
-        checksum/config: {{ include "meshfold.natsConfig" . | sha256sum }}
+        kubectl.kubernetes.io/default-container: nats
+        checksum/config: {{ include "meshfold.natsConfig" (list $ $mode) | sha256sum }}
         {{- with $nats.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
       {{- include "meshfold.podBasics" (list $ $nats) | nindent 6 }}
       {{- include "meshfold.spread" (list $ "nats" $nats) | nindent 6 }}
+      # The container `reload` sends a signal to the server.
+      shareProcessNamespace: true
+      initContainers:
+        {{- include "meshfold.helperContainer" (list $ "check-store") | nindent 8 }}
+          args: [/var/lib/meshfold, {{ quote $nats.replicas }}]
+          env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+          volumeMounts:
+            - {name: state, mountPath: /var/lib/meshfold, readOnly: true}
       containers:
         - name: nats
           {{- include "meshfold.natsImage" . | nindent 10 }}
@@ -79,19 +94,34 @@ spec:
           livenessProbe: {httpGet: {path: "/healthz?js-enabled-only=true", port: monitor}, periodSeconds: 30, timeoutSeconds: 5}
           lifecycle:
             # In lame duck mode, the server asks its clients to move to another one. It exits when they have left.
-            preStop: {exec: {command: [nats-server, --signal, ldm=1]}}
+            preStop: {exec: {command: [nats-server, --signal, ldm=/run/nats/pid]}}
           resources: {{- toYaml .Values.nats.resources | nindent 12 }}
           securityContext: {{- toYaml .Values.securityContext | nindent 12 }}
           volumeMounts:
             - {name: config, mountPath: /etc/nats, readOnly: true}
             - {name: state, mountPath: /var/lib/meshfold}
+            - {name: pid, mountPath: /run/nats}
+        {{- if $nats.tls.enabled }}
+        {{- include "meshfold.helperContainer" (list $ "reload") | nindent 8 }}
+          args: [/etc/nats, /run/nats/pid, "4222"]
+          volumeMounts:
+            - {name: config, mountPath: /etc/nats, readOnly: true}
+            - {name: pid, mountPath: /run/nats, readOnly: true}
+        {{- end }}
       volumes:
         # The pod starts when the first voter has created the mesh and published its accounts.
         - name: config
           projected:
             sources:
-              - configMap: {name: "{{ $full }}-nats"}
+              - configMap: {name: "{{ $full }}-nats", items: [{key: {{ $mode }}.conf, path: nats-server.conf}]}
               - secret: {name: "{{ $full }}-mesh", items: [{key: accounts.conf, path: accounts.conf}]}
+              {{- with include "meshfold.natsTlsSecret" . }}
+              - secret:
+                  name: {{ quote . }}
+                  items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}, {key: ca.crt, path: ca.crt}]
+              {{- end }}
+        - name: pid
+          emptyDir: {medium: Memory, sizeLimit: 1Mi}
         {{- include "meshfold.stateVolume" (list .Values.voters.persistence .Values.nats.storageSize) }}
 {{- include "meshfold.disruptionBudget" $component }}
 {{- if .Values.networkPolicy.enabled }}

@@ -18,6 +18,9 @@ spec:
     - from:
         {{- with .Values.networkPolicy.ingressFrom }}
         {{- toYaml . | nindent 8 }}
+        # The controller queries the node of each voter's pod.
+        - podSelector:
+            matchLabels: {{- include "meshfold.componentSelector" (list $ "voters") | nindent 14 }}
         {{- else }}
         - podSelector: {}
         {{- end }}
@@ -28,6 +31,11 @@ spec:
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
+    - to:
+        - podSelector:
+            matchLabels: {{- include "meshfold.componentSelector" (list $ "voters") | nindent 14 }}
+      ports:
+        - {port: http, protocol: TCP}
     {{- if not .Values.broker.url }}
     - to:
         - podSelector:

@@ -42,17 +42,19 @@
 {{- if and (not .Values.voters.persistence.enabled) (not $dev) -}}
 {{- fail "voters.persistence.enabled: without a volume, the keys of the mesh and its control log are lost at a restart: set it to true, or dev.enabled=true for experiments" -}}
 {{- end -}}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "meshfold.votersName" .) -}}
-{{- if le (mul 2 $.Values.voters.replicas) (int64 .spec.replicas) -}}
-{{- fail (printf "voters.replicas: the remaining voters must be a majority of the present %v: reduce them by two at a time, and keep three" .spec.replicas) -}}
+{{- if not .Values.broker.url -}}
+{{- if .Values.broker.tls.existingSecret -}}
+{{- fail "broker.tls: it is for your own NATS servers: use nats.tls for the installed ones, or set broker.url" -}}
+{{- end -}}
+{{- if and .Values.nats.tls.enabled (contains "nats://" .Values.broker.externalUrl) -}}
+{{- fail "broker.externalUrl: the installed NATS servers use TLS: begin the URL with tls://" -}}
+{{- end -}}
+{{- if regexMatch `(?im)^\s*"?(cluster|gateway|jetstream|store_?dir)\b` .Values.nats.extraConfig -}}
+{{- fail "nats.extraConfig: with other settings for cluster, gateway or jetstream, a server can lose its store: use nats.replicas and nats.syncInterval, or your own servers" -}}
 {{- end -}}
 {{- end -}}
-{{- if and (not .Values.broker.url) (gt (int .Values.voters.replicas) 1) (not .Values.nats.storeBackedUp) -}}
-{{- with lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-nats" (include "meshfold.fullname" .)) -}}
-{{- if not (contains "\ncluster {" (get .data "nats-server.conf")) -}}
-{{- fail (printf "voters.replicas: %s" (include "meshfold.growStore" $)) -}}
-{{- end -}}
-{{- end -}}
+{{- if and .Values.gatewayFiles (not .Values.rules) -}}
+{{- fail "gatewayFiles: the files are applied with the rules that name them: set rules" -}}
 {{- end -}}
 {{- $taken := list "voters" "nats" "nats-peers" "metrics" "test" -}}
 {{- range $workers -}}
@@ -60,6 +62,9 @@
 {{- fail (printf "workers: the name %s is taken: choose another one" .name) -}}
 {{- end -}}
 {{- $taken = append $taken .name -}}
+{{- if and .command (or .gateway.files .read) -}}
+{{- fail (printf "workers: %s has a command, which runs instead of gateway.files and read: remove one of them" .name) -}}
+{{- end -}}
 {{- if and (eq .app "api") (not .api.tlsSecret) (not .api.insecure) -}}
 {{- fail (printf "workers: %s would serve the HTTP API without TLS: set api.tlsSecret, or api.insecure if an ingress terminates TLS" .name) -}}
 {{- end -}}
@@ -75,6 +80,9 @@
 {{- if and .autoscaling.enabled (gt (int .autoscaling.minReplicas) (int .autoscaling.maxReplicas)) -}}
 {{- fail (printf "workers: minReplicas of %s is greater than maxReplicas" .name) -}}
 {{- end -}}
+{{- end -}}
+{{- if and (or .Values.links.join .Values.links.invite) (not (regexMatch "(^| )link( |-|$)" (join " " $taken))) -}}
+{{- fail "links: no worker runs them: add {name: link} to workers" -}}
 {{- end -}}
 {{- if and .Values.broker.tls.certKey (not .Values.broker.tls.keyKey) -}}
 {{- fail "broker.tls.keyKey: a client certificate needs its private key: set the key of the secret that contains it" -}}

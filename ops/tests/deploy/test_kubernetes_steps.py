@@ -6,48 +6,46 @@ A dictionary stands in for the Secrets of the release.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from base64 import b64encode
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import msgspec
 import pytest
 
+from helm.tests.test_plan import ALIVE
 from mesh.tests.support.separate_folders import founded
+from mesh.tests.support.waiting import until
 from meshfold.core.errors import ConfigError
 from meshfold_mesh.member.enrolment import MemberFolder
 from meshfold_mesh.protocol.rules import Revision
-from meshfold_ops.deploy.kubernetes import api, controller
+from meshfold_ops.deploy.kubernetes import api, controller, membership
 from meshfold_ops.deploy.kubernetes.passphrase import store_passphrase
-from meshfold_ops.deploy.kubernetes.plan import Plan
+from meshfold_ops.deploy.kubernetes.plan import Plan, PlannedInvite, PlannedJoin, PlannedLinks
 from meshfold_ops.deploy.kubernetes.pod import VoterPod
 from meshfold_ops.deploy.kubernetes.prepare import prepare
+from meshfold_ops.deploy.kubernetes.release_links import apply_links, read_link_tokens
 from meshfold_ops.deploy.kubernetes.release_rules import apply_rules
 from meshfold_ops.deploy.kubernetes.worker import join_worker
+from meshfold_ops.lookup.links import LinkListing
+from ops.tests.support.kubernetes_secrets import Secrets, replace_secrets
 
 RULES = '[roles.web]\npublishes = ["kiln/>"]\n[nodes]\nweb = ["web-*"]\n'
 
-Secrets = dict[str, dict[str, bytes]]
 
-
-def plan_secret(rules: str = "", voters: int = 1) -> dict[str, bytes]:
-    plan = Plan("plant", "nats://nats:4222", voters, [], "release=plant", "unlock", "passphrase", True, rules)
+def plan_secret(rules: str = "", voters: int = 1, **more: Any) -> dict[str, bytes]:
+    plan = Plan(
+        "plant", "nats://nats:4222", voters, [], "release=plant", "unlock", "passphrase", True, rules, **more
+    )
     return {"plan": msgspec.json.encode(plan)}
 
 
 @pytest.fixture
 def secrets(monkeypatch: pytest.MonkeyPatch) -> Secrets:
     """The Secrets of a new release."""
-    found = {"mesh-plan": plan_secret()}
-
-    def update_secret(name: str, entries: Mapping[str, bytes | None]) -> None:
-        merged = {**found.get(name, {}), **entries}
-        found[name] = {key: raw for key, raw in merged.items() if raw is not None}
-
-    monkeypatch.setattr(api, "read_secret", lambda name: dict(found.get(name, {})))
-    monkeypatch.setattr(api, "update_secret", update_secret)
-    monkeypatch.setattr(api, "delete_secret", found.pop)
-    monkeypatch.setattr(api, "make_immutable", lambda name: None)
+    found = replace_secrets(monkeypatch)
+    found["mesh-plan"] = plan_secret()
     store_passphrase(b"the first passphrase of this release", "mesh", "root", "unlock", "passphrase")
     return found
 
@@ -70,7 +68,7 @@ def test_any_voter_restores_each_entry_that_pods_need_to_start(
         assert secrets["mesh"] == whole
         secrets["mesh"] = rest
         controller.Controller(0).step(pod())
-        assert secrets["mesh"] == whole | {"node.0": b"voter-0"}
+        assert secrets["mesh"] == whole
     assert secrets["mesh-plan"] == plan_secret() and pod().passphrase() == passphrase
 
 
@@ -86,17 +84,22 @@ def test_the_install_hook_gives_the_voters_a_passphrase_only_once(secrets: Secre
     assert secrets.keys() == {"mesh", "mesh-plan"}
 
 
-def test_the_copy_of_the_passphrase_is_deleted_when_every_pod_is_a_voter(
+def test_only_the_node_of_a_pod_becomes_a_voter_and_then_the_copy_of_the_passphrase_is_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, secrets: Secrets
 ) -> None:
     voters = ["voter-0"]
+    ids = {"voter-0": "0", "voter-1-0123abcd": "1", "voter-1-deadbeef": "2", "web-0123abcd": "3"}
+    hosts = {"voters-0.voters": ("voter-0", "0")}
 
     def step() -> None:
         controller.Controller(0).step(VoterPod("mesh", "voters-0", tmp_path / "node"))
 
     def read(*arguments: object) -> SimpleNamespace:
         rows = [SimpleNamespace(name=name, responds=True, role="follower") for name in voters]
-        return SimpleNamespace(voters=rows, nodes=[])
+        nodes = [
+            msgspec.structs.replace(ALIVE, name=name, id=ids[name], voter=name in voters) for name in ids
+        ]
+        return SimpleNamespace(voters=rows, nodes=nodes)
 
     secrets["mesh-plan"] = plan_secret(voters=2)
     prepare(VoterPod("mesh", "voters-0", tmp_path / "node"), tmp_path / "token")
@@ -104,10 +107,18 @@ def test_the_copy_of_the_passphrase_is_deleted_when_every_pod_is_a_voter(
         monkeypatch.setattr(controller, name, lambda argument: True)
     monkeypatch.setattr(VoterPod, "read", read)
     monkeypatch.setattr(VoterPod, "run", lambda pod, *words, root: voters.append(words[-1]))
+    monkeypatch.setattr(membership, "node_at", lambda host, port: hosts.get(host))
+    monkeypatch.setattr(api, "active_pods", lambda selector: {})
+    secrets["mesh"]["node.1"] = b"voter-1-deadbeef"
     step()
-    secrets["mesh"]["node.1"] = b"voter-1"
+    # A worker, and a node whose name the voters have recorded for another key.
+    for node in (("web-0123abcd", "3"), ("voter-1-deadbeef", "4")):
+        hosts["voters-1.voters"] = node
+        step()
+    assert voters == ["voter-0"]
+    hosts["voters-1.voters"] = "voter-1-0123abcd", "1"
     step()
-    assert voters == ["voter-0", "voter-1"] and "unlock" in secrets
+    assert voters == ["voter-0", "voter-1-0123abcd"] and "unlock" in secrets
     step()
     assert "unlock" not in secrets and "root" in secrets
 
@@ -152,3 +163,77 @@ async def test_a_worker_joins_once_and_starts_again_if_its_token_was_replaced(tm
     token_file.unlink()
     join_worker(folder, token_file)
     assert MemberFolder.open(folder).enrolment().identity.name == "web"
+    assert (tmp_path / "worker.invalid-1/join.body").exists()
+
+
+async def test_a_voter_renames_its_folder_only_for_a_newer_signed_list_without_it(
+    tmp_path: Path, secrets: Secrets
+) -> None:
+    folder = tmp_path / "c"
+
+    def signed_list() -> bytes:
+        current = membership.known_voters(machines.context("hub")).current
+        return b"" if current is None else current.encode()
+
+    def start(entry: bytes) -> None:
+        secrets["mesh"] = {"voter-list": entry, "retired.2": b"c", "token.voter-2": b"token"}
+        prepare(VoterPod("mesh", "voters-2", folder), tmp_path / "token")
+
+    async with founded(tmp_path, "hub") as machines:
+        await machines.join("b", "c")
+        async with machines.admin() as admin:
+            await admin.add("b")
+            await until(signed_list)
+            earlier = signed_list()
+            await admin.add("c")
+            await machines.stop("c")
+            await admin.remove("c")
+        await until(lambda: membership.known_voters(machines.context("hub")).number == 3)
+        newer = signed_list()
+    files = {path.relative_to(folder) for path in folder.rglob("*")}
+    forged = newer[:-1] + bytes([newer[-1] ^ 1])
+    for entry in (b"", b"\xff", *map(b64encode, (b"junk", earlier, forged))):
+        start(entry)
+        assert folder.exists()
+    start(b64encode(newer))
+    renamed = tmp_path / "c.invalid-1"
+    assert not folder.exists() and {path.relative_to(renamed) for path in renamed.rglob("*")} == files
+
+
+def test_a_release_that_is_being_restored_creates_no_mesh(tmp_path: Path, secrets: Secrets) -> None:
+    secrets["mesh-plan"] = plan_secret(restore=True)
+    with pytest.raises(ConfigError, match="copy a backup of a voter"):
+        prepare(VoterPod("mesh", "voters-0", tmp_path / "node"), tmp_path / "token")
+    assert not (tmp_path / "node").exists() and "mesh" not in secrets
+
+
+@pytest.mark.deploy
+@pytest.mark.timeout(300)
+async def test_links_follow_the_values(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, secrets: Secrets
+) -> None:
+    def release(site: str, other: str, links: PlannedLinks) -> tuple[bool, list[str]]:
+        secrets[f"{site}-plan"] = plan_secret(f'[links.{other}]\nrelay = "nats://127.0.0.1:1"\n', links=links)
+        pod = VoterPod(site, "voters-0", tmp_path / site / "hub")
+        is_applied = apply_rules(pod) and apply_links(pod, read_link_tokens(pod))
+        return is_applied, [row.summary.site for row in pod.read(LinkListing, "link", "ls").links]
+
+    async with founded(tmp_path / "harbour", "hub") as machines:
+        monkeypatch.setenv("MESHFOLD_NATS", machines.server.url)
+        invite = PlannedLinks(invite={"ship": PlannedInvite(own_name="harbour")})
+        await asyncio.to_thread(release, "harbour", "ship", invite)
+        token = secrets["harbour-links"]["ship"]
+        await asyncio.to_thread(release, "harbour", "ship", invite)
+        assert secrets["harbour-links"] == {"ship": token}
+        await asyncio.to_thread(release, "harbour", "ship", PlannedLinks())
+        assert secrets["harbour-links"] == {}
+    async with founded(tmp_path / "ship", "hub") as machines:
+        monkeypatch.setenv("MESHFOLD_NATS", machines.server.url)
+        join = PlannedLinks(join={"harbour": PlannedJoin("link", own_name="ship")})
+        assert await asyncio.to_thread(release, "ship", "harbour", join) == (False, [])
+        assert "the Secret link has no token of harbour" in caplog.text
+        secrets["link"] = {"token": token}
+        assert await asyncio.to_thread(release, "ship", "harbour", join) == (True, ["harbour"])
+        del secrets["link"]
+        assert await asyncio.to_thread(release, "ship", "harbour", join) == (True, ["harbour"])
+        assert await asyncio.to_thread(release, "ship", "harbour", PlannedLinks()) == (True, [])

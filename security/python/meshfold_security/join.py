@@ -23,6 +23,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import os
+import re
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -45,6 +46,7 @@ __all__ = (
     "JoinToken",
     "check_response_signature",
     "new_body",
+    "of_fleet",
     "open_request",
 )
 
@@ -86,6 +88,8 @@ class JoinToken(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     #: whether several nodes can join; each is named `name`, a dash,
     #: and eight hex digits of the hash of its key
     fleet: bool = False
+    #: the PEM certificates with which the node verifies the server at `url`; empty for those of its system
+    server_ca: bytes = b""
 
     @property
     def id(self) -> bytes:
@@ -144,6 +148,11 @@ class JoinToken(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 _TOKEN: Final = Codec("join.token", JoinToken)
+
+
+def of_fleet(fleet: str, name: str) -> bool:
+    """Whether a node of this name can have joined with a fleet token for the name `fleet`."""
+    return re.fullmatch(f"{re.escape(fleet)}-[0-9a-f]{{{FLEET_SUFFIX_CHARS}}}", name) is not None
 
 
 def _claims(token: JoinToken) -> bytes:

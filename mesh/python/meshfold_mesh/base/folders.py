@@ -21,7 +21,17 @@ __all__ = ("FolderLock", "check_links", "is_trusted", "lock_folder", "state_fold
 
 #: A folder with one of these files is a state directory.
 STATE_FILES: Final = frozenset(
-    {"lock", "context.json", "authority", "member.json", "join.body", "identity", "root.key", VERSION_FILE}
+    {
+        "lock",
+        "context.json",
+        "authority",
+        "member.json",
+        "join.body",
+        "identity",
+        "root.key",
+        "nats-ca.crt",
+        VERSION_FILE,
+    }
 )
 #: Entries that exist in an empty file system.
 IGNORED: Final = frozenset({"lost+found"})

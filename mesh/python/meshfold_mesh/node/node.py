@@ -78,6 +78,7 @@ from meshfold_mesh.rpc.election import Election
 from meshfold_mesh.rpc.write_client import WriteResponse
 from meshfold_mesh.telemetry import TelemetrySettings
 from meshfold_mesh.telemetry.app_spans import active_traceparent
+from meshfold_security.join import of_fleet
 
 if TYPE_CHECKING:
     from meshfold_core.flow.mailbox import DeliveryMode, OrderingPolicy
@@ -192,7 +193,8 @@ class Node:
         `WiringError`.
 
         :param name: the name of the node. Defaults to the name under which this machine joined the mesh, or
-            to `operator`
+            to `operator`. On a node that has joined with a token for several nodes, such as `shop-3fa81c07`,
+            the token's name `shop` also selects that node
         :param replicas: allow several processes to run under this name from one state directory, as the
             workers of a web server do. Each replica has its own keys and outbox, and the permissions of the
             member. Only one replica at a time runs the handlers. The voters must be reachable when a replica
@@ -218,8 +220,11 @@ class Node:
         )
         options = {"name": name, "nats": nats, "creds": _path_text(creds), "dir": _path_text(state_dir)}
         mesh_context, chosen = find_mesh(context, None if config is None else Path(config), options)
+        name = chosen.name
+        if name and mesh_context.authority_dir is None and of_fleet(name, mesh_context.member):
+            name = mesh_context.member
         return cls(
-            chosen.name or mesh_context.member or OPERATOR,
+            name or mesh_context.member or OPERATOR,
             mesh_context,
             telemetry=telemetry,
             wait_s=wait,

@@ -27,11 +27,15 @@ class TlsFiles:
     def __init__(
         self, ca: str | Path | None = None, cert: str | Path | None = None, key: str | Path | None = None
     ) -> None:
-        self._ca = ca
+        self.ca = ca
         self._cert = cert
         self._key = key
         self._contents = self._read()
         self._context = self._load()
+
+    def with_default_ca(self, ca: Path) -> TlsFiles:
+        """Return these files, with `ca` unless they have one. Raises the same errors as the constructor."""
+        return self if self.ca else TlsFiles(ca, self._cert, self._key)
 
     def context(self) -> ssl.SSLContext:
         """Return the TLS context for the next connection.
@@ -70,22 +74,22 @@ class TlsFiles:
         try:
             return [
                 Path(path).read_bytes()
-                for path in (self._ca, self._cert, self._key)
+                for path in (self.ca, self._cert, self._key)
                 if path and Path(path).is_file()
             ]
         except OSError:
             return []
 
     def _load(self) -> ssl.SSLContext:
-        for path in (self._ca, self._cert, self._key):
+        for path in (self.ca, self._cert, self._key):
             if path is not None and not Path(path).is_file():
                 raise ConfigError(f"no file {path}", item=str(path))
         try:
-            context = ssl.create_default_context(cafile=str(self._ca) if self._ca else None)
+            context = ssl.create_default_context(cafile=str(self.ca) if self.ca else None)
             if self._cert is not None:
                 context.load_cert_chain(str(self._cert), str(self._key) if self._key else None)
         except (ssl.SSLError, OSError) as error:
             raise ConfigError(
-                f"TLS files cannot be used: {error}", item=str(self._cert or self._ca)
+                f"TLS files cannot be used: {error}", item=str(self._cert or self.ca)
             ) from error
         return context

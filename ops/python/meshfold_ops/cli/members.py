@@ -334,9 +334,13 @@ def invite(
 
     Example: meshfold invite edge-1 --for 1h --out edge-1.token
     """
+    from msgspec import structs
+
     from meshfold_mesh.base.files import write_private
+    from meshfold_mesh.member.config.find_mesh import find_mesh
     from meshfold_mesh.member.enrolment import AuthorityFolder, capabilities_for
     from meshfold_mesh.member.enrolment.invites import Invites
+    from meshfold_mesh.member.enrolment.server_ca import ca_for_token
     from meshfold_ops.cli.issuer_context import issuing_context
 
     chosen = issuing_context(context)
@@ -348,6 +352,8 @@ def invite(
         _list_or_withdraw(chosen, invites, withdraw, now_ms, as_json=as_json)
         return
     wanted = _check_invited(name, uses, operator=operator)
+    url = _url_of(nats or chosen.url)
+    server_ca = ca_for_token(find_mesh(chosen.path, None, {})[0].tls) if "tls://" in url else b""
     token = invites.make(
         mesh=chosen.mesh,
         name=wanted,
@@ -355,11 +361,12 @@ def invite(
         capabilities=()
         if no_grants
         else capabilities_for(wanted, is_open=authority.is_open, operator=operator),
-        url=_url_of(nats or chosen.url),
+        url=url,
         expires_ms=now_ms + int(parse_duration(for_, "--for") * 1000),
         uses=uses,
     )
     _query_voters(chosen, lambda node: node.admin.query(INVITE_PUT, invites.offer(token.id)))
+    token = structs.replace(token, server_ca=server_ca)
     document = {
         "mesh": chosen.mesh,
         "node": name,

@@ -21,6 +21,7 @@ from meshfold_mesh.member.config.nats_login import (
 from meshfold_mesh.member.config.settings import NodeSettings, load_settings
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment import MemberFolder
+from meshfold_mesh.member.enrolment.server_ca import with_saved_ca
 
 __all__ = ("find_mesh", "with_settings")
 
@@ -73,11 +74,12 @@ def with_settings(context: Context, settings: NodeSettings, environ: Mapping[str
     """
     if environ.get("NATS_CONTEXT"):
         settings = nats_context(environ["NATS_CONTEXT"], settings, environ)
+    url = settings.nats or context.url
     return dataclasses.replace(
         context,
-        url=settings.nats or context.url,
+        url=url,
         login=configured_login(settings, environ),
-        tls=configured_tls(settings),
+        tls=with_saved_ca(configured_tls(settings), context.state_dir, url),
         app=settings.app or "",
         app_version=settings.app_version or "",
         temporary_state=settings.temporary_state,

@@ -18,11 +18,12 @@ from meshfold_core.logs import get_logger
 from meshfold_core.ports.transport import Transport
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
-from meshfold_mesh.base.files import write_private
+from meshfold_mesh.base.files import as_config_error, write_private
 from meshfold_mesh.base.folders import state_folder
 from meshfold_mesh.member.enrolment.grant_files import save_grants
 from meshfold_mesh.member.enrolment.member_folder import MEMBER_FILE, MemberFile, MemberFolder
 from meshfold_mesh.member.enrolment.restart_state import RestartState
+from meshfold_mesh.member.enrolment.server_ca import SERVER_CA_FILE, with_saved_ca
 from meshfold_mesh.member.enrolment.voter_state import VOTER_LIST_FILE
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.transport import Login, NatsTransport, TlsFiles
@@ -72,7 +73,7 @@ async def join(
 
     :param login: a login for servers that do not use this mesh's JWTs
     :param url: the server's URL, instead of the token's
-    :param tls: for servers whose certificate is signed by a private CA
+    :param tls: for servers whose certificate is signed by a private CA that the token does not contain
     :param wait_s: seconds to wait for a server that cannot be reached, and for voters that do not respond
     :raises ConfigError: if the token is malformed, expired, used or altered, or the folder cannot be used
     :raises TransportClosed: if the server cannot be reached
@@ -96,7 +97,11 @@ async def join(
         )
     key = Ed25519PrivateKey.from_private_bytes(token.login_key) if token.login_key else None
     chosen = login or (Login(jwt=lambda: token.login_jwt, sign=key.sign) if key else Login())
-    if tls is not None:
+    if token.server_ca:
+        with as_config_error("save the CA of the server"):
+            folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            write_private(folder / SERVER_CA_FILE, token.server_ca)
+    if (tls := with_saved_ca(tls, folder, url or token.url)) is not None:
         chosen = chosen.over(tls)
     transport = NatsTransport(
         url or token.url,
@@ -212,8 +217,8 @@ def _prepare(folder: Path, token: JoinToken) -> tuple[NodeKeys, bytes, bool]:
 
 
 def _remove_pending(folder: Path) -> None:
-    """Remove the files that `_prepare` wrote. The folder stays."""
-    for path in (folder / "join.body", *folder.glob("*.key")):
+    """Remove the files of an unfinished join. The folder stays."""
+    for path in (folder / "join.body", folder / SERVER_CA_FILE, *folder.glob("*.key")):
         path.unlink(missing_ok=True)
 
 

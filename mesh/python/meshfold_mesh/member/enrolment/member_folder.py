@@ -7,6 +7,7 @@ login.jwt                     login for the broker, replaced before it expires
 narrow.jwt                    non-expiring login that can only request a new one,
                               for when the other is rejected
 member.json                   mesh, cluster, servers, site, roots, issuers, voters
+nats-ca.crt                   the CA of the servers, if the token had one
 authority/                    only at a voter: its issuer
 """
 

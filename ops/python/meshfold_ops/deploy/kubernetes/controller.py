@@ -1,6 +1,6 @@
 """Reconciles the mesh with its Helm release.
 
-Each voter pod reports its node, and only the pod of the leader makes changes.
+Only the pod of the leader makes changes.
 """
 
 from __future__ import annotations
@@ -10,15 +10,22 @@ import re
 import time
 from typing import Final, NamedTuple
 
+from msgspec import structs
+
+from meshfold_core.errors import ConfigError
 from meshfold_mesh.protocol.members import RecordedMember, RecordedMembers
+from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.voters import VoterListing
 from meshfold_ops.deploy.kubernetes import api
-from meshfold_ops.deploy.kubernetes.plan import gone_members, of_fleet, voter_changes
+from meshfold_ops.deploy.kubernetes.membership import known_voters, publish_voter_list, wanted_voters
+from meshfold_ops.deploy.kubernetes.plan import gone_members, voter_changes
 from meshfold_ops.deploy.kubernetes.pod import VoterPod, log
 from meshfold_ops.deploy.kubernetes.prepare import authority_of, publish_mesh
 from meshfold_ops.deploy.kubernetes.probes import leads
+from meshfold_ops.deploy.kubernetes.release_links import apply_links, read_link_tokens
 from meshfold_ops.deploy.kubernetes.release_rules import apply_rules
 from meshfold_ops.deploy.kubernetes.tokens import renew_tokens
+from meshfold_security.join import of_fleet
 
 __all__ = ("Controller",)
 
@@ -53,47 +60,65 @@ class Controller:
 
         :raises ConfigError: if a command or the Kubernetes API fails; the next step tries again
         """
-        if (node := pod.node()) is None:
+        if (context := pod.context()) is None:
             return
         publish_mesh(pod)
-        pod.publish({f"node.{pod.ordinal}": node})
+        known = known_voters(context)
         authority = authority_of(pod)
         if authority is None or not leads(self._port):
             self._checked = None
             self._gone = {}
+            _require_majority(pod, len(known.voters))
             return
         # A NATS server that starts must know the revoked logins.
         pod.publish({"accounts.conf": authority.accounts.config()})
+        publish_voter_list(pod, known)
         workers = _worker_objects(pod)
+        link_tokens = read_link_tokens(pod)
+        inputs = pod.plan, workers, api.active_pods(pod.plan.selector_of("voters")), link_tokens
         has_passphrase = pod.has_passphrase()
-        if (
-            self._checked == (pod.plan, pod.entries, workers, has_passphrase)
-            and time.monotonic() < self._next_check
-        ):
+        if self._checked == (inputs, pod.entries, has_passphrase) and time.monotonic() < self._next_check:
             return
         # Apply the rules first, so that a new kind of worker has its permissions before it gets its token.
         has_rules = apply_rules(pod)
         renew_tokens(pod)
-        has_settled_voters = _change_voters(pod, has_passphrase)
+        has_links = apply_links(pod, link_tokens)
+        members = pod.read(RecordedMembers, "node", "ls").nodes
+        wanted = wanted_voters(pod, self._port, members)
+        has_settled_voters = _change_voters(pod, wanted, has_passphrase)
         if has_settled_voters and has_passphrase and pod.plan.delete_root_secret:
             api.delete_secret(pod.plan.root_secret)
             has_passphrase = False
             log.info("deleted the Secret %s, because no voter has to be changed", pod.plan.root_secret)
-        has_settled_members = self._retire_members(pod, workers)
-        checked = pod.plan, pod.entries, workers, has_passphrase
-        settled = has_settled_voters and has_settled_members and has_rules and self._checked == checked
+        has_settled_members = pod.plan.restore or self._retire_members(pod, workers, members, wanted)
+        checked = inputs, pod.entries, has_passphrase
+        settled = (
+            has_settled_voters
+            and has_settled_members
+            and has_rules
+            and has_links
+            and self._checked == checked
+        )
         self._checked = checked
         self._next_check = time.monotonic() + (CHECK_S if settled else GONE_S)
 
-    def _retire_members(self, pod: VoterPod, workers: dict[str, _WorkerObjects]) -> bool:
+    def _retire_members(
+        self,
+        pod: VoterPod,
+        workers: dict[str, _WorkerObjects],
+        recorded: list[RecordedMember],
+        wanted: list[str | None],
+    ) -> bool:
         """Retire the members whose state directories are gone.
 
         Return True if there are no such members and every pod has a live member.
         """
-        members = [row for row in pod.read(RecordedMembers, "node", "ls").nodes if not row.voter]
+        # A member with replicas, such as a web server, may run only as those.
+        alive = {member_of(row.name) for row in recorded if row.alive}
+        members = [structs.replace(row, alive=row.name in alive) for row in recorded if not row.voter]
         now = time.monotonic()
         all_alive = True
-        gone = _former_voters(pod, members)
+        gone = _former_voters(wanted, members)
         for kind, (pods, claims) in workers.items():
             ours = [row for row in members if of_fleet(kind, row.name)]
             if not ours and kind not in pod.plan.workers:
@@ -125,14 +150,18 @@ def _worker_objects(pod: VoterPod) -> dict[str, _WorkerObjects]:
     }
 
 
-def _wanted_voters(pod: VoterPod) -> list[str | None]:
-    return [pod.entries.get(f"node.{ordinal}") for ordinal in range(pod.plan.voters)]
+def _require_majority(pod: VoterPod, present: int) -> None:
+    if 2 * pod.plan.voters <= present:
+        raise ConfigError(
+            f"voters.replicas is {pod.plan.voters}, which is no majority of the {present} voters",
+            fix=f"set it back to {present}. Reduce the voters by two at a time, and keep three",
+            item="voters.replicas",
+        )
 
 
-def _change_voters(pod: VoterPod, has_passphrase: bool) -> bool:
+def _change_voters(pod: VoterPod, wanted: list[str | None], has_passphrase: bool) -> bool:
     """Make the nodes of the pods the voters. Return True if they all were already, and no others."""
     voters = pod.read(VoterListing, "voter", "ls").voters
-    wanted = _wanted_voters(pod)
     # A learner is a voter that is still being added. Adding it again continues that.
     responds = {row.name: row.responds for row in voters if row.role != "learner" or row.name not in wanted}
     changes = voter_changes(wanted, responds)
@@ -145,19 +174,13 @@ def _change_voters(pod: VoterPod, has_passphrase: bool) -> bool:
         )
         return False
     for verb, name in changes:
-        for key in [key for key, node in pod.entries.items() if key.startswith("node.") and node == name]:
-            if verb == "remove":
-                # If the pod returns with its volume, it must join as a new node.
-                pod.publish({key.replace("node.", "retired."): name})
-                pod.delete(key)
         pod.run("voter", verb, name, root=True)
         log.info("voter %s %s: done", verb, name)
     return not changes and None not in wanted
 
 
-def _former_voters(pod: VoterPod, members: list[RecordedMember]) -> set[str]:
+def _former_voters(wanted: list[str | None], members: list[RecordedMember]) -> set[str]:
     """Return the ids of the silent members that ran in a voter's pod, and no longer have one."""
-    wanted = _wanted_voters(pod)
     return {
         row.id
         for row in members

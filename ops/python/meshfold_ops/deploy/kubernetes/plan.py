@@ -2,18 +2,39 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 import msgspec
 
 from meshfold_mesh.protocol.members import InviteRow, RecordedMember
-from meshfold_security.join import FLEET_SUFFIX_CHARS
 
-__all__ = ("TOKEN_DAYS", "Plan", "gone_members", "is_due", "of_fleet", "voter_changes")
+__all__ = ("TOKEN_DAYS", "Plan", "gone_members", "is_due", "voter_changes")
 
 TOKEN_DAYS: Final = 30
+
+
+class PlannedJoin(msgspec.Struct, frozen=True, rename="camel"):
+    """An item of the value `links.join`."""
+
+    existing_secret: str
+    token_key: str = "token"
+    own_name: str = msgspec.field(default="", name="as")
+
+
+class PlannedInvite(msgspec.Struct, frozen=True, rename="camel"):
+    """An item of the value `links.invite`."""
+
+    uses: int = 1
+    valid_for: str = "1d"
+    own_name: str = msgspec.field(default="", name="as")
+
+
+class PlannedLinks(msgspec.Struct, frozen=True):
+    """The value `links`: the sites to join by name, and the tokens to create by the name of their link."""
+
+    join: dict[str, PlannedJoin] = {}
+    invite: dict[str, PlannedInvite] = {}
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -37,6 +58,11 @@ class Plan(msgspec.Struct, frozen=True):
     delete_root_secret: bool
     #: the text of the rules; empty if the release has none
     rules: str = ""
+    #: the texts of the files that the rules name, by path
+    gateway_files: dict[str, str] = {}
+    links: PlannedLinks = PlannedLinks()
+    #: whether the mesh is being restored from backups
+    restore: bool = False
 
     def selector_of(self, kind: str) -> str:
         """Return the label selector of the pods and volume claims of a kind of workers."""
@@ -45,7 +71,9 @@ class Plan(msgspec.Struct, frozen=True):
     def tokens(self) -> list[str]:
         """Return the entries of the join tokens that pods need, each as `token.NAME`."""
         voters = (f"voter-{ordinal}" for ordinal in range(self.voters))
-        return [f"token.{name}" for name in (*voters, *self.workers)]
+        # New workers would process an incomplete store.
+        workers = () if self.restore else self.workers
+        return [f"token.{name}" for name in (*voters, *workers)]
 
 
 def voter_changes(wanted: Sequence[str | None], responds: Mapping[str, bool]) -> list[tuple[str, str]]:
@@ -58,11 +86,6 @@ def voter_changes(wanted: Sequence[str | None], responds: Mapping[str, bool]) ->
     added = [("add", name) for name in wanted if name is not None and name not in responds]
     extra = [] if None in wanted else [name for name in responds if name not in wanted]
     return added + [("remove", name) for name in sorted(extra, key=responds.__getitem__)]
-
-
-def of_fleet(fleet: str, name: str) -> bool:
-    """Whether a node of this name joined with the token `fleet`."""
-    return re.fullmatch(f"{re.escape(fleet)}-[0-9a-f]{{{FLEET_SUFFIX_CHARS}}}", name) is not None
 
 
 def gone_members(

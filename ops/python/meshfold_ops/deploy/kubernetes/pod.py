@@ -36,11 +36,12 @@ class VoterPod:
 
     def __init__(self, secret: str, name: str, folder: Path) -> None:
         self.secret = secret
-        self.ordinal = int(name.rpartition("-")[2])
+        self._stateful_set, _, ordinal = name.rpartition("-")
+        self.ordinal = int(ordinal)
         self.folder = folder
-        self.entries = {key: raw.decode() for key, raw in api.read_secret(secret).items()}
+        self.entries = {key: raw.decode(errors="replace") for key, raw in api.read_secret(secret).items()}
         if (plan := api.read_secret(f"{secret}-plan").get("plan")) is None:
-            raise ConfigError(f"the Secret {secret}-plan has no plan", fix="run `helm upgrade` to restore it")
+            raise ConfigError(f"the Secret {secret}-plan has no plan", fix="apply the chart again")
         self.plan = msgspec.json.decode(plan, type=Plan)
 
     def publish(self, entries: dict[str, str]) -> None:
@@ -53,6 +54,10 @@ class VoterPod:
         """Delete entries from the release's Secret."""
         api.update_secret(self.secret, dict.fromkeys(keys))
         self.entries = {key: text for key, text in self.entries.items() if key not in keys}
+
+    def host_of(self, ordinal: int) -> str:
+        """Return the DNS name of a voter's pod."""
+        return f"{self._stateful_set}-{ordinal}.{self._stateful_set}"
 
     def context(self) -> Context | None:
         """Return the mesh of the pod's node, or None if the node has not joined one."""
@@ -79,10 +84,10 @@ class VoterPod:
             item=plan.root_secret,
         )
 
-    def read(self, kind: type[T], *arguments: str, given: bytes = b"") -> T:
+    def read(self, kind: type[T], *arguments: str) -> T:
         """Run a `meshfold` command, and return its JSON document as a `kind`."""
         try:
-            return msgspec.convert(self.run(*arguments, given=given), kind)
+            return msgspec.convert(self.run(*arguments), kind)
         except msgspec.ValidationError as error:
             raise ConfigError(
                 f"`meshfold {' '.join(arguments)}` printed unexpected output: {error}"
@@ -109,8 +114,9 @@ class VoterPod:
             done = subprocess.run(command, input=given, capture_output=True, timeout=COMMAND_S, check=False)
         except subprocess.TimeoutExpired:
             raise ConfigError(f"`meshfold {' '.join(arguments)}` took over {COMMAND_S:.0f} s") from None
-        # A listing exits with 1 if something in it is wrong.
-        if done.returncode == 0 or (done.returncode == 1 and "ls" in arguments and done.stdout):
+        # A listing exits with 1 if something in it is wrong, and so do the rules if a gateway rejects them.
+        is_report = "ls" in arguments or arguments[0] in ("plan", "apply")
+        if done.returncode == 0 or (done.returncode == 1 and is_report and done.stdout):
             document = json.loads(done.stdout)
             if "error" not in document:
                 return document

@@ -1,4 +1,4 @@
-"""Queries the health endpoints of nodes."""
+"""Queries the health endpoints of nodes and NATS servers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import httpx
 
 from meshfold_core.errors import ConfigError
 
-__all__ = ("leads", "require_voter")
+__all__ = ("is_clustered", "leads", "node_at", "require_voter")
 
 TIMEOUT_S: Final = 10.0
 
@@ -21,6 +21,18 @@ def leads(port: int) -> bool:
     return (
         re.search(r'^meshfold_consensus_is_leader\{group="control",.* 1\.0$', page, re.MULTILINE) is not None
     )
+
+
+def node_at(host: str, port: int) -> tuple[str, str] | None:
+    """Return the name and the id of the node at a host, or None if none responds."""
+    page = _get(host, port, "/metrics")
+    labels = re.search(r'^meshfold_node_info\{id="(\w+)",.*node="([^"]+)"', page, re.MULTILINE)
+    return None if labels is None else (labels[2], labels[1])
+
+
+def is_clustered(host: str, port: int) -> bool:
+    """Whether a NATS server responds at this monitoring port, and is configured as part of a cluster."""
+    return '"cluster_port"' in _get(host, port, "/varz")
 
 
 def require_voter(host: str, port: int) -> None:

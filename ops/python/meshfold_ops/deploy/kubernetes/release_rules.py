@@ -1,10 +1,14 @@
-"""Keeps the rules of the mesh in sync with the `rules` value of the release."""
+"""Keeps the rules of the mesh in sync with the values `rules` and `gatewayFiles` of the release."""
 
 from __future__ import annotations
 
+import tempfile
+from pathlib import Path
 from typing import Final
 
 from meshfold_core.errors import ConfigError
+from meshfold_mesh.base.files import as_config_error
+from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.rules import RulesPlan
 from meshfold_ops.deploy.kubernetes.pod import VoterPod, log
 
@@ -13,6 +17,16 @@ __all__ = ("apply_rules",)
 #: This entry of the release's Secret records that the current rules may come from the chart's values.
 #: Removing the value then removes the rules too.
 FROM_VALUES: Final = "rules-from-values"
+
+
+class _GatewayOutcome(Record, frozen=True):
+    node: str
+    outcome: str
+    details: tuple[str, ...] = ()
+
+
+class _PlanOutput(RulesPlan, frozen=True, kw_only=True):
+    gateways: list[_GatewayOutcome]
 
 
 def apply_rules(pod: VoterPod) -> bool:
@@ -24,18 +38,33 @@ def apply_rules(pod: VoterPod) -> bool:
         The previous rules then remain in effect, and the controller continues
     :raises ConfigError: if the Kubernetes API fails
     """
-    text = pod.plan.rules.encode()
+    text = pod.plan.rules
     if text:
         pod.publish({FROM_VALUES: "yes"})
     elif FROM_VALUES not in pod.entries:
         return True
     try:
-        if pod.read(RulesPlan, "plan", "/dev/stdin", given=text).differs:
-            applied = pod.read(RulesPlan, "apply", "/dev/stdin", given=text)
-            log.info("applied the rules as revision %d", applied.revision)
+        with as_config_error("write the rules"), tempfile.TemporaryDirectory() as folder:
+            _apply(pod, Path(folder))
     except ConfigError as error:
         log.error("the value `rules` is not in force: %s", error)
         return False
     if not text:
         pod.delete(FROM_VALUES)
     return True
+
+
+def _apply(pod: VoterPod, folder: Path) -> None:
+    # The schema of the values allows no path that leaves the folder.
+    for name, text in (pod.plan.gateway_files | {"rules.toml": pod.plan.rules}).items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(text.encode())
+    planned = pod.read(_PlanOutput, "plan", f"{folder}/rules.toml")
+    if not planned.differs:
+        return
+    # One gateway must not hold back the rules of all nodes. It keeps its previous file.
+    for gateway in planned.gateways:
+        if gateway.outcome == "rejected":
+            log.error("%s rejects its gateway file: %s", gateway.node, "; ".join(gateway.details))
+    applied = pod.read(RulesPlan, "apply", f"{folder}/rules.toml", "--wait=0s")
+    log.info("applied the rules as revision %d", applied.revision)

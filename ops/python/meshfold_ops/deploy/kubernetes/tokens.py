@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 
+from meshfold_core.errors import ConfigError
 from meshfold_mesh.member.enrolment.invites import USES_MAX
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.members import InviteList
@@ -18,6 +20,13 @@ class _NewToken(Record, frozen=True):
     token: str
 
 
+def _id_of(token: str) -> str:
+    """Return an empty id for a damaged token, which is then replaced."""
+    with contextlib.suppress(ConfigError):
+        return JoinToken.decode(token).id.hex()
+    return ""
+
+
 def renew_tokens(pod: VoterPod) -> None:
     """Create missing tokens, replace those that are due, and withdraw those that the release no longer needs.
 
@@ -26,9 +35,7 @@ def renew_tokens(pod: VoterPod) -> None:
     :raises ConfigError: if a command or the Kubernetes API fails
     """
     invites = {row.id: row for row in pod.read(InviteList, "invite", "--list").invites}
-    ids = {
-        key: JoinToken.decode(text).id.hex() for key, text in pod.entries.items() if key.startswith("token.")
-    }
+    ids = {key: _id_of(text) for key, text in pod.entries.items() if key.startswith("token.")}
     for key in ids.keys() - pod.plan.tokens():
         for invite in [row for row in invites.values() if row.name == key.split(".")[1]]:
             pod.run("invite", f"--withdraw={invites.pop(invite.id).id}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from pathlib import Path
 
 from meshfold_core.errors import ConfigError
@@ -11,6 +10,7 @@ from meshfold_mesh.base.files import read_named_text
 from meshfold_mesh.member.config import configured_login, configured_tls, load_settings
 from meshfold_mesh.member.enrolment import MemberFolder
 from meshfold_mesh.member.enrolment.join_client import join
+from meshfold_ops.deploy.kubernetes.invalid_folders import rename_invalid
 from meshfold_security.join import TOKEN_TEXT_MAX
 
 __all__ = ("join_worker",)
@@ -29,7 +29,8 @@ def join_worker(folder: Path, token_file: Path) -> None:
     tls = configured_tls(settings)
     try:
         asyncio.run(join(token, folder, login=login, url=settings.nats, tls=tls))
-    except ConfigError:
+    except ConfigError as error:
         # The controller may have replaced the token. An unfinished join would reject the new one.
-        shutil.rmtree(folder, ignore_errors=True)
+        if error.fields.get("item") == "--dir":
+            rename_invalid(folder, "an earlier join cannot be finished")
         raise
