@@ -66,10 +66,17 @@ services:
   jaeger:
     image: ${JAEGER_IMAGE:-jaegertracing/jaeger:2.12.0}
     profiles: [traces]
+    # With its default storage, Jaeger finds nothing for `error=true`.
+    command:
+      - --config=/etc/jaeger.yaml
+      - --set=receivers.otlp.protocols.http.endpoint=0.0.0.0:4318
+      - --set=extensions.jaeger_query.http.endpoint=0.0.0.0:16686
+    volumes: ["./examples/applications/plant/jaeger.yaml:/etc/jaeger.yaml:ro"]
+    tmpfs: [/tmp]
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    # Jaeger has no login, so only this machine can open it. It keeps the traces in memory.
+    # Jaeger has no login, so only this machine can open it. It keeps the traces in memory, for two hours.
     ports: ["127.0.0.1:16686:16686"]
     restart: unless-stopped
 
