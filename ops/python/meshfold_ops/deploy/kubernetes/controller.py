@@ -79,11 +79,12 @@ class Controller:
         has_passphrase = pod.has_passphrase()
         if self._checked == (inputs, pod.entries, has_passphrase) and time.monotonic() < self._next_check:
             return
+        # During an outage, the step ends here. The list of tokens would be that of this volume only.
+        members = pod.read(RecordedMembers, "node", "ls").nodes
         # Apply the rules first, so that a new kind of worker has its permissions before it gets its token.
         has_rules = apply_rules(pod)
         renew_tokens(pod)
         has_links = apply_links(pod, link_tokens)
-        members = pod.read(RecordedMembers, "node", "ls").nodes
         wanted = wanted_voters(pod, self._port, members)
         has_settled_voters = _change_voters(pod, wanted, has_passphrase)
         if has_settled_voters and has_passphrase and pod.plan.delete_root_secret:
