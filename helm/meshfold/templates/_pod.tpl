@@ -217,7 +217,7 @@
   command: [env, --block-signal=TERM, python, -I, -m, meshfold_ops.deploy.kubernetes, {{ index . 1 }}]
   workingDir: /
   terminationMessagePolicy: FallbackToLogsOnError
-  resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 512Mi}}
+  resources: {requests: {cpu: {{ ternary "10m" "100m" (eq (index . 1) "reload") }}, memory: 64Mi}, limits: {memory: 512Mi}}
   securityContext: {{- toYaml $.Values.securityContext | nindent 4 }}
 {{- end -}}
 
