@@ -48,6 +48,8 @@ FOREIGN = {
     "meshfold.clock": "a WebAssembly import",
     "meshfold.random": "a WebAssembly import",
     "--max-bytes": "an option of the nats command",
+    "--container": "an option of kubectl",
+    "mesh.restore": "a value of the Helm chart",
     "omit_defaults": "an option of msgspec",
     **dict.fromkeys(("ns", "nsu", "i", "g"), "a part of an OPC UA node id"),
 }
