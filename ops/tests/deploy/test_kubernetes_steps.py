@@ -19,6 +19,7 @@ from mesh.tests.support.separate_folders import founded
 from mesh.tests.support.waiting import until
 from meshfold.core.errors import ConfigError
 from meshfold_mesh.member.enrolment import MemberFolder
+from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.protocol.rules import Revision
 from meshfold_ops.deploy.kubernetes import api, controller, membership
 from meshfold_ops.deploy.kubernetes.passphrase import store_passphrase
@@ -172,7 +173,7 @@ async def test_a_voter_renames_its_folder_only_for_a_newer_signed_list_without_i
     folder = tmp_path / "c"
 
     def signed_list() -> bytes:
-        current = membership.known_voters(machines.context("hub")).current
+        current = KnownVoters.saved_in(machines.context("hub")).current
         return b"" if current is None else current.encode()
 
     def start(entry: bytes) -> None:
@@ -188,7 +189,7 @@ async def test_a_voter_renames_its_folder_only_for_a_newer_signed_list_without_i
             await admin.add("c")
             await machines.stop("c")
             await admin.remove("c")
-        await until(lambda: membership.known_voters(machines.context("hub")).number == 3)
+        await until(lambda: KnownVoters.saved_in(machines.context("hub")).number == 3)
         newer = signed_list()
     files = {path.relative_to(folder) for path in folder.rglob("*")}
     forged = newer[:-1] + bytes([newer[-1] ^ 1])

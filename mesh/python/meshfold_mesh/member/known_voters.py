@@ -10,8 +10,11 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from meshfold_core.errors import ConfigError, FrameRejected
+from meshfold_core.model.clocks import SystemClock
+from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.member.enrolment import AuthorityFolder, MemberFolder
 from meshfold_mesh.member.enrolment.voter_state import PROPOSALS_MAX, VoterState, saved_files
 from meshfold_security import IssuerCertificate, NodeKeys
 from meshfold_security.identity import SKEW_MS
@@ -51,6 +54,20 @@ class KnownVoters:
         #: when the voters' issuers expire, as Unix time in milliseconds
         self.issuers_expire_ms = 0
         self._set_validity()
+
+    @classmethod
+    def saved_in(cls, context: Context) -> KnownVoters:
+        """Return the voters as they are saved in a state directory, whose node need not run.
+
+        :raises ConfigError: if its files are damaged
+        """
+        if context.member:
+            trust = MemberFolder.open(context.state_dir).file.trust()
+        else:
+            trust = AuthorityFolder.open(context.state_dir / "authority").issuer.trust
+        known = cls(Directory(trust, HybridClock(SystemClock())), context.voters)
+        known.load(context)
+        return known
 
     @property
     def number(self) -> int:

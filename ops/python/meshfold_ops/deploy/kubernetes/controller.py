@@ -13,11 +13,12 @@ from typing import Final, NamedTuple
 from msgspec import structs
 
 from meshfold_core.errors import ConfigError
+from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.protocol.members import RecordedMember, RecordedMembers
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.voters import VoterListing
 from meshfold_ops.deploy.kubernetes import api
-from meshfold_ops.deploy.kubernetes.membership import known_voters, publish_voter_list, wanted_voters
+from meshfold_ops.deploy.kubernetes.membership import publish_voter_list, wanted_voters
 from meshfold_ops.deploy.kubernetes.plan import gone_members, voter_changes
 from meshfold_ops.deploy.kubernetes.pod import VoterPod, log
 from meshfold_ops.deploy.kubernetes.prepare import authority_of, publish_mesh
@@ -63,7 +64,7 @@ class Controller:
         if (context := pod.context()) is None:
             return
         publish_mesh(pod)
-        known = known_voters(context)
+        known = KnownVoters.saved_in(context)
         authority = authority_of(pod)
         if authority is None or not leads(self._port):
             self._checked = None

@@ -10,11 +10,7 @@ from collections.abc import Collection
 from typing import Final
 
 from meshfold_core.errors import FrameRejected
-from meshfold_core.model.clocks import SystemClock
-from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.context import Context
-from meshfold_mesh.member.directory import Directory
-from meshfold_mesh.member.enrolment import AuthorityFolder, MemberFolder
 from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.protocol.members import RecordedMember
@@ -22,24 +18,10 @@ from meshfold_ops.deploy.kubernetes.pod import VoterPod, log
 from meshfold_ops.deploy.kubernetes.probes import node_at
 from meshfold_security.join import of_fleet
 
-__all__ = ("is_listed", "known_voters", "publish_voter_list", "wanted_voters")
+__all__ = ("is_listed", "publish_voter_list", "wanted_voters")
 
 #: The entry of the release's Secret from which a pod learns that it was removed while it did not run.
 VOTER_LIST: Final = "voter-list"
-
-
-def known_voters(context: Context) -> KnownVoters:
-    """Return the voters as they are saved in a state directory.
-
-    :raises ConfigError: if its files are damaged
-    """
-    if context.member:
-        trust = MemberFolder.open(context.state_dir).file.trust()
-    else:
-        trust = AuthorityFolder.open(context.state_dir / "authority").issuer.trust
-    known = KnownVoters(Directory(trust, HybridClock(SystemClock())), context.voters)
-    known.load(context)
-    return known
 
 
 def publish_voter_list(pod: VoterPod, known: KnownVoters) -> None:
@@ -50,7 +32,7 @@ def publish_voter_list(pod: VoterPod, known: KnownVoters) -> None:
 
 def is_listed(pod: VoterPod, context: Context) -> bool:
     """Whether the pod's node is a voter or a learner, by the newest list of its volume and the Secret."""
-    known = known_voters(context)
+    known = KnownVoters.saved_in(context)
     try:
         known.take(VoterState(b64decode(pod.entries.get(VOTER_LIST, ""))))
     except (FrameRejected, ValueError) as error:
