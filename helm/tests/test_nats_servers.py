@@ -57,7 +57,8 @@ def running(mode: str, folder: Path, secrets: Secrets) -> Iterator[PlainServer]:
     assert LIMITS_CONFIG in config
     assert f'sync_interval: "{"always" if mode == "single" else "1s"}"' in config
     for pattern, replacement in {
-        "listen: 4222": "server_name: a",
+        "listen: 4222": "",
+        r"\$POD_NAME": POD,
         "8222": '"127.0.0.1:-1"',
         "port: 6222": 'listen: "127.0.0.1:-1"',
         r"\$ROUTE_\w+": '"nats://127.0.0.1:1"',
@@ -69,6 +70,21 @@ def running(mode: str, folder: Path, secrets: Secrets) -> Iterator[PlainServer]:
         yield server
     finally:
         server.stop()
+
+
+async def renew_certificate(server: PlainServer, folder: Path, secrets: Secrets) -> None:
+    def has_reloaded() -> bool:
+        with contextlib.suppress(ConfigError):
+            reloader.step()
+            return True
+        return False
+
+    reloader = Reloader(folder, folder / "pid", await server.port())
+    assert has_reloaded()
+    run_hook("nats.example")
+    mount(secrets["tls"], folder)
+    assert not has_reloaded()
+    await until(has_reloaded)
 
 
 def test_the_hook_keeps_the_ca_and_issues_a_certificate_only_when_it_is_needed(
@@ -92,16 +108,9 @@ def test_the_hook_keeps_the_ca_and_issues_a_certificate_only_when_it_is_needed(
 async def test_a_node_needs_only_its_token_and_its_events_survive_a_renewal_and_another_number_of_servers(
     tmp_path: Path, secrets: Secrets, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def has_reloaded() -> bool:
-        with contextlib.suppress(ConfigError):
-            reloader.step()
-            return True
-        return False
-
     with running("single", tmp_path, secrets) as server:
         url = f"tls://127.0.0.1:{await server.port()}"
         assert not is_clustered("127.0.0.1", await server.port("monitoring"))
-        reloader = Reloader(tmp_path, tmp_path / "pid", await server.port())
         (tmp_path / "with-key.pem").write_bytes(b"".join(secrets["ca"].values()))
         with monkeypatch.context() as at_voter:
             at_voter.setenv("MESHFOLD_CA", f"{tmp_path}/with-key.pem")
@@ -116,11 +125,7 @@ async def test_a_node_needs_only_its_token_and_its_events_survive_a_renewal_and_
             async with mf.Node.open("shop", state_dir=tmp_path / "shop") as shop:
                 orders = mf.route(f"{shop.name}/sales/orders", int, retention="1d")
                 await shop.publish(orders, 1, until="broker")
-                assert has_reloaded()
-                run_hook("nats.example")
-                mount(secrets["tls"], tmp_path)
-                assert not has_reloaded()
-                await until(has_reloaded)
+                await renew_certificate(server, tmp_path, secrets)
                 await shop.publish(orders, 2, until="broker")
     check_store(tmp_path, POD, 1)
     with pytest.raises(
@@ -129,10 +134,13 @@ async def test_a_node_needs_only_its_token_and_its_events_survive_a_renewal_and_
         check_store(tmp_path, POD, 3)
 
 
-async def test_a_server_of_a_cluster_does_not_start_alone(tmp_path: Path, secrets: Secrets) -> None:
+async def test_a_server_of_a_cluster_loads_a_renewed_certificate_and_does_not_start_alone(
+    tmp_path: Path, secrets: Secrets
+) -> None:
     check_store(tmp_path, POD, 3)
     with running("cluster", tmp_path, secrets) as server:
         assert is_clustered("127.0.0.1", await server.port("monitoring"))
+        await renew_certificate(server, tmp_path, secrets)
     check_store(tmp_path, POD, 3)
     with pytest.raises(ConfigError, match="back to 3"):
         check_store(tmp_path, POD, 1)

@@ -148,6 +148,7 @@ spec:
 {{- $nats := (index . 0).Values.nats -}}
 {{- $clustered := eq (index . 1) "cluster" -}}
 {{- $certificate := `cert_file: "/etc/nats/tls.crt", key_file: "/etc/nats/tls.key", timeout: 10` -}}
+server_name: $POD_NAME
 listen: 4222
 http: 8222
 pid_file: "/run/nats/pid"

@@ -75,7 +75,8 @@ spec:
         - name: nats
           {{- include "meshfold.natsImage" . | nindent 10 }}
           # The official image has no other program, not even a shell. Each of its variants has nats-server on the PATH.
-          command: [nats-server, --config, /etc/nats/nats-server.conf, --name, $(POD_NAME)]
+          # All settings are in the file, because a reload ignores options such as --name.
+          command: [nats-server, --config, /etc/nats/nats-server.conf]
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
