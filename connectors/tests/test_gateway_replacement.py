@@ -27,7 +27,6 @@ actors.use.config = {{ width = "5s", aggregate = {{ kwh = "increase", n = "count
 [sources.meter]
 use = "mqtt"
 into = "raw"
-origin = "key"
 config = {{ url = "mqtt://meter", topics = ["kwh"] }}
 """
 

@@ -49,6 +49,7 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     linger: str | float | None = None
     compress: bool = False
     local: bool = False
+    max_age: str | float | None = None
 
     def route(self) -> Route[Any]:
         """Raises `WiringError` or `SchemaMismatch` if it is not valid."""
@@ -63,6 +64,7 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
             linger=self.linger,
             compress=self.compress,
             local=self.local,
+            max_age=self.max_age,
         )
         if is_remote:
             declared = declared.at_site(site)

@@ -120,7 +120,7 @@ async def test_many_origins_that_may_be_offline_do_not_hide_a_stuck_one(
     )
     _, offline, stuck = await mesh.start(office_app, "truck-1", "truck-2")
     tags = SimulatedSource()
-    offline.source("tags", tags.connector(replays=True), into=FUEL.of("truck-1"), origin="key")
+    offline.source("tags", tags.connector(replays=True), into=FUEL.of("truck-1"))
     for number in range(ORIGINS_SHOWN_MAX):
         tags.send(1.0, key=str(number), time=time.time_ns())
     await mesh.advance(3)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -51,7 +51,7 @@ class SourceEntry(_Entry, frozen=True, kw_only=True):
     ahead_max: str | float | bool | None = None
     behind_max: str | float | bool | None = None
     ids_max: int | None = None
-    origin: Literal["producer", "key"] | None = None
+    max_age: str | float | None = None
     setpoints: str | None = None
 
 

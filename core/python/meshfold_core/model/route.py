@@ -17,10 +17,12 @@ from meshfold_core.schema import Schema
 from meshfold_native import RouteBase
 
 __all__ = (
+    "UNBOUNDED_NS",
     "Route",
     "Secrecy",
     "as_schema",
     "check_route",
+    "max_age_ns",
     "path_parts",
     "require_same_schema",
     "route",
@@ -29,6 +31,8 @@ __all__ = (
 T = TypeVar("T")
 U = TypeVar("U")
 Secrecy = Literal["sealed", "group", "none"]
+#: The `max_age` of events that can be arbitrarily old.
+UNBOUNDED_NS: Final = 2**63 - 1
 _RETENTION_S_MAX: Final = 366 * 86_400
 _LINGER_S_MAX: Final = 3600
 _RETENTION_BYTES: Final = range(2**20, 2**50 + 1)
@@ -45,6 +49,7 @@ class _Declared(NamedTuple):
     linger: str | None = None
     compress: bool = False
     local: bool = False
+    max_age: str | None = None
 
 
 _LIVE: Final = _Declared()
@@ -58,6 +63,7 @@ class _StorageOptions(TypedDict, total=False):
     linger: Duration | None
     compress: bool
     local: bool
+    max_age: Duration | None
 
 
 class Route(RouteBase, Generic[T]):
@@ -137,6 +143,11 @@ class Route(RouteBase, Generic[T]):
     def local(self) -> bool:
         """Whether the route is stored only on the node that publishes it, and never sent."""
         return self._declared.local
+
+    @property
+    def max_age(self) -> str | None:
+        """How old an event with its own time is at most when it is published, if that is declared."""
+        return self._declared.max_age
 
     @property
     def is_durable(self) -> bool:
@@ -227,8 +238,8 @@ class Route(RouteBase, Generic[T]):
     def with_options(self, **options: Unpack[_StorageOptions]) -> Route[T]:
         """Return a copy of this route with different storage options.
 
-        The options are `retention`, `retention_bytes`, `retention_events`, `latest`, `linger`, `compress`
-        and `local`.
+        The options are `retention`, `retention_bytes`, `retention_events`, `latest`, `linger`, `compress`,
+        `local` and `max_age`.
 
         >>> Route.parse("shop/sales/cents", Schema.int()).with_options(retention="7d").is_durable
         True
@@ -314,6 +325,7 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     linger: Duration | None = None,
     compress: bool = False,
     local: bool = False,
+    max_age: Duration | None = None,
     plane: str = "read",
     layer: str = "logical",
     variant: str = "meta",
@@ -351,6 +363,10 @@ def route(  # pyright: ignore[reportInconsistentOverload]
         needs this option
     :param local: store the events only on the disk of the node that publishes them, within the same limits
         of retention. The handlers, pipelines and sinks of that node can read them, and nothing is sent
+    :param max_age: how old an event with its own `time` is at most when it is published, such as `"30s"`.
+        Windows and timers then follow the producer's clock by that much, also while it is quiet. An older
+        event is still stored, but may be late. By default only later events close windows, and timers fire
+        early. With `"unbounded"`, timers wait for later events, too. Only the producer needs this option
     :param plane: `read`, `write`, `state`, `query` or `debug`
     :param layer: `logical`, `raw`, `bulk`, `internal`, `shadow` or `ephemeral`
     :param variant: the role of the route on its plane, such as `meta`, `event`, `request` or `state`
@@ -369,7 +385,9 @@ def route(  # pyright: ignore[reportInconsistentOverload]
         path = path[:-1]
     check_choice("secrecy", secrecy, get_args(Secrecy))
     address = Address.of(*path_parts(path), plane=plane, layer=layer, variant=variant)
-    declared = _validate(retention, retention_bytes, retention_events, latest, linger, compress, local)
+    declared = _validate(
+        retention, retention_bytes, retention_events, latest, linger, compress, local, max_age
+    )
     made = Route(address, as_schema(schema), secrecy, shreddable, declared)
     return made if site is None else made.at_site(site)
 
@@ -382,6 +400,8 @@ def _validate(
     linger: Duration | None,
     compress: bool,
     local: bool,
+    *,
+    max_age: Duration | None,
 ) -> _Declared:
     for name, flag in (("latest", latest), ("compress", compress), ("local", local)):
         if type(flag) is not bool:
@@ -412,7 +432,30 @@ def _validate(
                     f"{name}= does not apply to a live route", fix='add retention="7d"', item=name
                 )
     limits = _retention_text(retention), retention_bytes, retention_events
-    return _Declared(*limits, latest, _linger_text(linger), compress, local)
+    return _Declared(
+        *limits, latest, _linger_text(linger), compress, local, _max_age_text(max_age, retention)
+    )
+
+
+def max_age_ns(max_age: Duration | None) -> int | None:
+    """Return the option `max_age` in ns. Raises `WiringError` if it is invalid."""
+    if max_age is None:
+        return None
+    if max_age == "unbounded":
+        return UNBOUNDED_NS
+    seconds = to_seconds(max_age, "max_age")
+    if not 0 <= seconds <= _RETENTION_S_MAX:
+        fix = 'use a duration of at most a year, or "unbounded"'
+        raise WiringError(f"max_age cannot be {max_age!r}", fix=fix, item="max_age")
+    return round(seconds * 1e9)
+
+
+def _max_age_text(max_age: Duration | None, retention: Duration | None) -> str | None:
+    if max_age is not None and retention is None:
+        raise WiringError("max_age= needs a retention", fix='add retention="7d"', item="max_age")
+    if (age_ns := max_age_ns(max_age)) is None:
+        return None
+    return max_age if isinstance(max_age, str) else f"{math.ceil(age_ns / 10**6)}ms"
 
 
 def _linger_text(linger: Duration | None) -> str | None:

@@ -10,16 +10,14 @@ from typing import Any, Final
 from meshfold_consensus import LEASE_S
 from meshfold_core.durations import Duration, Instant, instant_ns, positive_ns, to_seconds
 from meshfold_core.errors import WiringError
-from meshfold_core.model.arguments import check_choice
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.position import Position
-from meshfold_core.model.route import Route, check_route
+from meshfold_core.model.route import Route, check_route, max_age_ns
 from meshfold_core.ports.connectors import Sink, Source, TakesSetpoints
 from meshfold_core.writes.binding import WriteBinding
 from meshfold_mesh.connectors.side_routes import quality_route
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.delivery.handler_spec import HandlerSpec
-from meshfold_mesh.live.base import ORIGIN_KINDS, OriginKind
 
 __all__ = ("SinkOptions", "SourceOptions", "election_of")
 
@@ -45,7 +43,7 @@ class SourceOptions:
     ahead_ns: int | None
     behind_ns: int | None
     ids_max: int
-    origin: OriginKind
+    max_age_ns: int | None
     setpoints: WriteBinding[Any, Any] | None
     #: the keys that the source is known to have before it connects
     tag_keys: frozenset[str]
@@ -63,7 +61,7 @@ class SourceOptions:
         ahead_max: Duration | None = "1m",
         behind_max: Duration | None = "3650d",
         ids_max: int = 100_000,
-        origin: OriginKind = "producer",
+        max_age: Duration | None = None,
         setpoints: WriteBinding[Any, Any] | None = None,
     ) -> SourceOptions:
         """Validate the arguments. It raises `WiringError` as documented for `Node.source`."""
@@ -73,7 +71,6 @@ class SourceOptions:
         quality_route(into)
         if type(ids_max) is not int or not 1 <= ids_max <= IDS_MAX:
             raise WiringError(f"ids_max cannot be {ids_max!r}", fix=f"use 1 to {IDS_MAX}", item="ids_max")
-        check_choice("origin", origin, ORIGIN_KINDS)
         linger_s = to_seconds(linger, "linger")
         if not 0 <= linger_s <= LINGER_S_MAX:
             raise WiringError(f"linger cannot be {linger!r}", fix="use at most a minute", item="linger")
@@ -100,7 +97,7 @@ class SourceOptions:
             ahead_ns,
             behind_ns,
             ids_max,
-            origin,
+            max_age_ns(into.max_age if max_age is None else max_age),
             setpoints,
             tag_keys,
         )

@@ -191,7 +191,7 @@ class SourceStore:
         await poll_until(
             lambda: all(
                 share.state == "closed"
-                or share.seal_held(self._options.origin if share is self.share else None)
+                or share.seal_held("key" if share is self.share and not self._is_stamped else None)
                 for share in self._shares
             )
         )

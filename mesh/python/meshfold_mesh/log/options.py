@@ -8,10 +8,8 @@ from typing import Any, Final
 from meshfold_consensus import Token
 from meshfold_core.durations import to_seconds
 from meshfold_core.errors import WiringError
-from meshfold_core.model.arguments import check_choice
 from meshfold_core.model.position import ParsedPosition
 from meshfold_core.model.route import Route
-from meshfold_mesh.live.base import ORIGIN_KINDS, OriginKind
 from meshfold_mesh.protocol.store import SIZE_BYTES, SIZE_BYTES_MIN, Retention
 
 __all__ = ("ReadOptions", "ShareOptions", "require_durable", "require_reachable")
@@ -27,7 +25,6 @@ class ShareOptions:
     retention: Retention
     outbox_bytes: int
     token: Token | None
-    origin: OriginKind = "producer"
 
     @classmethod
     def of(
@@ -35,7 +32,6 @@ class ShareOptions:
         route: Route[Any],
         outbox_bytes: int | None = None,
         token: Token | None = None,
-        origin: OriginKind = "producer",
     ) -> ShareOptions:
         """Return the options that follow from the declaration of a route.
 
@@ -45,9 +41,6 @@ class ShareOptions:
         if route.latest and outbox_bytes is not None:
             fix = "use retention_bytes= on the route"
             raise WiringError("outbox_bytes= does not apply to latest values", fix=fix, item="outbox_bytes")
-        check_choice("origin", origin, ORIGIN_KINDS)
-        if route.latest and origin != "producer":
-            raise WiringError("origin= does not apply to latest values", fix="remove it", item="origin")
         if route.local and outbox_bytes is not None:
             fix = "use retention_bytes= on the route"
             raise WiringError("outbox_bytes= does not apply to a local route", fix=fix, item="outbox_bytes")
@@ -67,7 +60,7 @@ class ShareOptions:
         if route.local:
             # Its retention evicts rows before the outbox is full.
             outbox_bytes = 2 * retention.size_bytes
-        return cls("at_least_once", retention, outbox_bytes or SIZE_BYTES, None, origin)
+        return cls("at_least_once", retention, outbox_bytes or SIZE_BYTES, None)
 
 
 def require_durable(route: Route[Any], consequence: str) -> None:

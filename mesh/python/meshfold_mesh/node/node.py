@@ -397,7 +397,6 @@ class Node:
         grace: Duration | None = None,
         outbox_bytes: int | None = None,
         token: Token | None = None,
-        origin: Literal["producer", "key"] = "producer",
     ) -> Publisher:
         """Forward all future events on a route of the local graph to the mesh, and return its `Publisher`.
 
@@ -425,9 +424,6 @@ class Node:
             Defaults to 256 MiB
         :param token: for a route with `latest=True`, the fencing token of this node's leadership. Values with
             a lower token are then ignored
-        :param origin: for a route with `retention`, what has a watermark of its own in the windows of its
-            readers. Use `key` if this node forwards the events of several devices with their own times, so
-            that the events of one key do not make those of another late
         :raises ConfigError: if `grace` is too short or too long
         :raises GrantDenied: if this node has no grant with OWN on the route
         :raises SchemaMismatch: if the route was shared before with an incompatible schema of the same
@@ -444,7 +440,6 @@ class Node:
             grace=grace,
             outbox_bytes=outbox_bytes,
             token=token,
-            origin=origin,
         )
 
     def store_payload(self, event: Event[Any], timeout: Duration = 30.0) -> Reply[None]:
@@ -1068,7 +1063,7 @@ class Node:
         ahead_max: Duration | None = "1m",
         behind_max: Duration | None = "3650d",
         ids_max: int = 100_000,
-        origin: Literal["producer", "key"] = "producer",
+        max_age: Duration | None = None,
         setpoints: WriteBinding[Any, Any] | None = None,
     ) -> Bridge:
         """Run a source connector, which publishes readings from an external system on a durable route.
@@ -1097,9 +1092,8 @@ class Node:
         :param behind_max: reject readings whose timestamps are older than this, such as those of a device
             whose clock starts in 1970 or 2000. None accepts all timestamps since 1970
         :param ids_max: how many reading ids to keep for deduplication
-        :param origin: what has a watermark of its own in the windows of the route's readers. Use `key` if the
-            source carries several devices that send their own times, so that one that uploads late loses
-            nothing
+        :param max_age: how old a reading with its own time is at most when the source returns it, unless it
+            is catching up. It replaces the `max_age` of the route; see `route`
         :param setpoints: a write binding with `acknowledged=True`. Each request is written to the tag that
             its key names. It is written within three seconds of its arrival and while the requester is still
             waiting, or not at all. Its outcome is `refused` if the device is offline, or if less than one
@@ -1121,7 +1115,7 @@ class Node:
             ahead_max=ahead_max,
             behind_max=behind_max,
             ids_max=ids_max,
-            origin=origin,
+            max_age=max_age,
             setpoints=setpoints,
         )
         return self._consumers.source(name, source, options)

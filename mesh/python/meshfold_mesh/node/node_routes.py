@@ -25,7 +25,7 @@ from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route, check_route
 from meshfold_mesh.base.reply import Reply, SharedWait, is_running_loop, iterate_in
 from meshfold_mesh.delivery.current_inputs import with_current_inputs
-from meshfold_mesh.live.base import LEVELS, Bridge, Level, OriginKind, Publisher
+from meshfold_mesh.live.base import LEVELS, Bridge, Level, Publisher
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.node.processing.pipeline_runner import is_private
 from meshfold_mesh.node.session import Session
@@ -65,15 +65,14 @@ class NodeRoutes:
         grace: Duration | None = None,
         outbox_bytes: int | None = None,
         token: Token | None = None,
-        origin: OriginKind = "producer",
     ) -> Publisher:
         """See `Node.share`."""
         grace = None if grace is None else to_seconds(grace, "grace")
         options = None
-        if check_route(r).is_durable or outbox_bytes is not None or token is not None or origin != "producer":
+        if check_route(r).is_durable or outbox_bytes is not None or token is not None:
             from meshfold_mesh.log.options import ShareOptions
 
-            options = ShareOptions.of(r, outbox_bytes, token, origin)
+            options = ShareOptions.of(r, outbox_bytes, token)
 
         def start(session: Session) -> Publisher:
             if grace is not None:

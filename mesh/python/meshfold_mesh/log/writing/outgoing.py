@@ -272,7 +272,7 @@ class DurablePublisher(Publisher):
         as_draft = not self._log.may_seal(self.route, stamp)
         if as_draft and self._log.forbids_drafts(self.route):
             return None
-        self._queue.origin = origin or self.options.origin
+        self._queue.origin = origin or "producer"
         taken = self._queue.seal(events_max, stamp, rows, as_draft=as_draft, keep_open=self._keeps_open)
         self._record_events()
         return taken
