@@ -386,7 +386,7 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     check_choice("secrecy", secrecy, get_args(Secrecy))
     address = Address.of(*path_parts(path), plane=plane, layer=layer, variant=variant)
     declared = _validate(
-        retention, retention_bytes, retention_events, latest, linger, compress, local, max_age
+        retention, retention_bytes, retention_events, latest, linger, compress, local, max_age=max_age
     )
     made = Route(address, as_schema(schema), secrecy, shreddable, declared)
     return made if site is None else made.at_site(site)
