@@ -7,7 +7,10 @@
 
 use crate::event::{Event, EventId, Extra, PARENT_RANGES_MAX, ParentRange, Tag};
 use crate::format_level::FormatLevel;
-use crate::origin::{EXPLICIT, ORDERED, Origin, OriginId, SUCCESSOR, WRITERS_MAX};
+use crate::origin::{
+    ANY_SOURCE, BY_DEVICE, BY_KEY, EXPLICIT, FLAGS, ORDERED, Origin, OriginId, SUCCESSOR,
+    WRITERS_MAX,
+};
 use crate::payload::Payload;
 use crate::rows::Events;
 use crate::taint;
@@ -133,6 +136,7 @@ pub fn encode_payload(parts: &[impl Events], out: &mut [u8], level: FormatLevel)
 struct Times {
     device: i64,
     ingest: i64,
+    published: i64,
 }
 
 impl Times {
@@ -140,6 +144,7 @@ impl Times {
         Self {
             device: event.time,
             ingest: event.ingest,
+            published: event.origin.published,
         }
     }
 }
@@ -237,7 +242,7 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
         out.extend_from_slice(trace);
     }
     if let Some(origin) = &origin {
-        encode_origin(out, origin);
+        encode_origin(out, origin, previous.published);
     }
     if e.result != 0 {
         out.extend_from_slice(&e.result.to_be_bytes());
@@ -247,32 +252,45 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
     }
 }
 
-fn encode_origin(out: &mut Vec<u8>, origin: &Origin) {
+fn encode_origin(out: &mut Vec<u8>, origin: &Origin, published_before: i64) {
     put(out, origin.flags.into());
     put(out, origin.epoch.into());
-    let is_named = origin.id.name != 0 || origin.others.is_some();
-    let names = || origin.ids().take(if is_named { WRITERS_MAX } else { 0 });
-    put(out, names().count() as u64);
-    names().for_each(|id| out.extend_from_slice(&id.name.to_be_bytes()));
+    put(out, zigzag(origin.published.wrapping_sub(published_before)));
+    let is_named = origin.id != OriginId::default() || origin.others.is_some();
+    let ids = || origin.ids().take(if is_named { WRITERS_MAX } else { 0 });
+    put(out, ids().count() as u64);
+    for id in ids() {
+        put(out, id.source);
+        put(out, id.name);
+    }
 }
 
-fn decode_origin(m: &mut Reader) -> Result<Origin, BatchError> {
+fn decode_origin(m: &mut Reader, published_before: i64) -> Result<Origin, BatchError> {
     const WRONG: BatchError = BatchError("origin");
-    let flags = u8::try_from(m.uint()?).map_err(|_| WRONG)?;
+    let flags = u16::try_from(m.uint()?).map_err(|_| WRONG)?;
     let epoch = u16::try_from(m.uint()?).map_err(|_| WRONG)?;
+    let published = published_before.wrapping_add(unzigzag(m.uint()?));
     let count = m.uint()?;
     let needs_reports = flags & (EXPLICIT | ORDERED | SUCCESSOR) != 0 || count > 1;
-    if count > WRITERS_MAX as u64 || (needs_reports && epoch == 0) {
+    if flags > FLAGS || count > WRITERS_MAX as u64 || (needs_reports && epoch == 0) {
         return Err(WRONG);
     }
-    let mut names = (0..count).map(|_| Ok(OriginId::local(u64::from_be_bytes(m.tag()?))));
+    let mut ids = (0..count).map(|_| match (m.uint()?, m.uint()?) {
+        (ANY_SOURCE, _) => Err(WRONG),
+        (source, name) => Ok(OriginId {
+            source,
+            ..OriginId::local(name)
+        }),
+    });
     let origin = Origin {
-        id: names.next().transpose()?.unwrap_or_default(),
-        others: (count > 1).then(|| names.collect()).transpose()?,
+        id: ids.next().transpose()?.unwrap_or_default(),
+        others: (count > 1).then(|| ids.collect()).transpose()?,
         flags,
         epoch,
+        published,
     };
-    if origin.is_default() || (count == 1 && origin.id.name == 0) {
+    let is_named_twice = origin.has(BY_KEY | BY_DEVICE) && origin.id.name != 0;
+    if origin.is_default() || is_named_twice || (count == 1 && origin.id == OriginId::default()) {
         return Err(WRONG);
     }
     Ok(origin)
@@ -423,7 +441,7 @@ fn decode_event(m: &mut Reader, e: &mut Event, previous: Times) -> Result<(), Ba
         e.extra_mut().trace = Some(trace);
     }
     if has & HAS_ORIGIN != 0 {
-        e.extra_mut().origin = decode_origin(m)?;
+        e.extra_mut().origin = decode_origin(m, previous.published)?;
     }
     if has & (HAS_RESULT | PROVISIONAL) != 0 {
         let extra = e.extra_mut();

@@ -13,6 +13,7 @@ pub mod engine;
 pub mod event;
 pub mod expr;
 pub mod format_level;
+pub mod gap;
 pub mod ids;
 pub mod inheritance;
 mod inlet;

@@ -8,7 +8,8 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use crate::event::EventId;
-use crate::operator::flow::{Flow, Updates, may_drop};
+use crate::operator::Position;
+use crate::operator::flow::{Flow, Keying, Updates, accumulates, extend_gap, may_drop};
 use crate::operator::progress_tracker::ProgressTracker;
 use crate::operator::watermark::Beat;
 use crate::operator::{self, BuildError, Lead, Operator, Out, Record, expiry};
@@ -100,6 +101,10 @@ pub(crate) enum Run {
 }
 
 #[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
+#[allow(
+    clippy::struct_excessive_bools,
+    reason = "independent properties of its kind"
+)]
 pub(crate) struct Stage {
     pub(crate) kind: String,
     /// The configuration as JSON.
@@ -114,6 +119,13 @@ pub(crate) struct Stage {
     expires: bool,
     updates: Updates,
     may_drop: bool,
+    /// By port.
+    keying: Vec<Keying>,
+    /// The port whose gaps taint its state.
+    gap_port: Option<usize>,
+    accumulates: bool,
+    /// Whether it or a later stage has to know of the items for which it fails.
+    pub(crate) wants_gaps: bool,
     /// How often the later stages want to hear of progress.
     later: Option<Beat>,
     /// Watches the items that enter it, if it may drop those of which a later stage would learn the time.
@@ -157,6 +169,8 @@ pub struct Node {
     pub sides: Vec<(usize, usize, usize)>,
     /// Whether results start a turn of their own.
     pub boundary: bool,
+    /// Whether it is the boundary of a cycle, in which progress would never stop.
+    pub(crate) blocks_progress: bool,
     /// Whether nothing else may publish on the sink.
     pub exclusive: bool,
     /// Number of items that failed.
@@ -222,7 +236,7 @@ impl Node {
         }
         let mut stages = Vec::with_capacity(spec.stages.len());
         for stage in &spec.stages {
-            let run = if stage.kind == "foreign" {
+            let mut run = if stage.kind == "foreign" {
                 Run::Foreign(stage.function)
             } else {
                 Run::Native(operator::build(&stage.kind, &stage.with)?)
@@ -233,13 +247,31 @@ impl Node {
                 Run::Native(operator) => operator.ports().len(),
                 Run::Foreign(_) => 1,
             };
+            let Some(flow) = Flow::of(&stage.kind, &stage.with, ports, takes_events) else {
+                return wrong(format!(
+                    "{} does not declare what it does to watermarks",
+                    stage.kind
+                ));
+            };
+            let gap_port = match &mut run {
+                Run::Native(operator) => {
+                    (0..ports).find(|port| operator.state_gaps(*port).is_some())
+                }
+                Run::Foreign(_) => None,
+            };
             stages.push(Stage {
+                keying: (0..ports)
+                    .map(|port| Keying::of(&stage.kind, &stage.with, port))
+                    .collect(),
+                gap_port,
+                wants_gaps: false,
+                accumulates: accumulates(&stage.kind, &stage.with),
                 kind: stage.kind.clone(),
                 with: stage.with.to_string().into(),
                 run,
                 timed,
                 takes_events,
-                flow: Flow::of(&stage.kind, &stage.with, ports, takes_events),
+                flow,
                 expires: expiry::applies(&stage.kind, &stage.with),
                 updates: Updates::of(&stage.kind, &stage.with),
                 may_drop: may_drop(&stage.kind, &stage.with),
@@ -287,6 +319,7 @@ impl Node {
                 .map_or(Ok(Sink::Host), |place| known(place).map(Sink::Route))?,
             sides,
             boundary,
+            blocks_progress: false,
             exclusive: spec.exclusive,
             failed: 0,
             emitted: 0,
@@ -335,16 +368,16 @@ impl Node {
     /// Tell each stage what the later ones need. `beat_of` returns that for the readers of a route.
     pub(crate) fn connect(&mut self, beat_of: impl Fn(usize) -> Option<Beat>) {
         let (mut beat, mut takes_provisional) = match self.sink {
-            Sink::Route(route) => (beat_of(route).filter(|_| !self.boundary), true),
+            Sink::Route(route) => (beat_of(route).filter(|_| !self.blocks_progress), true),
             Sink::Host => (None, false),
         };
         // Other stages may be added and removed without a loss of state.
         let mut number = 0_u8;
         for stage in self.stages.iter_mut().rev() {
             number += u8::from(stage.flow == Flow::Take);
-            if stage.flow == Flow::Fork {
+            if stage.has_side_results() {
                 let sides = self.sides.iter().filter_map(|side| beat_of(side.2));
-                beat = sides.reduce(Beat::with);
+                beat = sides.reduce(Beat::with).filter(|_| !self.blocks_progress);
             }
             if let Run::Native(operator) = &mut stage.run {
                 operator.lead(Lead {
@@ -355,6 +388,7 @@ impl Node {
             }
             stage.later = beat;
             beat = stage.beat_at(0);
+            stage.wants_gaps = beat.is_some();
             takes_provisional = match stage.updates {
                 Updates::Pass | Updates::Replace => takes_provisional,
                 other => other == Updates::Choose,
@@ -412,26 +446,65 @@ impl Stage {
             Flow::Combine | Flow::Fork => self.later,
             _ => self.later.map(|_| Beat::NEVER),
         };
-        own.into_iter().chain(passed).reduce(Beat::with)
+        let gaps = (self.gap_port == Some(port)).then_some(Beat::NEVER);
+        own.into_iter().chain(passed).chain(gaps).reduce(Beat::with)
     }
 
-    /// Return where the progress of a port goes.
-    pub(crate) fn hop(&self, port: usize, progress: &Progress, out: &Out) -> Hop {
-        let is_time = matches!(
-            progress.news,
-            News::Reached { .. } | News::Quiet(_) | News::Writes(_)
-        );
-        let has_backlog = || matches!(&self.run, Run::Native(it) if it.backlog().is_some());
-        match self.flow {
-            _ if self.beat_at(port).is_none() => Hop::Stop,
+    /// Adjust the progress of a port, and return where it goes.
+    pub(crate) fn hop(&mut self, port: usize, progress: &mut Progress, out: &Out) -> Hop {
+        if self.beat_at(port).is_none() {
+            return Hop::Stop;
+        }
+        self.flow.adjust(&mut progress.news, out);
+        if let News::Gap(gap) = &mut progress.news {
+            self.keying.get(port).inspect(|keying| keying.adjust(gap));
+            if let Run::Native(operator) = &mut self.run
+                && let Some(gaps) = operator.state_gaps(port)
+            {
+                gaps.add(progress.origin.writer(), gap);
+            }
+            if self.accumulates {
+                extend_gap(gap);
+            }
+        }
+        let is_promise = progress.news.is_promise();
+        let holds = |test: fn(&dyn Operator) -> bool| matches!(&self.run, Run::Native(it) if test(it.as_ref()));
+        let is_queued = self.has_side_results() || holds(|it| it.boundary());
+        match (self.flow, &progress.news) {
             _ if self.takes_progress() => Hop::Take,
-            Flow::Pass => Hop::Next,
-            Flow::Combine if out.is_durable() && !out.is_live => Hop::Next,
-            Flow::Fork if is_time && has_backlog() => Hop::Stop,
-            Flow::Fork => Hop::Sides,
-            _ if is_time => Hop::Stop,
+            (Flow::Pass, _) if port > 0 => Hop::Stop,
+            (Flow::Fork, _) if is_promise && holds(|it| it.backlog().is_some()) => Hop::Stop,
+            (Flow::Fork, _) => Hop::Sides,
+            _ if is_promise && !self.flow.keeps_promises(out) => Hop::Stop,
+            // These would overtake the items in its queue.
+            (
+                _,
+                News::Ended
+                | News::Complete
+                | News::Expects(_)
+                | News::Unread { .. }
+                | News::Missing(_),
+            ) if is_queued => Hop::Stop,
+            (_, News::Clock { .. }) if holds(|it| it.busy()) => Hop::Stop,
+            _ if self.has_side_results() => Hop::Sides,
             _ => Hop::Next,
         }
+    }
+
+    /// Return the position of an item, if its failure would be a gap.
+    #[inline]
+    pub(crate) fn position_of(&self, item: &Record) -> Option<Position> {
+        (self.wants_gaps && !item.is_provisional).then(|| item.position())
+    }
+
+    /// Whether it is an actor, whose results leave by its side outputs.
+    fn has_side_results(&self) -> bool {
+        matches!(self.kind.as_str(), "inbox" | "template")
+    }
+
+    /// Whether it needs any progress of origins.
+    pub(crate) fn needs_progress(&self) -> bool {
+        self.takes_progress() || self.gap_port.is_some()
     }
 
     /// Prepare an item that enters the stage. Returns false if it is a provisional result that the stage does not take.

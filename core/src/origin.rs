@@ -1,7 +1,7 @@
 //! Origins. An origin is a sequence of events in the order of their times, which has a watermark of its own.
 //!
-//! It is a producer on a route. A producer may name several origins, as a pipeline does for those of its input. A batch
-//! contains only that name, and its reader adds the authenticated producer, so no writer can advance another's origin.
+//! It belongs to a **writer**: one source of a producer on a route. A batch contains only the source and the name of an
+//! origin, and its reader adds the route and the authenticated producer, so no producer can advance another's origin.
 
 use std::sync::Arc;
 
@@ -11,21 +11,32 @@ use sha2::{Digest, Sha256};
 use crate::event::{Event, NAMELESS, Tag, mix};
 
 /// The item's time does not advance the watermark of its origin. Only progress reports do.
-pub const EXPLICIT: u8 = 1;
+pub const EXPLICIT: u16 = 1;
 /// The item's key is from `key_by`, so any origin may write it.
-pub const SHARED: u8 = 2;
+pub const SHARED: u16 = 2;
 /// The item's key is the name of its origin.
-pub const BY_KEY: u8 = 4;
+pub const BY_KEY: u16 = 4;
 /// The item has no origin, and holds no result back.
-pub const NONE: u8 = 8;
+pub const NONE: u16 = 8;
 /// No later item of the item's key and origins has an earlier time, although their watermarks do not say so yet.
-pub const ORDERED: u8 = 16;
+pub const ORDERED: u16 = 16;
 /// The origin is the output of a stage on event time.
-pub const DERIVED: u8 = 32;
+pub const DERIVED: u16 = 32;
 /// The item's time was too far ahead of the time at which it was first stored.
-pub const AHEAD: u8 = 64;
+pub const AHEAD: u16 = 64;
 /// The item's key had further origins of the same producer, which have ended. A reader may not have heard of that yet.
-pub const SUCCESSOR: u8 = 128;
+pub const SUCCESSOR: u16 = 128;
+/// The item's device is the name of its origin.
+pub const BY_DEVICE: u16 = 256;
+/// The item's writer has declared a maximum age, so the reports of its clock are the watermark of all its items.
+pub const BOUNDED: u16 = 512;
+/// All flags.
+pub const FLAGS: u16 = 1023;
+
+/// Stands for all sources of a producer.
+pub const ANY_SOURCE: u64 = u64::MAX;
+/// The producer under which a reader states what is still ahead of it in the store.
+pub const STORE: Tag = *b"\xffunread\xff";
 
 /// Maximum number of origins of one key, and of one item.
 pub const WRITERS_MAX: usize = 16;
@@ -41,8 +52,56 @@ pub struct OriginId {
     pub route: Tag,
     /// Their producer.
     pub producer: Tag,
-    /// 0 for the producer itself.
+    /// See `WriterId`.
+    pub source: u64,
+    /// 0 for the writer itself.
     pub name: u64,
+}
+
+/// Identifies the writer of origins.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct WriterId {
+    /// The route on which its events are published.
+    pub route: Tag,
+    /// Their producer.
+    pub producer: Tag,
+    /// A connector of the producer, or a writer of a pipeline's input. 0 for the producer itself.
+    pub source: u64,
+}
+
+impl WriterId {
+    /// Return its origin with a name.
+    #[inline]
+    pub fn origin(self, name: u64) -> OriginId {
+        let Self {
+            route,
+            producer,
+            source,
+        } = self;
+        OriginId {
+            route,
+            producer,
+            source,
+            name,
+        }
+    }
+
+    /// Return another writer of the same producer.
+    #[must_use]
+    pub fn with_source(self, source: u64) -> Self {
+        Self { source, ..self }
+    }
+
+    /// Whether it is in this graph.
+    #[inline]
+    pub fn is_local(&self) -> bool {
+        self.producer == Tag::default()
+    }
+
+    /// Return a number that no other writer has. It is also the source that stands for it in the output of this graph.
+    pub fn hash(&self) -> u64 {
+        digest(&[&self.route, &self.producer, &self.source.to_be_bytes()])
+    }
 }
 
 /// Return a name that is never 0. Nobody can choose the parts so that it equals the name of other parts.
@@ -71,6 +130,7 @@ impl OriginId {
         Self {
             route,
             producer: if is_unnamed { UNNAMED } else { producer },
+            source: 0,
             name,
         }
     }
@@ -81,12 +141,41 @@ impl OriginId {
         self.producer == Tag::default()
     }
 
-    /// Return the name that the origin has in the output of this graph.
-    pub fn output_name(&self) -> u64 {
-        if self.is_local() {
-            return self.name;
+    /// Return its writer.
+    #[inline]
+    pub fn writer(&self) -> WriterId {
+        let Self {
+            route,
+            producer,
+            source,
+            ..
+        } = *self;
+        WriterId {
+            route,
+            producer,
+            source,
         }
-        digest(&[&self.route, &self.producer, &self.name.to_be_bytes()])
+    }
+
+    /// Return what it is in the batches and reports of this graph.
+    #[must_use]
+    pub fn in_output(&self) -> Self {
+        if self.is_local() {
+            return *self;
+        }
+        Self {
+            source: self.writer().hash(),
+            ..Self::local(self.name)
+        }
+    }
+
+    /// Return what an origin of a batch or a report is for its reader.
+    #[must_use]
+    pub fn written_by(&self, route: Tag, producer: Tag) -> Self {
+        Self {
+            source: self.source,
+            ..Self::remote(route, producer, self.name)
+        }
     }
 
     /// Return the origin that stands for this one behind a stage, where the same input has another watermark.
@@ -108,28 +197,37 @@ pub struct Origin {
     /// The further origins that write the key of a result.
     pub others: Option<Arc<[OriginId]>>,
     /// The constants of this module.
-    pub flags: u8,
+    pub flags: u16,
     /// If its producer sends progress reports with its events: a number that changes with the names of its origins.
     pub epoch: u16,
+    /// If the item has a time of its own: when it was published by the clock of its writer, ns. Otherwise 0.
+    pub published: i64,
 }
 
-type Saved = (OriginId, Option<Arc<[OriginId]>>, u8, u16);
+type Saved = (OriginId, Option<Arc<[OriginId]>>, u16, u16, i64);
 
 impl From<Option<Saved>> for Origin {
     fn from(saved: Option<Saved>) -> Self {
-        let (id, others, flags, epoch) = saved.unwrap_or_default();
+        let (id, others, flags, epoch, published) = saved.unwrap_or_default();
         Self {
             id,
             others,
             flags,
             epoch,
+            published,
         }
     }
 }
 
 impl From<Origin> for Option<Saved> {
     fn from(origin: Origin) -> Self {
-        (!origin.is_default()).then_some((origin.id, origin.others, origin.flags, origin.epoch))
+        (!origin.is_default()).then_some((
+            origin.id,
+            origin.others,
+            origin.flags,
+            origin.epoch,
+            origin.published,
+        ))
     }
 }
 
@@ -145,11 +243,13 @@ impl Origin {
         id: OriginId {
             route: [0; 8],
             producer: [0; 8],
+            source: 0,
             name: 0,
         },
         others: None,
         flags: 0,
         epoch: 0,
+        published: 0,
     };
 
     /// Return it as the origin of an event on a route with this epoch.
@@ -163,7 +263,7 @@ impl Origin {
     #[inline]
     pub fn of(event: &Event) -> Self {
         if event.seq_link == 0 {
-            return event.origin.clone().in_epoch(0);
+            return event.origin.clone().in_epoch(0).named_after(event);
         }
         Self::of_remote(event)
     }
@@ -173,29 +273,46 @@ impl Origin {
         if event.origin.is_default() {
             return OriginId::remote(event.route, event.producer, 0).into();
         }
-        let mut origin = event.origin.in_batch();
-        if origin.has(BY_KEY) {
-            origin.id.name = digest(&[event.key.as_deref().unwrap_or_default().as_bytes()]);
-        }
-        let remote = |id: &OriginId| OriginId::remote(event.route, event.producer, id.name);
+        let mut origin = event.origin.in_batch().named_after(event);
+        let remote = |id: &OriginId| id.written_by(event.route, event.producer);
         origin.others = origin.others.map(|ids| ids.iter().map(remote).collect());
         origin.id = remote(&origin.id);
         origin
     }
 
+    /// Apply `BY_KEY` and `BY_DEVICE`.
+    #[inline]
+    fn named_after(mut self, event: &Event) -> Self {
+        if self.has(BY_KEY | BY_DEVICE) && self.id.name == 0 {
+            let key = event.key.as_deref();
+            let name = if self.has(BY_KEY) {
+                key
+            } else {
+                crate::key::device(key)
+            };
+            self.id.name = digest(&[name.unwrap_or_default().as_bytes()]);
+        }
+        self
+    }
+
     /// Return the form that a batch contains.
     #[must_use]
     pub fn in_batch(&self) -> Self {
-        let named = |id: &OriginId| OriginId::local(id.output_name());
+        let named = OriginId::in_output;
         let mut origin = Self {
             id: named(&self.id),
             ..self.clone()
         };
-        if !self.id.is_local() {
-            origin.flags &= !BY_KEY;
+        if !self.id.is_local() || self.id.name != 0 {
+            origin.flags &= !(BY_KEY | BY_DEVICE);
         }
         if self.epoch == 0 {
             origin.make_implicit();
+            origin.flags |= if self.id.is_local() {
+                self.flags & BOUNDED
+            } else {
+                0
+            };
         }
         origin.others = origin.others.map(|ids| ids.iter().map(named).collect());
         origin
@@ -204,8 +321,42 @@ impl Origin {
     /// Let the item's own time advance its origin, because no progress reports will follow it.
     #[inline]
     pub fn make_implicit(&mut self) {
-        self.flags &= !(EXPLICIT | ORDERED | SUCCESSOR);
+        self.flags &= !(EXPLICIT | ORDERED | SUCCESSOR | BOUNDED);
         self.others = None;
+    }
+
+    /// Like `make_implicit`, for an item with this time. Timers can then still fire early by the clock of its writer.
+    #[inline]
+    pub fn delay(&mut self, time: i64) {
+        self.make_implicit();
+        if self.published == 0 && !self.id.is_local() {
+            self.published = time;
+        }
+    }
+
+    /// Return the origin whose watermark applies to the item.
+    #[inline]
+    pub fn counted(&self) -> OriginId {
+        if self.has(BOUNDED) {
+            self.id.writer().origin(0)
+        } else {
+            self.id
+        }
+    }
+
+    /// Return the origin of an item with this key that gets another time. Stamps are in order across devices, but such times are not.
+    #[inline]
+    pub fn retimed(&self, key: Option<&str>) -> OriginId {
+        match crate::key::device(key).filter(|_| self.id.name == 0) {
+            Some(device) => self.id.writer().origin(digest(&[device.as_bytes()])),
+            None => self.id,
+        }
+    }
+
+    /// Iterate over `WriterId::hash` of each writer whose gaps apply to the item.
+    pub fn writers(&self) -> impl Iterator<Item = u64> + '_ {
+        let writers = self.ids().map(|id| id.writer());
+        writers.flat_map(|own| [own.hash(), own.with_source(ANY_SOURCE).hash()])
     }
 
     /// Set `ORDERED`, unless the item's time says as much by advancing the only origin of its key.
@@ -227,7 +378,7 @@ impl Origin {
 
     /// Whether any of these flags is set.
     #[inline]
-    pub fn has(&self, flags: u8) -> bool {
+    pub fn has(&self, flags: u16) -> bool {
         self.flags & flags != 0
     }
 

@@ -2,23 +2,40 @@
 //!
 //! In a graph it travels between the items, and keeps its place among them. In a durable route it is a **report**.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
+use std::mem::discriminant;
 
 use serde::{Deserialize, Serialize};
 
 use crate::event::{Event, Tag};
-use crate::key::FullKey;
-use crate::origin::{AHEAD, DERIVED, EXPLICIT, NONE, Origin, OriginId};
+use crate::gap::{Gap, Scope};
+use crate::key::{self, FullKey};
+use crate::origin::{AHEAD, ANY_SOURCE, BOUNDED, DERIVED, EXPLICIT, NONE, Origin, OriginId, STORE};
 
 /// How far an event time may be ahead of the time of storage and still advance a watermark, ns.
 pub const SKEW_MAX: i64 = 60_000_000_000;
 /// Maximum number of entries in a report.
 pub const REPORT_ENTRIES_MAX: usize = 8192;
 
+/// Maximum number of gaps in a report that apply to all sources of its producer.
+const PRODUCER_GAPS_MAX: usize = 64;
+
+/// Whether an event time is too far ahead of the event's publication, or of its time of storage.
+#[inline]
+pub fn is_ahead(time: i64, origin: &Origin, stored: i64) -> bool {
+    let is_own = origin.published != 0 && !origin.has(DERIVED);
+    let present = if is_own {
+        stored.min(origin.published)
+    } else {
+        stored
+    };
+    time > present.saturating_add(SKEW_MAX)
+}
+
 /// The `root` of an origin that stands for several. A reader names the producer of the report instead.
 pub const MERGED_ROOT: Tag = [u8::MAX; 8];
 
-/// News of one origin, or of all origins of a producer.
+/// News of one origin, or of all origins of a writer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Progress {
     /// The origin.
@@ -49,17 +66,131 @@ pub enum News {
     Expects(Tag),
     /// The producer has reported its origins. Those of another epoch have ended, which with the epoch 0 are all.
     Complete,
-    /// It is a producer that dates its events by its clock, which shows this time, ns.
-    Quiet(i64),
+    /// The writer has published all that it has, and its clock shows this time.
+    Clock {
+        /// ns.
+        time: i64,
+        /// How old its later events may be.
+        max_age: MaxAge,
+    },
+    /// The producer may be offline for so long, ns.
+    Waits(i64),
+    /// The writer has a backlog, whose origins may be unknown, until it reports this time. With 0, until it is first heard.
+    Backlog(i64),
+    /// The writer has sent the backlog that it had at this time.
+    CaughtUp(i64),
+    /// The writer has stopped with nothing left to send.
+    Stopped,
+    /// Events of the writer are missing.
+    Gap(Gap),
+    /// Whether events of the writer are missing that will still come. Its watermarks stand still meanwhile.
+    Missing(bool),
+    /// The producer has entries in the store up to this time of storage.
+    Stored(i64),
+    /// What the reader has yet to read of the route. Its producer is `STORE`.
+    Unread {
+        /// None of those events is earlier, ns. None: all are read.
+        since: Option<i64>,
+        /// Whether they have several writers, any of which may write a key.
+        is_shared: bool,
+    },
+    /// The producer was retired at this time.
+    Retired(i64),
+    /// A successor of the retired producer publishes its events from this time on.
+    Replayed(i64),
+}
+
+/// How old an event may be when it is published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MaxAge {
+    /// At most so many ns. A report then advances the watermark.
+    Declared(i64),
+    /// Unknown. A report then fires timers early.
+    Undeclared,
+    /// Any age. A report then only shows that the writer is running.
+    Unbounded,
+}
+
+impl MaxAge {
+    /// Return what it is behind a stage that delays items or gives them other times.
+    #[must_use]
+    pub fn without_promise(self) -> Self {
+        match self {
+            Self::Declared(_) => Self::Undeclared,
+            other => other,
+        }
+    }
+}
+
+impl News {
+    /// Whether it says how far event time has come, so that it must not overtake items.
+    pub fn is_promise(&self) -> bool {
+        matches!(
+            self,
+            Self::Reached { .. }
+                | Self::Writes(_)
+                | Self::Clock {
+                    max_age: MaxAge::Declared(_),
+                    ..
+                }
+        )
+    }
+
+    /// Confine its keys to a device.
+    pub fn set_device(&mut self, device: &str) {
+        let confined = |key| crate::engine::with_device(key, device);
+        match self {
+            Self::Writes(key)
+            | Self::Gap(Gap {
+                scope: Scope::Key(key),
+                ..
+            }) => *key = confined(key.take()),
+            Self::Gap(gap) if gap.scope != Scope::Writer => {
+                let full = confined(key::join(gap.scope.device(), None));
+                gap.scope = Scope::Device(key::device(full.as_deref()).unwrap_or(device).into());
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether a producer may state it for a source.
+    fn is_valid(&self, producer: Tag, source: u64) -> bool {
+        let fits = |text: &str| text.len() <= crate::batch::TEXT_BYTES_MAX;
+        match self {
+            Self::Gap(Gap {
+                scope: Scope::Key(Some(text)) | Scope::Device(text),
+                ..
+            }) => fits(text),
+            Self::Gap(_) | Self::Stopped | Self::Missing(_) => true,
+            Self::Retired(_) | Self::Replayed(_) => source == ANY_SOURCE,
+            Self::Complete | Self::Expects(_) | Self::Waits(_) | Self::Stored(_) => source == 0,
+            Self::Unread { .. } => producer == STORE,
+            Self::Writes(Some(key)) if !fits(key) => false,
+            _ => source != ANY_SOURCE,
+        }
+    }
+
+    /// Whether a stage visits all origins of the writer for it. Only the last one of a kind in a report then counts.
+    fn is_costly(&self) -> bool {
+        matches!(
+            self,
+            Self::Complete
+                | Self::Clock { .. }
+                | Self::Stopped
+                | Self::Missing(_)
+                | Self::Retired(_)
+                | Self::Replayed(_)
+        )
+    }
 }
 
 impl Progress {
     /// Return the progress that an item of this origin with this time implies.
     #[inline]
     pub fn reached(origin: &Origin, time: i64) -> Self {
-        let is_unknown = origin.has(EXPLICIT | AHEAD);
+        let is_unknown = origin.has(EXPLICIT | AHEAD | BOUNDED);
         Self {
-            origin: origin.id,
+            origin: origin.counted(),
             epoch: origin.epoch,
             news: News::Reached {
                 time: if is_unknown { i64::MIN } else { time },
@@ -75,21 +206,15 @@ impl Progress {
 pub struct Report {
     /// See `Origin::epoch`.
     pub epoch: u16,
-    /// News by the name of its origin, in order.
-    pub entries: Vec<(u64, News)>,
+    /// News with the source and the name of its origin, in order.
+    pub entries: Vec<(u64, u64, News)>,
 }
 
 impl Report {
-    /// Return the report of a producer that is its only origin.
-    pub fn of_producer(time: i64) -> Self {
-        let entries = vec![(0, News::Quiet(time))];
-        Self { epoch: 0, entries }
-    }
-
     /// Return the last report of a producer whose work other producers continue.
     pub fn of_handover(successors: &[Tag]) -> Self {
         let expected = successors.iter().map(|tag| News::Expects(*tag));
-        let entries = expected.chain([News::Complete]).map(|news| (0, news));
+        let entries = expected.chain([News::Complete]).map(|news| (0, 0, news));
         Self {
             epoch: 0,
             entries: entries.collect(),
@@ -107,14 +232,16 @@ impl Report {
         };
         for event in events.filter(|event| !event.origin.has(NONE)) {
             let origin = Origin::of_remote(event);
-            let time = if origin.has(EXPLICIT | AHEAD) {
+            let time = if origin.has(EXPLICIT | AHEAD | BOUNDED)
+                || is_ahead(event.time, &origin, i64::MAX)
+            {
                 i64::MIN
             } else {
                 event.time
             };
             epoch = origin.epoch;
             let known = latest
-                .entry(origin.id.name)
+                .entry(origin.counted())
                 .or_insert((time, origin.has(DERIVED)));
             if rank(time) > rank(known.0) {
                 known.0 = time;
@@ -123,13 +250,13 @@ impl Report {
         let mut sorted: Vec<_> = latest.into_iter().collect();
         sorted.sort_by_key(|(_, (time, _))| *time);
         let root = Tag::default();
-        let entries = sorted.into_iter().map(|(name, (time, is_derived))| {
+        let entries = sorted.into_iter().map(|(id, (time, is_derived))| {
             let news = News::Reached {
                 time,
                 is_derived,
                 root,
             };
-            (name, news)
+            (id.source, id.name, news)
         });
         Self {
             epoch,
@@ -141,11 +268,17 @@ impl Report {
     /// superseded them. No origin passes that time or ends: their replacements follow. None if the bytes are not valid.
     pub fn limit(bytes: &[u8], since: i64) -> Option<Vec<u8>> {
         let mut report: Self = postcard::from_bytes(bytes).ok()?;
-        report.entries.retain_mut(|(_, news)| {
-            if let News::Reached { time, .. } | News::Quiet(time) = news {
+        report.entries.retain_mut(|(.., news)| match news {
+            News::Reached { time, .. } | News::Clock { time, .. } => {
                 *time = since.min(*time);
+                true
             }
-            *news != News::Ended
+            News::Gap(gap) => {
+                // The replay states what is still missing, under the same id.
+                (gap.id, gap.until) = (!gap.id, gap.until.min(since.saturating_sub(1)));
+                gap.since <= gap.until
+            }
+            other => *other != News::Ended,
         });
         Some(report.encode())
     }
@@ -163,24 +296,53 @@ impl Report {
         device: Option<&str>,
     ) -> Option<Vec<Progress>> {
         let (report, rest): (Self, _) = postcard::take_from_bytes(bytes).ok()?;
-        let mut all = Vec::with_capacity(report.entries.len());
-        for (name, mut news) in report.entries {
-            match (&mut news, device) {
-                (News::Writes(Some(key)), _) if key.len() > crate::batch::TEXT_BYTES_MAX => {
-                    return None;
-                }
-                (News::Reached { root, .. }, _) if *root == MERGED_ROOT => *root = producer,
-                (News::Writes(key), Some(device)) => {
-                    *key = crate::engine::with_device(key.take(), device);
+        let is_wide = |(source, _, news): &&(u64, u64, News)| {
+            *source == ANY_SOURCE && matches!(news, News::Gap(_))
+        };
+        if !rest.is_empty()
+            || report.entries.len() > crate::batch::BATCH_EVENTS_MAX
+            || report.entries.iter().filter(is_wide).count() > PRODUCER_GAPS_MAX
+        {
+            return None;
+        }
+        let (mut all, mut seen) = (Vec::with_capacity(report.entries.len()), HashSet::new());
+        for (mut source, name, mut news) in report.entries.into_iter().rev() {
+            if source == ANY_SOURCE && matches!(news, News::Backlog(_) | News::CaughtUp(_)) {
+                source = 0;
+            }
+            if !news.is_valid(producer, source) {
+                return None;
+            }
+            if news.is_costly() && !seen.insert((source, discriminant(&news))) {
+                continue;
+            }
+            match &mut news {
+                News::Reached { root, .. } if *root == MERGED_ROOT => *root = producer,
+                News::Gap(gap) => {
+                    if gap.root == Tag::default() {
+                        gap.root = producer;
+                    }
+                    if gap.scope == Scope::Writer && source == ANY_SOURCE && device.is_some() {
+                        // It also applies to the keys of the device that have had no event on this route.
+                        gap.scope = Scope::All;
+                    }
                 }
                 _ => {}
             }
+            if let Some(device) = device {
+                news.set_device(device);
+            }
+            let origin = OriginId {
+                source,
+                ..OriginId::remote(route, producer, name)
+            };
             all.push(Progress {
-                origin: OriginId::remote(route, producer, name),
+                origin,
                 epoch: report.epoch,
                 news,
             });
         }
-        (rest.is_empty() && all.len() <= crate::batch::BATCH_EVENTS_MAX).then_some(all)
+        all.reverse();
+        Some(all)
     }
 }

@@ -3,7 +3,7 @@
 //! Generated from core/registry.toml by tools/registry.py: change that file instead.
 
 /// Names of all taints; a taint's bit is its position here.
-pub const TAINTS: [&str; 41] = [
+pub const TAINTS: [&str; 42] = [
     "TIME_PERFECT",
     "TIME_ESTIMATED",
     "TIME_REPAIRED",
@@ -45,6 +45,7 @@ pub const TAINTS: [&str; 41] = [
     "STATE_COMPLETE",
     "STATE_RECOMPUTED",
     "STATE_PARTIAL",
+    "STATE_EARLY",
 ];
 
 /// The bit of `TIME_PERFECT`.
@@ -129,6 +130,8 @@ pub const STATE_COMPLETE: u64 = 1 << 38;
 pub const STATE_RECOMPUTED: u64 = 1 << 39;
 /// The bit of `STATE_PARTIAL`.
 pub const STATE_PARTIAL: u64 = 1 << 40;
+/// The bit of `STATE_EARLY`.
+pub const STATE_EARLY: u64 = 1 << 41;
 
 /// For each domain, its perfect value and all its values as bits, in the registry's order.
 pub const TAINT_DOMAINS: [(u64, u64); 10] = [
@@ -141,7 +144,7 @@ pub const TAINT_DOMAINS: [(u64, u64); 10] = [
     (COHERENCE_STABLE, COHERENCE_STABLE | COHERENCE_WRITE_PENDING | COHERENCE_ECHO_UNMATCHED | COHERENCE_STALE_REPORTED | COHERENCE_CONFLICT | COHERENCE_DRIFT),
     (LINEAGE_COMPLETE, LINEAGE_COMPLETE | LINEAGE_TRUNCATED),
     (PRIVACY_PUBLIC, PRIVACY_PUBLIC | PRIVACY_REDACTED | PRIVACY_SENSITIVE),
-    (STATE_COMPLETE, STATE_COMPLETE | STATE_RECOMPUTED | STATE_PARTIAL),
+    (STATE_COMPLETE, STATE_COMPLETE | STATE_RECOMPUTED | STATE_PARTIAL | STATE_EARLY),
 ];
 
 /// Why an accepted event is not delivered on an edge.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use meshfold_core::batch::{Columns, columns, decode, encode, scan};
 use meshfold_core::event::{Event, EventId, Extra, ParentRange};
 use meshfold_core::format_level::FormatLevel;
-use meshfold_core::origin::{Origin, OriginId};
+use meshfold_core::origin::{BY_DEVICE, BY_KEY, FLAGS, Origin, OriginId};
 use meshfold_core::taint::{join, normalize};
 use proptest::prelude::*;
 
@@ -18,13 +18,21 @@ fn text() -> impl Strategy<Value = Option<Arc<str>>> {
 }
 
 fn origin() -> impl Strategy<Value = Origin> {
-    let ids = prop::collection::vec((1u64..).prop_map(OriginId::local), 1..4);
-    let named = (ids, any::<u8>(), 1u16..).prop_map(|(ids, flags, epoch)| Origin {
-        id: ids[0],
-        others: (ids.len() > 1).then(|| ids[1..].into()),
-        flags,
-        epoch,
-    });
+    let ids = prop::collection::vec(
+        (..u64::MAX, 1u64..).prop_map(|(source, name)| OriginId {
+            source,
+            ..OriginId::local(name)
+        }),
+        1..4,
+    );
+    let named =
+        (ids, 0..=FLAGS, 1u16.., any::<i64>()).prop_map(|(ids, flags, epoch, published)| Origin {
+            published,
+            id: ids[0],
+            others: (ids.len() > 1).then(|| ids[1..].into()),
+            flags: flags & !(BY_KEY | BY_DEVICE),
+            epoch,
+        });
     prop_oneof![Just(Origin::LOCAL), named]
 }
 

@@ -125,7 +125,7 @@ def lookup_nothing(graph: Graph) -> None:
 
 
 def lookup_waits(graph: Graph) -> None:
-    graph.pipe(IN).lookup_join(OTHER, value[0] + value[1], missing="wait", wait=1.0, waiting_max=3).into(OUT)
+    graph.pipe(IN).lookup_join(OTHER, value[0] + value[1], missing="wait", wait="1s").into(OUT)
 
 
 def lookup_by_function(graph: Graph) -> None:

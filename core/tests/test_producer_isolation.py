@@ -11,7 +11,7 @@ import pytest
 
 import meshfold as mf
 from meshfold.core import KeyState
-from meshfold_native import producer_faults, progress_report, push_progress, set_storage_time
+from meshfold_native import Report, producer_faults, push_progress, set_storage_time
 
 pytestmark = pytest.mark.slow_variants
 
@@ -218,7 +218,9 @@ def test_a_report_of_a_wrong_clock_that_is_stored_after_an_outage_makes_no_event
     def report(stored_s: int, clock_s: int) -> None:
         set_storage_time(reader.graph, START + stored_s * S)
         producer = mf.Graph(name="truck").producer
-        push_progress(reader.graph, IN, progress_report(START + clock_s * S), producer, IN.addr.tag)
+        push_progress(
+            reader.graph, IN, Report().clock(START + clock_s * S, 0).encode(), producer, IN.addr.tag
+        )
 
     report(0, 3600)
     report(5000, 3660)

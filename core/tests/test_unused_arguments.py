@@ -59,7 +59,6 @@ def test_a_window_uses_or_rejects_each_argument(kind: str) -> None:
         ("reduce", (mf.sum_(),), {"trigger": OTHER}, {"initial": 5}),
         ("join_latest", (OTHER,), {"partition_by": False}, {"keys_max": 5}),
         ("lookup_join", (OTHER,), {"partition_by": False}, {"keys_max": 5}),
-        ("lookup_join", (OTHER,), {}, {"waiting_max": 5}),
         ("lookup_join", (OTHER,), {"versioned": False}, {"versions_max": 5}),
         ("interval_join", (OTHER, "1s"), {"unsafe_cross": True}, {"partition_by": (mf.value, mf.value)}),
         ("interval_join", (OTHER, "1s"), {"watermark": RESULTS}, {"out_of_orderness": "1s"}),

@@ -11,14 +11,16 @@ use std::sync::Arc;
 use meshfold_core::batch;
 use meshfold_core::engine::Engine;
 use meshfold_core::event::{Event as Inner, Tag};
-use meshfold_core::origin::{BY_KEY, NONE};
+use meshfold_core::origin::{ANY_SOURCE, BOUNDED, BY_DEVICE, BY_KEY, NONE, OriginId};
 use meshfold_core::progress::Report;
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::errors::error;
 use crate::event::Event;
 use crate::event_lists::invalid;
 use crate::graph::GraphBase;
+use crate::reports::Gap;
 use crate::route::RouteBase;
 
 /// Act on the engine between turns, at the present time.
@@ -29,12 +31,6 @@ fn act<T>(py: Python<'_>, graph: &GraphBase, on: impl FnOnce(&mut Engine) -> T) 
         engine.read_clocks(now);
         Ok(on(engine))
     })
-}
-
-/// Return the report of a producer whose later events on a route are not earlier than a time.
-#[pyfunction]
-pub(crate) fn progress_report(time_ns: i64) -> Vec<u8> {
-    Report::of_producer(time_ns).encode()
 }
 
 /// Return the report that all origins of a producer on a route have ended, and which producers continue its work.
@@ -50,22 +46,56 @@ pub(crate) fn events_report(events: Vec<PyRef<'_, Event>>, stored_ns: i64) -> Ve
     Report::of_events(events.iter().map(|event| &event.inner), stored_ns).encode()
 }
 
-/// Return the metadata section of a batch in which each full key is an origin (`key`), or which has none (`none`).
+/// Return the metadata section of a batch whose events have these origins.
+///
+/// * `kind`: what is an origin: the `writer`, each `device`, each full `key`, or `none`
+/// * `published_ns`, `bounded`: see `Origin::published` and `BOUNDED`
+/// * `names`: the name of each event's origin, or 0 where `kind` applies
 #[pyfunction]
-pub(crate) fn set_batch_origins(py: Python<'_>, meta: &[u8], kind: &str) -> PyResult<Vec<u8>> {
+#[pyo3(signature = (meta, kind, *, source = 0, published_ns = 0, bounded = false, names = None))]
+pub(crate) fn set_batch_origins(
+    py: Python<'_>,
+    meta: &[u8],
+    kind: &str,
+    source: u64,
+    published_ns: i64,
+    bounded: bool,
+    names: Option<Vec<u64>>,
+) -> PyResult<Vec<u8>> {
     let flag = match kind {
+        "writer" => 0,
+        "device" => BY_DEVICE,
         "key" => BY_KEY,
         "none" => NONE,
-        _ => {
-            return Err(pyo3::exceptions::PyValueError::new_err(
-                "kind is key or none",
-            ));
-        }
+        _ => return Err(PyValueError::new_err("kind is writer, device, key or none")),
     };
     let none = Tag::default();
     let events = batch::decode(meta, None, none, none, none).map_err(|_| invalid(py))?;
+    if source == ANY_SOURCE
+        || names
+            .as_ref()
+            .is_some_and(|names| names.len() != events.len())
+    {
+        return Err(PyValueError::new_err(
+            "the source is reserved, or the names do not match the events",
+        ));
+    }
+    let mut names = names.into_iter().flatten();
     let flagged = |mut event: Inner| {
-        event.extra_mut().origin.flags |= flag;
+        let has_device = meshfold_core::key::device(event.key.as_deref()).is_some();
+        let origin = &mut event.extra_mut().origin;
+        // The result of an operator has the origin of its input.
+        if origin.id == OriginId::default() {
+            (origin.id.source, origin.id.name) = (source, names.next().unwrap_or(0));
+        }
+        origin.flags &= !BY_DEVICE;
+        origin.flags |= if flag == BY_DEVICE && !has_device {
+            0
+        } else {
+            flag
+        };
+        origin.flags |= if bounded { BOUNDED } else { 0 };
+        origin.published = published_ns;
         Arc::new(event)
     };
     Ok(batch::encode_meta(
@@ -197,19 +227,43 @@ pub(crate) fn take_progress(
     reports.unwrap_or_default().into()
 }
 
-/// The route tag, the producer, the producer at the start of the chain, the key and the time of the last advance.
-type WaitingRow = (Tag, Tag, Tag, Option<String>, i64);
+/// The route tag, the producer, the producer at the start of the chain, the key, the time of the last advance and the age.
+type WaitingRow = (Tag, Tag, Tag, Option<String>, i64, Option<i64>);
 
 /// Return the origins that results have waited for since more than `idle`.
 #[pyfunction]
-pub(crate) fn waiting_origins(py: Python<'_>, graph: &GraphBase) -> PyResult<Vec<WaitingRow>> {
-    let now = graph.clock.now(py)?;
-    let waiting = graph.state().engine.waiting_for(now.steady).into_iter();
+pub(crate) fn waiting_origins(graph: &GraphBase, now_ns: i64) -> Vec<WaitingRow> {
+    let waiting = graph.state().engine.waiting_for(now_ns).into_iter();
     let rows = waiting.map(|one| {
         let key = one.key.as_deref().map(str::to_owned);
-        (one.id.route, one.id.producer, one.root, key, one.since)
+        (
+            one.id.route,
+            one.id.producer,
+            one.root,
+            key,
+            one.since,
+            one.age,
+        )
     });
-    Ok(rows.collect())
+    rows.collect()
+}
+
+/// Return the gaps that have entered a graph or were found in it since the last call, with their route tags and producers.
+#[pyfunction]
+pub(crate) fn take_gaps(graph: &GraphBase) -> Vec<(Tag, Tag, Gap)> {
+    let gaps = graph.state().engine.take_gaps().into_iter();
+    let rows = gaps.map(|(writer, mut gap)| {
+        // Ids are unique only within a source.
+        gap.id ^= writer.source;
+        (writer.route, writer.producer, Gap(gap))
+    });
+    rows.collect()
+}
+
+/// Let the gaps that end up to a time taint no further state.
+#[pyfunction]
+pub(crate) fn accept_gaps(graph: &GraphBase, until_ns: i64) {
+    graph.state().engine.accept_gaps(until_ns);
 }
 
 /// Return the earliest time of storage at which an origin last advanced that a graph or a reader waits for.

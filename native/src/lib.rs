@@ -41,6 +41,7 @@ mod queue;
 mod reading;
 mod records;
 mod replay;
+mod reports;
 mod retained;
 mod route;
 mod rows;
@@ -99,11 +100,16 @@ mod meshfold_native {
     };
     #[pymodule_export]
     use crate::event_time::{
-        end_input, end_report, events_report, install_announcer, keep_origins, limit_report,
-        limit_watermarks, oldest_origin_ns, producer_faults, progress_interval, progress_report,
+        accept_gaps, end_input, end_report, events_report, install_announcer, keep_origins,
+        limit_report, limit_watermarks, oldest_origin_ns, producer_faults, progress_interval,
         push_progress, release_watermarks, set_batch_origins, set_storage_time, shed_state,
-        stamps_events, take_late_backlog, take_progress, waiting_origins, wants_progress,
+        stamps_events, take_gaps, take_late_backlog, take_progress, waiting_origins,
+        wants_progress,
     };
+    #[pymodule_export]
+    use crate::reports::{Gap, Report, event_gap, report_gaps};
+    #[pymodule_export]
+    const STORE_PRODUCER: [u8; 8] = meshfold_core::origin::STORE;
     #[pymodule_export]
     use crate::failures::{failure_rows, note_failure};
     #[pymodule_export]

@@ -42,10 +42,13 @@ pub fn each<'a>(meta: &'a [u8], mut visit: impl FnMut(Row<'a>)) -> Result<(), Ba
         let has = m.uint()?;
         times.device = times.device.wrapping_add(unzigzag(m.uint()?));
         times.ingest = times.ingest.wrapping_add(unzigzag(m.uint()?));
+        if has & HAS_ORIGIN == 0 {
+            times.published = 0;
+        }
         let key = match has {
             0 => None,
             HAS_KEY => Some(m.borrowed_text()?),
-            _ => key_among_fields(&mut m, has)?,
+            _ => key_among_fields(&mut m, has, &mut times.published)?,
         };
         visit(Row {
             index,
@@ -96,7 +99,11 @@ pub fn decode_at(
 }
 
 /// Read past the optional fields of a record, and return its key.
-fn key_among_fields<'a>(m: &mut Reader<'a>, has: u64) -> Result<Option<&'a str>, BatchError> {
+fn key_among_fields<'a>(
+    m: &mut Reader<'a>,
+    has: u64,
+    published: &mut i64,
+) -> Result<Option<&'a str>, BatchError> {
     if has & !HAS_ALL != 0 {
         return Err(BatchError("unknown field"));
     }
@@ -127,8 +134,11 @@ fn key_among_fields<'a>(m: &mut Reader<'a>, has: u64) -> Result<Option<&'a str>,
         m.take(16)?;
     }
     if has & HAS_ORIGIN != 0 {
-        let (_flags, _epoch, names) = (m.uint()?, m.uint()?, m.uint()?);
-        m.take((names as usize).saturating_mul(8))?;
+        let (_flags, _epoch) = (m.uint()?, m.uint()?);
+        *published = published.wrapping_add(unzigzag(m.uint()?));
+        for _ in 0..m.uint()? {
+            let (_source, _name) = (m.uint()?, m.uint()?);
+        }
     }
     m.take(8 * present(HAS_RESULT) as usize)?;
     skip_texts(m, present(HAS_TRACE_STATE))?;

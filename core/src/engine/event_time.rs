@@ -6,10 +6,12 @@ use std::collections::{HashMap, HashSet};
 use super::turn::{Arriving, Load, Work};
 use super::{Engine, Kind};
 use crate::event::EventId;
+use crate::gap::{Cause, Gap};
 use crate::node::{Hop, Sink};
+use crate::operator::progress_tracker::Mark;
 use crate::operator::watermark::{Beat, LateBacklog, Waiting};
-use crate::operator::{Announcer, Operator, Out, ProducerFaults};
-use crate::origin::OriginId;
+use crate::operator::{Announcer, Batch, Operator, Out, Position, ProducerFaults};
+use crate::origin::{OriginId, WriterId};
 use crate::progress::{News, Progress};
 
 /// The name of an origin that never has items.
@@ -30,6 +32,11 @@ impl Engine {
     #[cold]
     fn connect_stages(&mut self) {
         self.settle_ranks();
+        let boundaries = self.nodes.iter().filter(|(_, node)| node.boundary);
+        let cyclic = self.cyclic_nodes(boundaries.map(|(id, _)| *id).collect());
+        for (id, node) in &mut self.nodes {
+            node.blocks_progress = cyclic.contains(id);
+        }
         // Readers come before writers, and a route before the nodes that write it.
         let routes = self.routes.iter().enumerate();
         let mut order: Vec<_> = routes.map(|(at, r)| (r.rank, true, at)).collect();
@@ -50,6 +57,22 @@ impl Engine {
                 }
             }
         }
+    }
+
+    /// Return those of the nodes whose results can return to them.
+    fn cyclic_nodes(&self, mut nodes: HashSet<u32>) -> HashSet<u32> {
+        let mut before = HashMap::new();
+        nodes.retain(|id| {
+            let (mut open, mut seen) = (vec![*id], HashSet::new());
+            while let Some(node) = open.pop() {
+                let writers = before
+                    .entry(node)
+                    .or_insert_with(|| self.nodes_before(node));
+                open.extend(writers.iter().filter(|writer| seen.insert(**writer)));
+            }
+            seen.contains(id)
+        });
+        nodes
     }
 
     /// Return how often the readers of a route want to hear of progress.
@@ -98,14 +121,48 @@ impl Engine {
         }
     }
 
+    /// Let the gap of an item enter the stage that has failed for it.
+    #[cold]
+    pub(super) fn pass_failure(
+        &mut self,
+        node: u32,
+        (stage, port): (usize, usize),
+        item: &Position,
+    ) {
+        if self.has_watermarks {
+            let load = Load::Progress(Box::new(self.out.gap_of(Cause::DeadLetter, item)));
+            self.stack.push(Work {
+                node,
+                stage,
+                port,
+                load,
+            });
+        }
+    }
+
+    /// Like `pass_failure`, for a row of a run. Returns the gap as it has entered the stage, unless nothing needs it.
+    #[cold]
+    pub(super) fn failure_mark(
+        &mut self,
+        at: (u32, usize, usize),
+        row: u32,
+        item: &Position,
+    ) -> Option<Batch> {
+        let node = self.nodes.get_mut(&at.0).filter(|_| self.has_watermarks)?;
+        let mut progress = self.out.gap_of(Cause::DeadLetter, item);
+        let hop =
+            (node.stages.get_mut(at.1)).map(|stage| stage.hop(at.2, &mut progress, &self.out));
+        (hop != Some(Hop::Stop)).then_some(Batch::Mark(Mark { row, progress }))
+    }
+
     /// Pass progress through the stages of a node.
-    pub(super) fn pass_progress(&mut self, id: u32, at: (usize, usize), progress: Progress) {
+    pub(super) fn pass_progress(&mut self, id: u32, at: (usize, usize), mut progress: Progress) {
         let (mut stage, mut port) = at;
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
-        while let Some(at) = node.stages.get(stage) {
-            match at.hop(port, &progress, &self.out) {
+        while let Some(at) = node.stages.get_mut(stage) {
+            match at.hop(port, &mut progress, &self.out) {
                 Hop::Next => (stage, port) = (stage + 1, 0),
                 Hop::Stop => return,
                 Hop::Sides => {
@@ -124,7 +181,7 @@ impl Engine {
                 }
             }
         }
-        if let (Sink::Route(route), false) = (node.sink, node.boundary) {
+        if let (Sink::Route(route), false) = (node.sink, node.blocks_progress) {
             self.line_up_progress(route, &progress);
         }
     }
@@ -140,7 +197,28 @@ impl Engine {
         self.settle_leads();
         self.out.gets_reports = true;
         for progress in all {
+            if let News::Gap(gap) = &progress.news {
+                self.out.found(progress.origin.writer(), gap);
+            }
             self.line_up_progress(route, progress);
+        }
+    }
+
+    /// Return the gaps that have entered the graph or were found in it since the last call.
+    pub fn take_gaps(&mut self) -> Vec<(WriterId, Gap)> {
+        std::mem::take(&mut self.out.gaps)
+    }
+
+    /// Let the gaps that end up to a time taint no further state.
+    pub fn accept_gaps(&mut self, until: i64) {
+        for (id, stage) in self.stages_in_order() {
+            let operator = self
+                .nodes
+                .get_mut(&id)
+                .and_then(|node| node.operator(stage));
+            if let Some(gaps) = operator.and_then(|it| it.state_gaps(0)) {
+                gaps.accept(until);
+            }
         }
     }
 
@@ -209,9 +287,11 @@ impl Engine {
 
     /// Return the earliest time of storage at which an origin last advanced that this graph or a reader waits for.
     pub fn oldest_origin(&mut self, steady: i64) -> Option<i64> {
-        let mut times: Vec<_> = (self.waiting_for(steady).iter())
-            .map(|one| one.since)
-            .collect();
+        let mut times: Vec<_> = (self
+            .waiting_for(steady.saturating_add(self.out.storage_offset()))
+            .iter())
+        .map(|one| one.since)
+        .collect();
         for (id, stage) in self.stages_in_order() {
             let node = self.nodes.get_mut(&id);
             let announcer = node.and_then(|node| node.operator(stage)?.announcer());
@@ -220,9 +300,8 @@ impl Engine {
         times.into_iter().min()
     }
 
-    /// Return the origins that results have waited for since more than `idle`.
-    pub fn waiting_for(&mut self, steady: i64) -> Vec<Waiting> {
-        let now = steady.saturating_add(self.out.storage_offset());
+    /// Return the origins that results have waited for since more than `idle` before a time of the wall clock.
+    pub fn waiting_for(&mut self, now: i64) -> Vec<Waiting> {
         let mut all: Vec<Waiting> = Vec::new();
         for (id, stage) in self.stages_in_order() {
             let operator = self
@@ -264,7 +343,9 @@ impl Engine {
         while !open.is_empty() {
             let count = places.len();
             open.retain(|(id, before)| {
-                let is_next = before.iter().all(|node| places.contains_key(node));
+                let is_next = before
+                    .iter()
+                    .all(|node| node == id || places.contains_key(node));
                 if is_next {
                     places.insert(*id, places.len());
                 }
@@ -278,10 +359,10 @@ impl Engine {
         stages
     }
 
-    /// Return the other nodes that write the inputs of a node, directly or through connections.
+    /// Return the nodes that write the inputs of a node, directly or through connections.
     fn nodes_before(&self, id: u32) -> Vec<u32> {
         let mut edges: Vec<_> = self.nodes[&id].inputs.iter().map(|input| input.0).collect();
-        let mut seen = HashSet::from([id]);
+        let mut seen = HashSet::new();
         let mut nodes = Vec::new();
         while let Some(edge) = edges.pop() {
             let Some(edge) = self.edges.get(&edge) else {

@@ -138,7 +138,7 @@ impl Engine {
         if let (true, Sink::Route(sink)) = (node.exclusive, node.sink) {
             self.own(sink, true);
         }
-        self.has_watermarks |= node.stages.iter().any(Stage::takes_progress);
+        self.has_watermarks |= node.stages.iter().any(Stage::needs_progress);
         self.topology += 1;
         self.nodes.insert(id, node);
         self.wire_template(id);

@@ -7,7 +7,7 @@ use crate::batch::TEXTS_MAX;
 use crate::event::{Event, EventId, Extra, ParentRange, Parents, add_parent, root_trace};
 use crate::inheritance::Inherited;
 use crate::operator::Item;
-use crate::origin::Origin;
+use crate::origin::{BY_DEVICE, Origin};
 use crate::payload::Payload;
 use crate::registry::LINEAGE_TRUNCATED;
 use crate::taint;
@@ -36,6 +36,11 @@ impl Engine {
         let taints = inherited.taints | self.routes[route].marks | truncated;
         self.routes[route].next_seq += 1;
         self.routes[route].has_given_times |= input.is_dated;
+        let mut origin = Origin::LOCAL;
+        if self.routes[route].has_given_times && crate::key::device(input.key.as_deref()).is_some()
+        {
+            origin.flags = BY_DEVICE;
+        }
         Arc::new(Event {
             route: own.route,
             producer: own.producer,
@@ -63,7 +68,7 @@ impl Engine {
                 labels: inherited.labels,
                 parents,
                 is_intermediate: self.routes[route].is_intermediate,
-                origin: Origin::LOCAL,
+                origin,
                 result: input.result.0,
                 is_provisional: input.result.0 != 0 && input.result.1,
             }

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use super::{Engine, Kind};
 use crate::batch::TEXT_BYTES_MAX;
-use crate::event::{Event, mix};
+use crate::event::Event;
 use crate::key::{self, FullKey, SEPARATOR};
 use crate::origin::OriginId;
-use crate::progress::{News, Progress};
+use crate::progress::Progress;
 
 /// The label of the edge from a route to one with placeholders.
 const LABEL: &str = "placeholder";
@@ -44,19 +44,16 @@ fn of_device(origin: OriginId, device: &str) -> OriginId {
     if !origin.is_local() {
         return origin;
     }
-    origin.behind(
-        device
-            .bytes()
-            .fold(1, |hash, byte| mix(hash ^ u64::from(byte))),
-    )
+    OriginId {
+        source: crate::gap::hash(origin.source, device),
+        ..origin
+    }
 }
 
 /// Adjust progress that goes to a route with placeholders.
 pub(super) fn progress_of_device(progress: &mut Progress, device: &str) {
     progress.origin = of_device(progress.origin, device);
-    if let News::Writes(key) = &mut progress.news {
-        *key = with_device(key.take(), device);
-    }
+    progress.news.set_device(device);
 }
 
 /// Give an event the device that `device_of` has returned.

@@ -63,6 +63,8 @@ pub(super) struct Supervision {
 }
 
 struct Savepoint {
+    /// The length of `Out::gaps`.
+    gaps: usize,
     nodes: Vec<SavedNode>,
     ledgers: Vec<(u32, Ledger)>,
     taps: Vec<(u32, u64)>,
@@ -210,6 +212,7 @@ impl Engine {
         self.routes.savepoint();
         self.tracer.savepoint();
         let mut savepoint = Savepoint {
+            gaps: self.out.gaps.len(),
             nodes,
             ledgers: Vec::new(),
             taps: Vec::new(),
@@ -261,6 +264,7 @@ impl Engine {
             return Ok(());
         };
         self.routes.roll_back();
+        self.out.gaps.truncate(savepoint.gaps);
         self.tracer.savepoint();
         for (id, added) in savepoint.taps {
             if let Some(ring) = self.ring(id) {

@@ -15,7 +15,7 @@ use crate::operator::inputs::Inputs;
 use crate::operator::{Emitted, FEEDBACK, Fate, Item, MAIN, Move, Out, RESUME};
 use crate::origin::AHEAD;
 use crate::payload::Payload;
-use crate::progress::{Progress, SKEW_MAX};
+use crate::progress::{Progress, is_ahead};
 use crate::registry::DropReason;
 use crate::value::Value;
 
@@ -462,7 +462,7 @@ impl Engine {
                     load: Load::Progress(Box::new(progress)),
                 });
             }
-            let timed = at.timed;
+            let (timed, position) = (at.timed, at.position_of(&item));
             let operator = match &mut at.run {
                 Run::Foreign(function) => {
                     let function = Some(*function);
@@ -493,7 +493,11 @@ impl Engine {
                 if let Some(span) = span.filter(|_| !self.out.failures.is_empty()) {
                     self.record_failed_stage(id, stage, *span);
                 }
+                let failed = position.filter(|_| !self.out.failures.is_empty());
                 self.spill(id, stage);
+                if let Some(position) = failed {
+                    self.pass_failure(id, (stage, port), &position);
+                }
                 return None;
             };
             (item, stage, port) = (next, stage + 1, 0);
@@ -665,6 +669,9 @@ impl Engine {
         };
         match (outcome, function) {
             (Outcome::Failed(mut why), _) => {
+                if !item.is_provisional {
+                    self.pass_failure(id, (stage, 0), &item.position());
+                }
                 self.record_failure(id, Some(stage), &why, Some((item.key.clone(), item.time)));
                 if self.gets_collected(id, stage) && !self.is_supervised() {
                     why = about_result(&why, item.key.as_deref(), item.time);
@@ -686,11 +693,14 @@ impl Engine {
                     item.regroup(key, per_device);
                     self.stack.push(Work::behind(id, stage, item));
                 }
-                None => self.fail_at(
-                    id,
-                    stage,
-                    "the partition key is not a text, int, float or bool".into(),
-                ),
+                None => {
+                    self.pass_failure(id, (stage, 0), &item.position());
+                    self.fail_at(
+                        id,
+                        stage,
+                        "the partition key is not a text, int, float or bool".into(),
+                    );
+                }
             },
             (Outcome::Time(time), _) => {
                 item.time = time;
@@ -722,7 +732,7 @@ pub(super) fn enter_remote(item: &mut Item, out: &Out) {
     if out.is_live || !out.gets_reports {
         item.origin.make_implicit();
         item.origin.epoch = 0;
-    } else if out.is_durable() && item.time > out.storage_time().saturating_add(SKEW_MAX) {
+    } else if out.is_durable() && is_ahead(item.time, &item.origin, out.storage_time()) {
         item.origin.flags |= AHEAD;
     }
 }

@@ -417,6 +417,7 @@ impl Engine {
             };
             let timed = node.stages.get(at.1).is_some_and(|stage| stage.timed);
             let takes_marks = (node.stages.get(at.1)).is_some_and(node::Stage::takes_progress);
+            let wants_gaps = node.stages.get(at.1).is_some_and(|stage| stage.wants_gaps);
             let Some(operator) = node.operator(at.1) else {
                 break;
             };
@@ -455,9 +456,14 @@ impl Engine {
                     }
                 },
             };
-            for (row, item) in items {
+            let (mut items, mut failed) = (items.into_iter(), None);
+            while failed.is_none()
+                && let Some((row, item)) = items.next()
+            {
                 let span = self.tracer.of_item(&item);
+                let position = (wants_gaps && !item.is_provisional).then(|| (row, item.position()));
                 operator.on_item(at.2, item, &mut out);
+                failed = position.filter(|_| !out.failures.is_empty());
                 failed_spans.extend(span.filter(|_| !out.failures.is_empty()));
                 let before = done.sides.len();
                 out.emitted().for_each(|emitted| done.add(row, emitted));
@@ -481,6 +487,14 @@ impl Engine {
             }
             for entry in out.moves.drain(..) {
                 self.account(at.0, entry);
+            }
+            if let Some((row, position)) = failed {
+                // One batch for each item, so that further failures do not move the rest again.
+                (items.rev()).for_each(|item| open.push_front(Batch::Items(vec![item])));
+                std::mem::swap(&mut self.out, &mut out);
+                (self.failure_mark(at, row, &position).into_iter())
+                    .for_each(|mark| open.push_front(mark));
+                std::mem::swap(&mut self.out, &mut out);
             }
         }
         for span in failed_spans {
@@ -621,6 +635,15 @@ impl Engine {
             match (batch, made) {
                 (mark @ Batch::Mark(_), _) => next.push(mark),
                 (Batch::Chunk(mut chunk), Made::Column(picks, values, failed)) => {
+                    let lost = failed.iter().filter_map(|(row, _)| {
+                        let item = chunk.item_with(*row as usize, Value::None);
+                        let row = chunk.row(*row as usize);
+                        Some((
+                            row,
+                            self.failure_mark((id, stage, 0), row, &item.position())?,
+                        ))
+                    });
+                    let mut lost: Vec<_> = lost.collect();
                     let row = |(row, why)| (chunk.row(row as usize), id, why);
                     execution.failed.extend(failed.into_iter().map(row));
                     if let Some(picks) = picks {
@@ -628,7 +651,14 @@ impl Engine {
                         chunk.keep(picks);
                     }
                     chunk.values = values;
-                    next.push(Batch::Chunk(chunk));
+                    if lost.is_empty() {
+                        next.push(Batch::Chunk(chunk));
+                        continue;
+                    }
+                    let items = chunk.items().into_iter();
+                    lost.extend(items.map(|item| (item.0, Batch::Items(vec![item]))));
+                    lost.sort_by_key(|(row, _)| *row);
+                    next.extend(lost.into_iter().map(|(_, batch)| batch));
                 }
                 (batch, Made::Each(outcomes)) => {
                     let mut items = Vec::with_capacity(outcomes.len());
@@ -639,7 +669,13 @@ impl Engine {
                         {
                             *why = about_result(why, item.key.as_deref(), item.time);
                         }
+                        let position = (!item.is_provisional).then(|| item.position());
                         let failed = outcome_of(item, outcome, |item| items.push((row, item)));
+                        if let Some(position) = position.filter(|_| failed.is_some())
+                            && let Some(mark) = self.failure_mark((id, stage, 0), row, &position)
+                        {
+                            next.extend([Batch::Items(std::mem::take(&mut items)), mark]);
+                        }
                         execution.failed.extend(failed.map(|why| (row, id, why)));
                     }
                     next.push(Batch::Items(items));
@@ -670,7 +706,7 @@ fn admitted(
     batches.retain_mut(|batch| {
         if let Batch::Chunk(chunk) = batch
             && chunk.keys.is_some()
-            && matches!(stage.flow, Flow::Merge | Flow::Combine)
+            && matches!(stage.flow, Flow::Merge | Flow::Combine | Flow::Retime)
         {
             *batch = Batch::Items(chunk.items());
         }
@@ -680,7 +716,7 @@ fn admitted(
                 items.retain_mut(|(_, item)| stage.admits(item, out));
                 true
             }
-            Batch::Mark(mark) => stage.hop(port, &mark.progress, out) != Hop::Stop,
+            Batch::Mark(mark) => stage.hop(port, &mut mark.progress, out) != Hop::Stop,
         }
     });
     match &mut stage.progress_tracker {

@@ -6,11 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use super::watermark::{Beat, Clock, SECOND, State, TimeSettings, Watermarks};
+use super::watermark::{Beat, Clock, SECOND, State, TimeSettings, WAIT_MAX, Watermarks};
 use super::{BuildError, Item, Operator, Out, Table, load, save};
 use crate::event::Tag;
 use crate::format_level::FormatLevel;
-use crate::origin::OriginId;
+use crate::gap::Gap;
+use crate::origin::{OriginId, WriterId};
 use crate::progress::{News, Progress, REPORT_ENTRIES_MAX, Report};
 
 /// The precision of the times in reports, ns.
@@ -20,6 +21,16 @@ const BEAT: Beat = Beat::exactly(SECOND / 10, 0);
 const ORIGIN_INTERVAL: i64 = SECOND;
 const MERGED_INTERVAL: i64 = 5 * SECOND;
 const EVENTS_INTERVAL: i64 = 60 * SECOND;
+
+/// See `Announcer::take_gaps`.
+const GAPS_MAX: usize = 256;
+
+type Entries = Vec<(OriginId, News)>;
+
+/// The order of the statements of a writer in a report.
+const RESUMED: u8 = 0;
+const CLOCK: u8 = 1;
+const STOPPED: u8 = 2;
 
 /// See the module.
 #[allow(missing_debug_implementations, reason = "its tables may be large")]
@@ -31,10 +42,15 @@ pub struct Announcer {
     urgent: Vec<(OriginId, News)>,
     /// The last news of each origin since the last report.
     pending: BTreeMap<OriginId, News>,
+    /// The same for each writer, by its kind, and the gaps that have changed, by writer and id.
+    statements: BTreeMap<(u8, WriterId), News>,
+    gaps: BTreeMap<(WriterId, u64), Gap>,
     has_ended: bool,
     has_events: bool,
     /// Whether this run has reported all origins.
     has_reported: bool,
+    /// The last `News::Waits` of this run.
+    reported_wait: i64,
 }
 
 pub(super) fn build() -> Result<Box<dyn Operator>, BuildError> {
@@ -45,9 +61,12 @@ pub(super) fn build() -> Result<Box<dyn Operator>, BuildError> {
         step: Vec::new(),
         urgent: Vec::new(),
         pending: BTreeMap::new(),
+        statements: BTreeMap::new(),
+        gaps: BTreeMap::new(),
         has_ended: false,
         has_events: false,
         has_reported: false,
+        reported_wait: WAIT_MAX,
     }))
 }
 
@@ -68,6 +87,25 @@ impl Announcer {
         for Progress { origin, news, .. } in self.step.drain(..) {
             match news {
                 News::Writes(_) => self.urgent.push((origin, news)),
+                News::Gap(gap) => drop(self.gaps.insert((origin.writer(), gap.id), gap)),
+                News::Stored(_) | News::Waits(_) => {}
+                News::Missing(true) => {
+                    self.statements.remove(&(RESUMED, origin.writer()));
+                    self.urgent.push((origin, news));
+                }
+                News::Clock { .. } => {
+                    self.statements.remove(&(STOPPED, origin.writer()));
+                    self.statements.insert((CLOCK, origin.writer()), news);
+                }
+                News::Missing(false) | News::Stopped => {
+                    let kind = if news == News::Stopped {
+                        STOPPED
+                    } else {
+                        RESUMED
+                    };
+                    self.statements.insert((kind, origin.writer()), news);
+                    self.has_ended = true;
+                }
                 News::Reached { time: i64::MIN, .. } if origin == merged => {
                     self.urgent.push((origin, news));
                 }
@@ -84,15 +122,38 @@ impl Announcer {
         self.keep_step();
         let is_first = !self.has_reported && self.watermarks.has_origins();
         let has_merged = self.pending.contains_key(&self.watermarks.merged_id());
-        if is_first || self.has_ended || !self.urgent.is_empty() {
+        let has_longer_wait = self.watermarks.state.wait_max > self.reported_wait;
+        if is_first
+            || self.has_ended
+            || has_longer_wait
+            || !(self.urgent.is_empty() && self.gaps.is_empty())
+        {
             Some(0)
-        } else if self.pending.len() > usize::from(has_merged) {
+        } else if self.pending.len() + self.statements.len() > usize::from(has_merged) {
             Some(ORIGIN_INTERVAL)
         } else if has_merged {
             Some(MERGED_INTERVAL)
         } else {
             self.has_events.then_some(EVENTS_INTERVAL)
         }
+    }
+
+    /// Return the gaps for the next report, and those that are filled.
+    ///
+    /// Each report has the open ones, so that they do not expire. Many new ones are reported as they were merged.
+    fn take_gaps(&mut self) -> (Entries, Entries) {
+        let mut changed = std::mem::take(&mut self.gaps);
+        let takes_all = !self.has_reported || changed.len() > GAPS_MAX;
+        changed.retain(|_, gap| gap.is_filled || !takes_all);
+        let known = self
+            .watermarks
+            .gaps()
+            .filter(|(_, gap)| takes_all || gap.is_open());
+        changed.extend(known.map(|(writer, gap)| ((writer, gap.id), gap.clone())));
+        let all = changed
+            .into_iter()
+            .map(|((writer, _), gap)| (writer.origin(0), News::Gap(gap)));
+        all.partition(|(_, news)| matches!(news, News::Gap(gap) if !gap.is_filled))
     }
 
     /// Return the reports that come before the events since the last call, and those that come after them.
@@ -104,23 +165,32 @@ impl Announcer {
         self.watermarks.repeat(!self.has_reported, &mut out);
         let repeated = out.progress.into_iter();
         (self.pending).extend(repeated.map(|(_, progress)| (progress.origin, progress.news)));
+        let (gaps, filled) = self.take_gaps();
         (self.has_reported, self.has_ended, self.has_events) = (true, false, false);
 
-        let named = |(origin, news): (OriginId, News)| (origin.output_name(), news);
-        let before: Vec<_> = self.urgent.drain(..).map(named).collect();
+        let named =
+            |(origin, news): (OriginId, News)| (origin.in_output().source, origin.name, news);
+        let before: Vec<_> = self.urgent.drain(..).chain(gaps).map(named).collect();
         let mut after: Vec<_> = siblings
             .iter()
-            .map(|tag| (0, News::Expects(*tag)))
+            .map(|tag| (0, 0, News::Expects(*tag)))
             .collect();
         after.extend(std::mem::take(&mut self.pending).into_iter().map(named));
         // The slowest comes first, so that no other origin overtakes it.
-        after.sort_by_key(|(_, news)| match news {
+        after.sort_by_key(|(.., news)| match news {
             News::Reached { time, .. } => (1, *time),
             News::Ended => (2, 0),
             _ => (0, 0),
         });
-        after.push((0, News::Complete));
-        let encode = |entries: &[(u64, News)]| {
+        let statements = std::mem::take(&mut self.statements).into_iter();
+        let statements = statements.map(|((_, writer), news)| (writer.origin(0), news));
+        after.extend(statements.chain(filled).map(named));
+        self.reported_wait = self.watermarks.state.wait_max;
+        if self.reported_wait > WAIT_MAX {
+            after.insert(0, (0, 0, News::Waits(self.reported_wait)));
+        }
+        after.push((0, 0, News::Complete));
+        let encode = |entries: &[(u64, u64, News)]| {
             let entries = entries.to_vec();
             Report { epoch, entries }.encode()
         };
@@ -139,6 +209,7 @@ impl Operator for Announcer {
 
     fn on_item(&mut self, _port: usize, item: Item, out: &mut Out) {
         self.has_events = true;
+        self.statements.remove(&(STOPPED, item.origin.id.writer()));
         self.watermarks.pass_item(&item, out);
         self.collect(out);
     }
@@ -163,7 +234,7 @@ impl Operator for Announcer {
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
-        self.watermarks.tables().into()
+        self.watermarks.tables()
     }
 
     fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {

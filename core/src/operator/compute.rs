@@ -8,7 +8,7 @@ use serde_json::Value as Config;
 use super::fold::{Aggregate, Fold};
 use super::keyed::{Keyed, keys_default};
 use super::trail::Trail;
-use super::{BuildError, Chunk, Column, Item, Operator, Out, Ran, Table, config};
+use super::{BuildError, Chunk, Column, Item, Operator, Out, Ran, StateGaps, Table, config};
 use crate::expr::{Expr, Fault};
 use crate::key::FullKey;
 use crate::value::Value;
@@ -61,16 +61,19 @@ impl Operator for Map {
         }
     }
 
-    fn on_chunk(&mut self, _port: usize, mut chunk: Chunk, out: &mut Out) -> Ran {
+    fn on_chunk(&mut self, _port: usize, mut chunk: Chunk, _out: &mut Out) -> Ran {
         if let Some(column) = self.0.column(&chunk) {
             chunk.values = column;
             return Ran::Done(chunk);
         }
         let mut values = Vec::with_capacity(chunk.len());
-        let picks = each(&chunk, out, |item| {
+        let picks = each(&chunk, |item| {
             values.push(self.0.value(item)?);
             Ok(true)
         });
+        let Some(picks) = picks else {
+            return Ran::Alone(chunk.len(), chunk);
+        };
         chunk.values = Column::Same(Value::None);
         chunk.keep(picks);
         chunk.values = Column::of(values);
@@ -87,21 +90,20 @@ impl Operator for Filter {
         }
     }
 
-    fn on_chunk(&mut self, _port: usize, mut chunk: Chunk, out: &mut Out) -> Ran {
+    fn on_chunk(&mut self, _port: usize, mut chunk: Chunk, _out: &mut Out) -> Ran {
         let picks = self.0.picks(&chunk);
-        let picks = picks.unwrap_or_else(|| each(&chunk, out, |item| self.0.holds(item)));
+        let picks = picks.or_else(|| each(&chunk, |item| self.0.holds(item)));
+        let Some(picks) = picks else {
+            return Ran::Alone(chunk.len(), chunk);
+        };
         chunk.keep(picks);
         Ran::Done(chunk)
     }
 }
 
-/// Return the rows of a chunk for which `holds` returns true. Rows with a fault become failures. One item object is
+/// Return the rows of a chunk for which `holds` returns true. None if any row has a fault. One item object is
 /// reused for all rows.
-fn each(
-    chunk: &Chunk,
-    out: &mut Out,
-    mut holds: impl FnMut(&Item) -> Result<bool, Fault>,
-) -> Vec<u32> {
+fn each(chunk: &Chunk, mut holds: impl FnMut(&Item) -> Result<bool, Fault>) -> Option<Vec<u32>> {
     let mut picks = Vec::with_capacity(chunk.len());
     let mut item = chunk.item_with(0, Value::None);
     for row in 0..chunk.len() {
@@ -111,10 +113,10 @@ fn each(
         match holds(&item) {
             Ok(true) => picks.push(row as u32),
             Ok(false) => {}
-            Err(fault) => out.fail_row(chunk.row(row), fault),
+            Err(_) => return None,
         }
     }
-    picks
+    Some(picks)
 }
 
 /// Return the full key of an item whose key is the value of an expression.
@@ -145,16 +147,19 @@ impl Operator for Key {
         }
     }
 
-    fn on_chunk(&mut self, _port: usize, mut chunk: Chunk, out: &mut Out) -> Ran {
+    fn on_chunk(&mut self, _port: usize, mut chunk: Chunk, _out: &mut Out) -> Ran {
         if self.per_device || matches!(self.expr, Expr::Device | Expr::FullKey) {
             return Ran::Alone(chunk.len(), chunk);
         }
         chunk.common.origin.share(None, false);
         let mut keys = Vec::with_capacity(chunk.len());
-        let picks = each(&chunk, out, |item| {
+        let picks = each(&chunk, |item| {
             keys.push(full_key(&self.expr, item, self.per_device)?);
             Ok(true)
         });
+        let Some(picks) = picks else {
+            return Ran::Alone(chunk.len(), chunk);
+        };
         chunk.keep(picks);
         chunk.keys = Some(keys);
         Ran::Done(chunk)
@@ -214,6 +219,7 @@ struct Rolling {
     aggregate: Aggregate,
     size: Option<usize>,
     keys: Keyed<State>,
+    gaps: StateGaps,
 }
 
 pub(super) fn rolling(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
@@ -235,15 +241,21 @@ pub(super) fn rolling(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         aggregate,
         size,
         keys: Keyed::new(keys_max),
+        gaps: StateGaps::default(),
     }))
 }
 
 impl Operator for Rolling {
+    fn state_gaps(&mut self, port: usize) -> Option<&mut StateGaps> {
+        (port == 0).then_some(&mut self.gaps)
+    }
+
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
         let number = match self.aggregate.number(&item) {
             Ok(number) => number,
             Err(fault) => return out.fail(fault),
         };
+        self.gaps.check(&mut item);
         self.keys.charge(&item.key, &item, out);
         let entry = self.keys.touch(&item.key);
         let state = &mut entry.state;
@@ -272,7 +284,7 @@ impl Operator for Rolling {
         let Some(numbers) = self
             .aggregate
             .numbers(&chunk)
-            .filter(|_| chunk.keys.is_none())
+            .filter(|_| chunk.keys.is_none() && self.gaps.gaps.is_empty())
         else {
             return Ran::Alone(chunk.len(), chunk);
         };
@@ -318,6 +330,6 @@ impl Operator for Rolling {
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
-        vec![&mut self.keys]
+        self.gaps.with_tables(&mut self.keys)
     }
 }

@@ -7,9 +7,9 @@ use super::keyed::{Key, Keyed, keys_default};
 use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, Waiting, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
 use crate::format_level::FormatLevel;
-use crate::origin::{EXPLICIT, SHARED};
+use crate::origin::{BOUNDED, EXPLICIT, SHARED};
 use crate::progress::Progress;
-use crate::registry::{DELIVERY_COALESCED, DELIVERY_SAMPLED, DropReason};
+use crate::registry::{DELIVERY_COALESCED, DELIVERY_SAMPLED, DropReason, STATE_EARLY};
 
 /// For so many silent keys, `throttle` remembers that their next item follows dropped ones.
 pub(super) const OWED_MAX: usize = 4096;
@@ -25,6 +25,14 @@ pub(super) enum Kind {
     Sample,
     /// Those within the duration after the first, which is emitted.
     Throttle,
+}
+
+/// What ends a period: the watermark, the clock of its writer, or a later item or the end of the input.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum End {
+    Passed,
+    Early,
+    Forced,
 }
 
 /// The present period of a key.
@@ -58,6 +66,7 @@ pub(super) fn build(
     let mut clock = Clock::compile(&TimeSettings::default())?;
     clock.beat = Beat::within(ns).delayed(-1);
     clock.delay = if kind == Kind::Throttle { 0 } else { ns - 1 };
+    (clock.fires_early, clock.lookback) = (kind != Kind::Throttle, ns.saturating_mul(2));
     Ok(Box::new(EventPace {
         kind,
         ns,
@@ -74,13 +83,14 @@ impl EventPace {
         let Some(arrival) = self.watermarks.arrive(0, &key, &item, time, out) else {
             return;
         };
+        self.watermarks.record_publication(&mut item, time, out);
         self.watermarks.advance(&arrival, out);
         self.end_due(item.ingest, out);
         // An item from long before the period ends it, too, so that one wrong date does not silence a key.
         let is_outside =
             |period: &Period| time > period.last || time < period.first.saturating_sub(self.ns);
         if (self.periods.get(&key)).is_some_and(|known| is_outside(&known.state)) {
-            self.end(&key, false, item.ingest, out);
+            self.end(&key, End::Forced, item.ingest, out);
         }
         let (is_new, ns) = (self.periods.get(&key).is_none(), self.ns);
         let period = &mut self.periods.touch(&key).state;
@@ -97,11 +107,15 @@ impl EventPace {
                 if self.owed.take(&key).is_some() {
                     item.mark(DELIVERY_SAMPLED);
                 }
-                let implies = if item.origin.has(EXPLICIT | SHARED) {
+                let implies = if item.origin.has(EXPLICIT | SHARED | BOUNDED) {
                     NOTHING
                 } else {
                     time.saturating_sub(1)
                 };
+                item.mark(
+                    self.watermarks
+                        .gap_taints(&key, time.saturating_sub(ns - 1), time),
+                );
                 self.set_origin(&key, &mut item, implies, out);
                 out.emit(item);
             }
@@ -112,7 +126,10 @@ impl EventPace {
             (kind, old) => {
                 if let Some(old) = old {
                     let (reason, taints) = match kind {
-                        Kind::Coalesce => (DropReason::Coalesced, DELIVERY_COALESCED),
+                        Kind::Coalesce => (
+                            DropReason::Coalesced,
+                            DELIVERY_COALESCED | (old.taints & STATE_EARLY),
+                        ),
                         _ => (DropReason::Sampled, DELIVERY_SAMPLED | old.taints),
                     };
                     out.drop_held(reason, &old);
@@ -127,16 +144,25 @@ impl EventPace {
 
     /// End the periods that the watermarks of their keys have passed.
     fn end_due(&mut self, now: i64, out: &mut Out) {
-        while let Some((key, due)) = self.watermarks.take_due() {
+        loop {
+            let passed = self.watermarks.take_due();
+            let end = if passed.is_some() {
+                End::Passed
+            } else {
+                End::Early
+            };
+            let Some((key, due)) = passed.or_else(|| self.watermarks.take_early(out)) else {
+                return;
+            };
             match self.periods.get(&key).map(|known| known.state.last) {
-                Some(last) if last <= due => self.end(&key, true, now, out),
+                Some(last) if last <= due => self.end(&key, end, now, out),
                 Some(last) => self.watermarks.schedule(&key, last),
                 None => {}
             }
         }
     }
 
-    fn end(&mut self, key: &Key, is_passed: bool, now: i64, out: &mut Out) {
+    fn end(&mut self, key: &Key, end: End, now: i64, out: &mut Out) {
         let Some(period) = self.periods.take(key).map(|entry| entry.state) else {
             return;
         };
@@ -148,9 +174,25 @@ impl EventPace {
         };
         out.release(&item);
         // Only debounced items are in the order of their times across keys.
-        let is_sorted = is_passed && self.kind == Kind::Debounce;
+        let is_sorted = end == End::Passed && self.kind == Kind::Debounce;
         let implies = if is_sorted { period.last } else { NOTHING };
-        self.set_origin(key, &mut item, implies, out);
+        if end == End::Early {
+            item.origin = self.watermarks.fire_early(key, period.last, out);
+            item.mark(STATE_EARLY);
+        } else {
+            self.set_origin(key, &mut item, implies, out);
+        }
+        // An earlier item would have begun the period of `coalesce`.
+        let before = if self.kind == Kind::Coalesce {
+            self.ns - 1
+        } else {
+            0
+        };
+        item.mark(self.watermarks.gap_taints(
+            key,
+            period.first.saturating_sub(before),
+            period.last,
+        ));
         item.ingest = now;
         item.mark(period.lost);
         out.emit(item);
@@ -214,7 +256,7 @@ impl Operator for EventPace {
         let mut keys: Vec<_> = (open.map(|(key, known)| (known.state.last, key.clone()))).collect();
         keys.sort_unstable();
         for (_, key) in keys {
-            self.end(&key, false, now, out);
+            self.end(&key, End::Forced, now, out);
         }
         self.watermarks.reset();
     }

@@ -11,7 +11,7 @@ use super::watermark::{self, Beat, Clock, TimeSettings, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
 use crate::format_level::FormatLevel;
 use crate::key::covering;
-use crate::progress::{News, Progress, SKEW_MAX};
+use crate::progress::{Progress, SKEW_MAX};
 
 /// The stages that implement `Operator::forget`. Time windows have an `expire` of their own.
 const KINDS: &[&str] = &[
@@ -48,11 +48,15 @@ pub(super) fn build(kind: &str, with: &Config) -> Result<Box<dyn Operator>, Buil
     let ns = ns.ok_or_else(|| BuildError("expire must be above 0".into()))?;
     let mut own = with.clone();
     (own.as_object_mut()).map(|settings| settings.remove("expire"));
-    let stage = super::build(kind, &own)?;
+    let mut stage = super::build(kind, &own)?;
+    if let Some(gaps) = stage.state_gaps(0) {
+        gaps.expire = ns;
+    }
+    let flow = Flow::of(kind, with, stage.ports().len(), stage.takes_events());
     let mut clock = Clock::compile(&TimeSettings::default())?;
     clock.beat = Beat::within(ns).delayed(-1);
     Ok(Box::new(Expiring {
-        flow: Flow::of(kind, with, stage.ports().len(), stage.takes_events()),
+        flow: flow.ok_or_else(|| BuildError(format!("{kind} cannot expire")))?,
         stage,
         ns,
         last: Keyed::new(keys_default()),
@@ -103,10 +107,20 @@ impl Operator for Expiring {
 
     fn lead(&mut self, lead: Lead) {
         self.is_leading = lead.beat.is_some();
+        self.stage.lead(lead);
     }
 
-    fn beat_of(&self, _port: usize) -> Option<Beat> {
-        self.watermarks.clock.beat_of(0)
+    fn state_gaps(&mut self, port: usize) -> Option<&mut super::StateGaps> {
+        self.stage.state_gaps(port)
+    }
+
+    fn waiting_for(&self, now: i64) -> Vec<watermark::Waiting> {
+        self.stage.waiting_for(now)
+    }
+
+    fn beat_of(&self, port: usize) -> Option<Beat> {
+        let own = self.watermarks.clock.beat_of(0).into_iter();
+        own.chain(self.stage.beat_of(port)).reduce(Beat::with)
     }
 
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
@@ -127,11 +141,11 @@ impl Operator for Expiring {
     fn on_progress(&mut self, port: usize, progress: Progress, out: &mut Out) {
         let passes = match self.flow {
             Flow::Pass => port == 0,
-            Flow::Combine if out.is_durable() && !out.is_live => true,
-            _ => !matches!(
-                progress.news,
-                News::Reached { .. } | News::Quiet(_) | News::Writes(_)
-            ),
+            Flow::Take => {
+                self.stage.on_progress(port, progress.clone(), out);
+                false
+            }
+            flow => flow.keeps_promises(out) || !progress.news.is_promise(),
         };
         if passes && self.is_leading {
             out.progress(progress.clone());

@@ -5,6 +5,7 @@ use super::sorted::Sorted;
 use super::watermark::{self, Beat, Clock, PASS_STEP_MAX, TimeSettings, WAIT_MAX, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
 use crate::format_level::FormatLevel;
+use crate::gap::{Gap, Scope};
 use crate::origin::{Origin, OriginId, digest};
 use crate::progress::{News, Progress};
 use crate::registry::STATE_PARTIAL;
@@ -118,15 +119,27 @@ impl Operator for First {
     }
 
     fn on_progress(&mut self, port: usize, progress: Progress, out: &mut Out) {
-        if self.is_leading {
+        if let News::Gap(gap) = &progress.news {
+            // The results no longer name the writer.
+            let scope = if gap.scope == Scope::Writer {
+                Scope::All
+            } else {
+                gap.scope.clone()
+            };
+            let news = News::Gap(Gap {
+                scope,
+                ..gap.clone()
+            });
+            out.progress(Progress { news, ..progress });
+        } else if self.is_leading {
             self.watermarks.take_progress(port, progress, out);
             self.pass_on(out);
         }
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
-        let [origins, keys] = self.watermarks.tables();
-        vec![origins, keys, &mut self.open, &mut self.last]
+        self.watermarks
+            .with_tables([&mut self.open, &mut self.last])
     }
 
     fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {

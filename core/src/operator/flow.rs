@@ -3,8 +3,10 @@
 use serde_json::Value as Config;
 
 use super::{Out, Record};
+use crate::gap::{Cause, Gap, Scope, TIMES};
 use crate::key;
-use crate::origin::{AHEAD, NONE, Origin, OriginId, digest};
+use crate::origin::{AHEAD, BOUNDED, NONE, Origin, OriginId, digest};
+use crate::progress::News;
 
 /// Stages that pass an item on at once or never, and leave its time as it is.
 const PROMPT: &[&str] = &[
@@ -34,11 +36,30 @@ const TIMED: &[&str] = &[
     "first_result",
     "interval_join",
     "left_join",
+    "lookup_join",
     "sort",
     "throttle",
     "window_session",
     "window_time",
     "with_time",
+];
+
+/// Stages that hold items until a clock, a signal or an actor releases them.
+const DELAYING: &[&str] = &[
+    "await_ack",
+    "capacitor",
+    "connection",
+    "inbox",
+    "next_epoch",
+    "resequence",
+    "resistor",
+    "sample",
+    "scatter",
+    "shadow",
+    "template",
+    "tick",
+    "watchdog",
+    "window_count",
 ];
 
 /// How the progress of origins passes a stage.
@@ -61,16 +82,17 @@ pub(crate) enum Flow {
 }
 
 impl Flow {
-    /// Return the flow of a stage with so many inputs.
-    pub(crate) fn of(kind: &str, with: &Config, ports: usize, takes_events: bool) -> Self {
+    /// Return the flow of a stage with so many inputs. None if its kind has not declared one.
+    pub(crate) fn of(kind: &str, with: &Config, ports: usize, takes_events: bool) -> Option<Self> {
         let has = |way: &str| functions(with).any(|name| name.starts_with(way));
-        match kind {
+        Some(match kind {
             "foreign" if has("time ") => Self::Retime,
             "silent_for" => Self::Retime,
             "foreign" => Self::Pass,
             "lookup_join" if with["missing"] != "wait" => Self::Pass,
             "window_count" if with["trigger"] != true => Self::Pass,
             "sample" if ports == 1 => Self::Take,
+            "template" if with["behavior"] == "decode" => Self::Retime,
             "join_latest" | "switch" => Self::Combine,
             "fan_in" | "quorum" => Self::Merge,
             "template" if ports == 1 && with["behavior"] == "formulas" => {
@@ -81,8 +103,31 @@ impl Flow {
             }
             _ if PROMPT.contains(&kind) => Self::Pass,
             _ if TIMED.contains(&kind) => Self::Take,
+            _ if !DELAYING.contains(&kind) => return None,
             _ if takes_events && ports > 1 => Self::Merge,
             _ => Self::Delay,
+        })
+    }
+
+    /// Whether promises about event time pass.
+    pub(crate) fn keeps_promises(self, out: &Out) -> bool {
+        match self {
+            Self::Pass | Self::Take | Self::Fork => true,
+            Self::Combine => out.is_durable() && !out.is_live,
+            Self::Delay | Self::Retime | Self::Merge => false,
+        }
+    }
+
+    /// Adjust news that enters the stage.
+    pub(crate) fn adjust(self, news: &mut News, out: &Out) {
+        match news {
+            _ if self.keeps_promises(out) => {}
+            News::Clock { max_age, .. } => *max_age = max_age.without_promise(),
+            News::Gap(gap) if self == Self::Retime => gap.retime(),
+            News::Gap(gap) if self != Self::Delay && gap.scope == Scope::Writer => {
+                gap.scope = Scope::All
+            }
+            _ => {}
         }
     }
 
@@ -91,9 +136,12 @@ impl Flow {
     pub(crate) fn enter(self, item: &mut Record, out: &Out) {
         match self {
             Self::Pass | Self::Take => {}
-            Self::Delay | Self::Fork => item.origin.make_implicit(),
+            Self::Fork if item.origin.has(BOUNDED) => {}
+            Self::Fork => item.origin.make_implicit(),
+            Self::Delay => item.origin.delay(item.time),
             Self::Retime => {
-                item.origin.make_implicit();
+                item.origin.delay(item.time);
+                item.origin.id = item.origin.retimed(item.key.as_deref());
                 item.origin.flags &= !AHEAD;
             }
             Self::Combine if out.is_durable() => {
@@ -107,6 +155,68 @@ impl Flow {
                 item.origin = Origin::from(OriginId::local(name));
             }
         }
+    }
+}
+
+/// Which key a stage gives the items of an input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Keying {
+    Same,
+    /// The name of their device.
+    Device,
+    /// Any key of the same device.
+    PerDevice,
+    Any,
+}
+
+impl Keying {
+    pub(crate) fn of(kind: &str, with: &Config, port: usize) -> Self {
+        let has = |way: &str| functions(with).any(|name| name.starts_with(way));
+        let expression = if kind == "key" {
+            &with["expr"]
+        } else {
+            &with["by"][port]
+        };
+        match kind {
+            "foreign" if has("key ") => Self::Any,
+            "foreign" if has("key_per_device ") => Self::PerDevice,
+            "key" if with["per_device"] == true => Self::PerDevice,
+            "template" if with["behavior"] == "formulas" && with["with"]["key"].is_null() => {
+                Self::Same
+            }
+            "inbox" | "template" => Self::PerDevice,
+            _ if with["unsafe_cross"] == true => Self::Any,
+            _ if expression.is_null() || expression["full_key"] == true => Self::Same,
+            _ if expression["device"] == true => Self::Device,
+            _ => Self::Any,
+        }
+    }
+
+    /// Give a gap the keys that its events would have got.
+    pub(crate) fn adjust(self, gap: &mut Gap) {
+        gap.scope = match (self, &gap.scope, gap.scope.device()) {
+            (Self::Same, ..) | (_, Scope::All, _) => return,
+            (Self::Any, ..) => Scope::All,
+            (Self::Device, Scope::Key(_), Some(device)) => {
+                Scope::Key(Some(key::without_device(device.into())))
+            }
+            (Self::PerDevice, _, Some(device)) => Scope::Device(device.into()),
+            _ => Scope::Writer,
+        };
+    }
+}
+
+/// Whether all later results of a key depend on each of its items.
+pub(crate) fn accumulates(kind: &str, with: &Config) -> bool {
+    ["carry", "rolling", "with_time"].contains(&kind)
+        && with["size"].is_null()
+        && with["expire"].is_null()
+}
+
+/// Extend a gap to all later results of such a stage. They are tainted, but a filter may drop them.
+pub(crate) fn extend_gap(gap: &mut Gap) {
+    if gap.cause != Cause::BeforeStart {
+        gap.until = gap.until.max(TIMES.1);
     }
 }
 

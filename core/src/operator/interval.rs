@@ -24,10 +24,11 @@ use super::window::ITEMS_DEFAULT;
 use super::{BuildError, Item, Lead, Operator, Out, Table, config, load, save};
 use crate::event::EventId;
 use crate::format_level::FormatLevel;
+use crate::gap::Cause;
 use crate::key;
 use crate::origin::{Origin, SHARED};
 use crate::progress::Progress;
-use crate::registry::{DELIVERY_DROPPED, DropReason, STATE_PARTIAL};
+use crate::registry::{DropReason, STATE_PARTIAL};
 use crate::value::Value;
 
 #[derive(Deserialize)]
@@ -59,7 +60,6 @@ struct State {
     late: u64,
     ahead: u64,
     duplicates: u64,
-    mark: u64,
 }
 
 /// What is derived from the stored items.
@@ -129,6 +129,9 @@ pub(super) fn build(with: &Config, is_left: bool) -> Result<Box<dyn Operator>, B
     clock.ports = if clock.watermark { 1 } else { 2 };
     clock.beat = Beat::within(within).delayed(-1);
     clock.delay = clock.grace;
+    (clock.waits_for_unread, clock.lookback) = (true, within.saturating_mul(3));
+    let mut watermarks = Watermarks::new(clock);
+    watermarks.widen = Box::new(move |since, until| (since, until.saturating_add(within)));
     Ok(Box::new(Interval {
         by: Keys::compile(&by)?,
         earlier: [before, after],
@@ -136,7 +139,7 @@ pub(super) fn build(with: &Config, is_left: bool) -> Result<Box<dyn Operator>, B
         is_left,
         unsafe_cross,
         items_max: items_max.max(1),
-        watermarks: Watermarks::new(clock),
+        watermarks,
         state: State::default(),
         at_savepoint: State::default(),
         keys: Keyed::new(keys_default()),
@@ -175,6 +178,7 @@ impl Interval {
         if time.saturating_add(self.tolerance()) <= closed || has_lost_partner {
             self.state.late += 1;
             (self.watermarks).record_late(port, &key, &item, &arrival, out);
+            self.watermarks.lose(Cause::Late, &key, (time, time), out);
             reject(port, item, DropReason::Late, out);
         } else if item.edge != 0 && self.index.ids.contains(&(port, item.id)) {
             self.state.duplicates += 1;
@@ -192,7 +196,8 @@ impl Interval {
             self.kept.insert(place, item);
             self.watermarks.schedule(&key, self.due_of(place));
         } else {
-            self.state.mark |= DELIVERY_DROPPED;
+            self.watermarks
+                .lose(Cause::Dropped, &key, (time, time), out);
             out.drop(DropReason::OverflowNewest, &item);
             if self.index.items.is_shared() {
                 out.blame(&item, ProducerFault::Items);
@@ -253,12 +258,8 @@ impl Interval {
             let Some(key) = self.watermarks.overdue(watermark) else {
                 return false;
             };
-            let before = self.kept.len();
             self.watermarks.unschedule(&key);
             self.forget(&key, watermark, STATE_PARTIAL, out);
-            if self.kept.len() < before {
-                self.state.mark |= STATE_PARTIAL;
-            }
         }
         true
     }
@@ -289,7 +290,6 @@ impl Interval {
             };
             made.value = Value::List([left.value.clone(), right.value.clone()].into());
             made.origin = self.watermarks.result_origin(key.0, NOTHING, out);
-            made.mark(std::mem::take(&mut self.state.mark));
             out.emit(made);
         }
         has_met
@@ -340,13 +340,18 @@ impl Interval {
             return;
         };
         self.index.remove(place.1, &gone);
+        let key = gone.key.clone().filter(|_| !self.unsafe_cross);
+        if taints != 0 {
+            self.watermarks
+                .lose(Cause::StateLimit, &key, (place.2, place.2), out);
+        }
         if self.unmatched.remove(&place).is_some() {
-            let key = gone.key.clone().filter(|_| !self.unsafe_cross);
             let mut made = gone.made();
             made.value = Value::List([std::mem::take(&mut made.value), Value::None].into());
             (made.time, made.ingest) = (self.last_match(place), made.ingest.max(out.now));
             made.origin = self.watermarks.result_origin(&key, NOTHING, out);
-            made.mark(taints | std::mem::take(&mut self.state.mark));
+            let first_match = place.2.saturating_sub(self.earlier[0]);
+            made.mark(self.watermarks.gap_taints(&key, first_match, made.time));
             out.emit(made);
         }
     }
@@ -364,7 +369,6 @@ impl Interval {
         let mut keys: BTreeMap<u64, Key> = keys.collect();
         for place in &places {
             self.remove(*place, STATE_PARTIAL, out);
-            self.state.mark |= STATE_PARTIAL;
         }
         for key in places.iter().filter_map(|place| keys.remove(&place.0)) {
             self.watermarks.unschedule(&key);
@@ -451,14 +455,8 @@ impl Operator for Interval {
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
-        let [origins, keys] = self.watermarks.tables();
-        vec![
-            origins,
-            keys,
-            &mut self.keys,
-            &mut self.kept,
-            &mut self.unmatched,
-        ]
+        self.watermarks
+            .with_tables([&mut self.keys, &mut self.kept, &mut self.unmatched])
     }
 
     fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::{Event, EventId, ParentRange, add_range, root_trace};
 use crate::key;
-use crate::origin::{Origin, digest};
+use crate::origin::{Origin, WriterId, digest};
 use crate::registry::LINEAGE_TRUNCATED;
 use crate::taint;
 use crate::trace::{Link, TraceContext};
@@ -270,5 +270,16 @@ impl Item {
     pub fn made(mut self) -> Self {
         self.edge = 0;
         self
+    }
+}
+
+/// The writer, the key and the time of an item.
+pub type Position = (WriterId, key::FullKey, i64);
+
+impl Record {
+    /// Return what its gap needs if it is lost.
+    #[inline]
+    pub(crate) fn position(&self) -> Position {
+        (self.origin.id.writer(), self.key.clone(), self.time)
     }
 }

@@ -20,7 +20,7 @@ pub(super) use self::undo::Undone;
 use self::undo::{Logged, LostLogged, Undo};
 use crate::event::{Tag, mix};
 use crate::key;
-use crate::registry::DELIVERY_DROPPED;
+use crate::registry::{DELIVERY_DROPPED, STATE_PARTIAL};
 
 /// Maximum number of keys of which it is remembered that they have lost something.
 const LOST_MAX: usize = 65_536;
@@ -269,7 +269,7 @@ impl<S: Clone> Keyed<S> {
         } else {
             self.evict_for(key);
             let mark = if self.lost.found(key) {
-                DELIVERY_DROPPED
+                DELIVERY_DROPPED | STATE_PARTIAL
             } else {
                 0
             };
@@ -335,14 +335,6 @@ impl<S: Clone> Keyed<S> {
     /// Whether the state of a key was evicted and the key has not returned.
     pub(super) fn has_lost(&self, key: &Key) -> bool {
         self.lost.has(key)
-    }
-
-    /// Record that an item of a key was lost. The key's next result is tainted.
-    pub(super) fn lose(&mut self, key: &Key) {
-        match self.get_mut(key) {
-            Some(entry) => entry.mark |= DELIVERY_DROPPED,
-            None => self.lost.add(Lost::hash(key), self.max),
-        }
     }
 
     /// Remove a key that needs no state.

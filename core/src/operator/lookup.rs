@@ -3,20 +3,25 @@
 //!
 //! In a durable table, that is the version for the item's event time, among those that have arrived (`versions.rs`).
 
-use std::collections::VecDeque;
-
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::Value as Config;
 
 use super::compute::Keys;
+use super::gaps::Source;
 use super::join::{SIDES, combine};
 use super::keyed::{Key, keys_default};
-use super::producers::{ProducerFault, Usage, party_of};
+use super::lookup_wait::WaitingItems;
 use super::versions::{Version, Versions};
-use super::{BuildError, Chunk, Column, Item, Operator, Out, Ran, Table, config, load, save};
+use super::watermark::{self, Beat, Waiting};
+use super::window::ITEMS_DEFAULT;
+use super::{
+    BuildError, Chunk, Column, Item, Lead, Operator, Out, Ran, StateGaps, Table, config, load, save,
+};
 use crate::format_level::FormatLevel;
-use crate::key::{covering, covers};
-use crate::registry::{DELIVERY_DROPPED, DET_EXTERNAL_LOOKUP, DropReason};
+use crate::gap::Cause;
+use crate::key::covering;
+use crate::progress::Progress;
+use crate::registry::{DELIVERY_DROPPED, DET_EXTERNAL_LOOKUP, DropReason, STATE_PARTIAL};
 use crate::value::Value;
 
 /// What to do with a left item while the right side has no value.
@@ -31,13 +36,12 @@ enum Missing {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct LookupSettings {
-    #[serde(default = "drop_it")]
-    missing: Missing,
-    /// How long to wait on the steady clock, ns.
+    /// None: the item is dropped, and that is a gap.
+    #[serde(default)]
+    missing: Option<Missing>,
+    /// How long to wait in event time, ns.
     #[serde(default)]
     wait: Option<i64>,
-    #[serde(default = "waiting_default")]
-    waiting_max: usize,
     #[serde(default)]
     keyed: bool,
     /// The key as an expression, one for each input.
@@ -56,37 +60,25 @@ fn versions_default() -> usize {
     1 << 16
 }
 
-fn drop_it() -> Missing {
-    Missing::Drop
-}
-
-fn waiting_default() -> usize {
-    1024
-}
-
 fn versioned_default() -> bool {
     true
-}
-
-#[derive(Serialize, Deserialize)]
-struct LookupState {
-    waiting: VecDeque<Item>,
-    mark: u64,
-    /// See `Versions::insert`.
-    counter: u64,
 }
 
 struct Lookup {
     by: Keys,
     settings: LookupSettings,
     table: Versions,
-    state: LookupState,
+    /// Those of the table.
+    gaps: StateGaps,
+    waiting: Option<WaitingItems>,
+    /// Numbers the versions and the waiting items.
+    counter: u64,
 }
 
 pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     let mut settings: LookupSettings = config(with)?;
     settings.keyed |= !settings.by.is_empty();
-    if (settings.missing == Missing::Wait) != settings.wait.is_some_and(|wait| wait > 0) {
+    if (settings.missing == Some(Missing::Wait)) != settings.wait.is_some_and(|wait| wait > 0) {
         return Err(BuildError(
             "set `wait` above 0 if `missing` is 'wait', and only then".into(),
         ));
@@ -94,11 +86,9 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     Ok(Box::new(Lookup {
         by: Keys::compile(&settings.by)?,
         table: Versions::new(settings.keys_max, settings.versions_max),
-        state: LookupState {
-            waiting: VecDeque::new(),
-            mark: 0,
-            counter: 0,
-        },
+        gaps: StateGaps::default(),
+        waiting: settings.wait.map(WaitingItems::new).transpose()?,
+        counter: 0,
         settings,
     }))
 }
@@ -112,77 +102,99 @@ impl Lookup {
         }
     }
 
-    fn emit(&mut self, left: &Item, right: Option<&Item>, out: &mut Out) {
+    fn emit(
+        &mut self,
+        left: &Item,
+        right: Option<&Item>,
+        taints: u64,
+        has_waited: bool,
+        out: &mut Out,
+    ) {
         let mut item = combine(left, [Some(left), right].into_iter());
-        item.mark(std::mem::take(&mut self.state.mark));
+        item.mark(taints | self.gap_taints(left, right));
         if !self.settings.versioned {
             item.mark(DET_EXTERNAL_LOOKUP);
+        }
+        if let Some(waiting) = &mut self.waiting {
+            waiting.set_origin(&mut item, has_waited, out);
         }
         out.emit(item);
     }
 
+    /// Return the taints of a result for which the table may lack a newer version.
+    fn gap_taints(&self, left: &Item, right: Option<&Item>) -> u64 {
+        if self.gaps.gaps.is_empty() {
+            return 0;
+        }
+        let writers: Vec<_> = right.iter().flat_map(|row| row.origin.writers()).collect();
+        let since = right.map_or(i64::MIN, |row| row.time.saturating_add(1));
+        let is_shared = right.is_none() || !self.settings.keyed;
+        let key = right
+            .filter(|_| !self.settings.keyed)
+            .map_or(&left.key, |row| &row.key);
+        let has_gap = covering(key).any(|key| {
+            let source = Source {
+                key: &key,
+                writers: &writers,
+                is_shared,
+            };
+            let mut found = self.gaps.gaps.find(source);
+            found.any(|(_, gap)| gap.cause != Cause::Expired && gap.overlaps(since, left.time))
+        });
+        if has_gap { STATE_PARTIAL } else { 0 }
+    }
+
     fn left(&mut self, item: Item, out: &mut Out) {
-        for key in covering(&self.key(&item)) {
+        let mut arrival = None;
+        if let Some(waiting) = &mut self.waiting {
+            arrival = waiting
+                .watermarks
+                .arrive(0, &item.key, &item, item.time, out);
+            arrival.inspect(|arrival| waiting.watermarks.advance(arrival, out));
+            waiting.expire(out);
+        }
+        let (own, mut taints) = (self.key(&item), 0);
+        for key in covering(&own) {
             let right = match self.table.at(&key, item.time) {
                 Some(Version::Found(right)) => right.clone(),
                 // The item would have waited for this version.
-                Some(Version::Later(right)) if self.settings.missing == Missing::Wait => {
-                    right.clone()
-                }
-                Some(Version::Gone) => {
-                    self.state.mark |= DELIVERY_DROPPED;
-                    return out.drop(DropReason::Late, &item);
-                }
+                Some(Version::Later(right)) if self.waiting.is_some() => right.clone(),
+                Some(Version::Gone) => return self.lose(DropReason::Late, &item, out),
                 None if self.table.rows.has_lost(&key) => {
-                    self.state.mark |= DELIVERY_DROPPED;
+                    taints = DELIVERY_DROPPED | STATE_PARTIAL;
                     break;
                 }
                 Some(Version::Later(_)) | None => continue,
             };
-            self.table.rows.touch_known(&key);
-            if let Some(entry) = self.table.rows.get_mut(&key) {
-                self.state.mark |= std::mem::take(&mut entry.mark);
-            }
-            return self.emit(&item, Some(&right), out);
+            self.table.record_use(&key, item.time);
+            return self.emit(&item, Some(&right), 0, false, out);
         }
+        if let (Some(waiting), Some(arrival)) = (&mut self.waiting, arrival) {
+            if waiting.len() >= ITEMS_DEFAULT {
+                waiting.shed(out);
+            }
+            self.counter += 1;
+            return waiting.add(item, &arrival, self.counter, out);
+        }
+        self.table.record_miss(&own, item.time, out);
         match self.settings.missing {
-            Missing::None => self.emit(&item, None, out),
-            Missing::Drop => {
-                self.state.mark |= DELIVERY_DROPPED;
-                out.drop(DropReason::Expired, &item);
+            Some(Missing::None) => self.emit(&item, None, taints, false, out),
+            Some(Missing::Drop) if taints | self.gap_taints(&item, None) == 0 => {
+                out.drop(DropReason::Expired, &item)
             }
-            Missing::Wait => {
-                out.hold(&item);
-                let is_full = self.state.waiting.len() >= self.settings.waiting_max;
-                let victim = is_full.then(|| self.victim(&item, out));
-                self.state.waiting.push_back(item);
-                if let Some(index) = victim {
-                    self.give_up(index, DropReason::OverflowOldest, out);
-                }
-            }
+            _ => self.lose(DropReason::Expired, &item, out),
         }
     }
 
-    /// Return the index of the waiting item that makes room for a new one: the oldest of a producer above its share.
-    fn victim(&self, new: &Item, out: &mut Out) -> usize {
-        let party = party_of(&new.id);
-        let mut parties = self.state.waiting.iter().map(|item| party_of(&item.id));
-        if parties.clone().all(|own| own == party) {
-            return 0;
-        }
-        let mut usage = Usage::default();
-        parties.clone().for_each(|own| usage.add(own, 1));
-        let yields = usage.must_yield(party, self.settings.waiting_max);
-        if yields == Some(party) && usage.is_shared() {
-            out.blame(new, ProducerFault::Items);
-        }
-        parties.position(|own| Some(own) == yields).unwrap_or(0)
-    }
-
-    fn give_up(&mut self, index: usize, reason: DropReason, out: &mut Out) {
-        if let Some(item) = self.state.waiting.remove(index) {
-            self.state.mark |= DELIVERY_DROPPED;
-            out.drop_held(reason, &item);
+    fn lose(&mut self, reason: DropReason, item: &Item, out: &mut Out) {
+        out.drop(reason, item);
+        match &mut self.waiting {
+            Some(waiting) => {
+                waiting
+                    .watermarks
+                    .lose(Cause::Dropped, &item.key, (item.time, item.time), out)
+            }
+            None => out.lose(Cause::Dropped, item),
         }
     }
 
@@ -190,14 +202,23 @@ impl Lookup {
         let key = self.key(item);
         let has_versions = self.settings.versioned && out.is_durable() && !out.is_live;
         let since = if has_versions { item.time } else { i64::MIN };
-        (self.table).insert(&key, item, since, &mut self.state.counter, out);
-        for left in std::mem::take(&mut self.state.waiting) {
-            if covers(key.as_deref(), self.key(&left).as_deref()) {
-                out.release(&left);
-                self.emit(&left, Some(item), out);
-            } else {
-                self.state.waiting.push_back(left);
-            }
+        (self.table).insert(&key, item, since, &mut self.counter, out);
+        for left in self
+            .waiting
+            .as_mut()
+            .map(|it| it.take(&key))
+            .unwrap_or_default()
+        {
+            out.release(&left);
+            self.table.record_use(&key, left.time);
+            self.emit(&left, Some(item), 0, true, out);
+        }
+    }
+
+    fn pass_on(&mut self, out: &mut Out) {
+        if let Some(waiting) = &mut self.waiting {
+            waiting.expire(out);
+            waiting.watermarks.pass_on(out);
         }
     }
 }
@@ -207,8 +228,28 @@ impl Operator for Lookup {
         &SIDES[..2]
     }
 
+    fn lead(&mut self, lead: Lead) {
+        if let Some(waiting) = &mut self.waiting {
+            waiting.watermarks.lead(lead.stage, lead.beat);
+        }
+    }
+
+    fn beat_of(&self, port: usize) -> Option<Beat> {
+        self.waiting.as_ref()?.watermarks.clock.beat_of(port)
+    }
+
+    fn state_gaps(&mut self, port: usize) -> Option<&mut StateGaps> {
+        (port == 1).then_some(&mut self.gaps)
+    }
+
+    fn on_progress(&mut self, port: usize, progress: Progress, out: &mut Out) {
+        if let (Some(waiting), 0) = (&mut self.waiting, port) {
+            waiting.watermarks.take_progress(0, progress, out);
+            self.pass_on(out);
+        }
+    }
+
     fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {
-        self.on_time(item.ingest, out);
         if let Err(fault) = self.by.set(port, &mut item) {
             return out.fail(fault);
         }
@@ -217,12 +258,16 @@ impl Operator for Lookup {
         } else {
             self.right(&item, out);
         }
+        self.pass_on(out);
     }
 
-    fn on_chunk(&mut self, port: usize, mut chunk: Chunk, out: &mut Out) -> Ran {
-        self.on_time(chunk.common.ingest, out);
+    fn on_chunk(&mut self, port: usize, mut chunk: Chunk, _out: &mut Out) -> Ran {
         let rows = &self.table.rows;
-        let is_plain = port == 0 && self.by.is_empty() && rows.is_keyless();
+        let is_plain = port == 0
+            && self.by.is_empty()
+            && rows.is_keyless()
+            && self.waiting.is_none()
+            && self.gaps.gaps.is_empty();
         let applies =
             |since| since == i64::MIN || (0..chunk.len()).all(|row| chunk.times.get(row) >= since);
         let known = rows
@@ -231,9 +276,6 @@ impl Operator for Lookup {
         let Some(right) = known.map(|known| &known.state.item) else {
             return Ran::Alone(chunk.len(), chunk);
         };
-        if self.state.mark != 0 || known.is_some_and(|known| known.mark != 0) {
-            return Ran::Alone(1, chunk);
-        }
         if !chunk.also(right) {
             return Ran::Alone(chunk.len(), chunk);
         }
@@ -242,40 +284,42 @@ impl Operator for Lookup {
         }
         let left = std::mem::replace(&mut chunk.values, Column::Same(Value::None));
         chunk.values = Column::Zip(vec![left, Column::Same(right.value.clone())]);
+        let last = (0..chunk.len()).map(|row| chunk.times.get(row));
+        if known.is_some_and(|known| known.state.since != i64::MIN) {
+            self.table.record_use(&None, last.max().unwrap_or(i64::MIN));
+        }
         Ran::Done(chunk)
     }
 
-    fn timed(&self) -> bool {
-        self.settings.wait.is_some()
-    }
-
-    fn deadline(&self) -> Option<i64> {
-        let first = self.state.waiting.front()?;
-        Some(first.ingest.saturating_add(self.settings.wait?))
-    }
-
-    fn on_time(&mut self, now: i64, out: &mut Out) {
-        while self.deadline().is_some_and(|due| due <= now) {
-            self.give_up(0, DropReason::Expired, out);
-        }
-    }
-
     fn on_end(&mut self, _now: i64, out: &mut Out) {
-        self.on_time(i64::MAX, out);
-    }
-
-    fn resume(&mut self, now: i64) {
-        for item in &mut self.state.waiting {
-            item.ingest = item.ingest.min(now);
+        if let Some(waiting) = &mut self.waiting {
+            waiting.end(out);
         }
     }
 
-    fn shed(&mut self, _out: &mut Out) -> bool {
-        self.table.shed(&mut self.state.counter)
+    fn shed(&mut self, out: &mut Out) -> bool {
+        let waiting = self
+            .waiting
+            .as_mut()
+            .filter(|it| it.len() >= self.table.len());
+        let has_shed = waiting.is_some_and(|it| it.watermarks.shed(it.len(), out) || it.shed(out));
+        self.pass_on(out);
+        has_shed || self.table.shed(&mut self.counter)
     }
 
     fn rows(&self) -> usize {
         self.table.len()
+            + self
+                .waiting
+                .as_ref()
+                .map_or(0, |it| it.len() + it.watermarks.rows())
+    }
+
+    fn waiting_for(&self, now: i64) -> Vec<Waiting> {
+        let waiting = self.waiting.as_ref();
+        waiting
+            .map(|it| it.watermarks.waiting_for(now))
+            .unwrap_or_default()
     }
 
     fn forget(&mut self, key: &Key, _out: &mut Out) {
@@ -293,20 +337,34 @@ impl Operator for Lookup {
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         let mut gauges = self.table.rows.gauges().to_vec();
         gauges.push(("versions", self.table.len() as u64));
-        gauges.push(("waiting", self.state.waiting.len() as u64));
+        gauges.push((
+            "waiting",
+            self.waiting.as_ref().map_or(0, WaitingItems::len) as u64,
+        ));
         gauges
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
-        self.table.tables()
+        let mut tables = self.table.tables();
+        tables.push(&mut self.gaps.gaps);
+        tables.extend(self.waiting.iter_mut().flat_map(WaitingItems::tables));
+        tables
     }
 
     fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
-        save(&self.state)
+        save(&(
+            self.counter,
+            self.waiting.as_ref().map(|it| &it.watermarks.state),
+        ))
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        self.state = load(state)?;
+        let (counter, watermarks): (u64, Option<watermark::State>) = load(state)?;
+        self.counter = counter;
+        if let Some((waiting, state)) = self.waiting.as_mut().zip(watermarks) {
+            waiting.watermarks.load(state);
+            waiting.index();
+        }
         Ok(())
     }
 }

@@ -11,7 +11,9 @@ use serde_json::Value as Config;
 
 use crate::event::{EventId, Tag};
 use crate::format_level::FormatLevel;
-use crate::progress::Progress;
+use crate::gap::{Cause, Gap};
+use crate::origin::WriterId;
+use crate::progress::{News, Progress};
 use crate::registry::DropReason;
 
 mod ahead;
@@ -29,6 +31,7 @@ mod first_result;
 pub(crate) mod flow;
 mod fold;
 mod foreign_key;
+mod gaps;
 mod hysteresis;
 pub mod inbox;
 pub mod inputs;
@@ -38,6 +41,7 @@ mod join;
 mod keyed;
 mod literal;
 mod lookup;
+mod lookup_wait;
 mod mark;
 mod next_epoch;
 mod order;
@@ -53,6 +57,7 @@ mod scatter;
 mod shadow;
 mod sort;
 mod sorted;
+mod state_gaps;
 mod switch;
 mod take;
 pub mod tick;
@@ -67,12 +72,13 @@ mod window;
 pub use announcer::Announcer;
 pub use chunk::{Batch, Chunk, Column, Ran};
 pub use fold::{Aggregate, Fold};
-pub use item::{Item, Lineage, Record};
+pub use item::{Item, Lineage, Position, Record};
 pub use partition::partition_of;
 pub use probe::Probe;
 pub use producers::{ProducerFault, ProducerFaults};
 pub use saved::{Extent, Table};
 pub(crate) use scatter::NUMBERED;
+pub use state_gaps::StateGaps;
 pub use trail::Trail;
 
 /// The configuration or the saved state of an operator is invalid. The message names the field.
@@ -131,6 +137,11 @@ pub trait Operator: Send {
 
     /// Process the progress of an origin, for a port that has a beat.
     fn on_progress(&mut self, _port: usize, _progress: Progress, _out: &mut Out) {}
+
+    /// Return where the gaps of a port are recorded, if they taint the state of its keys.
+    fn state_gaps(&mut self, _port: usize) -> Option<&mut StateGaps> {
+        None
+    }
 
     /// Process one item.
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out);
@@ -325,11 +336,15 @@ pub struct Out {
     /// The producer of this graph's own events.
     pub(crate) producer: Tag,
     pub(crate) producer_faults: ProducerFaults,
+    /// The gaps that have entered the graph or were found in it, until the caller takes them.
+    pub(crate) gaps: Vec<(WriterId, Gap)>,
 }
 
 /// The key and the time of a result.
 pub type ResultOf = (Option<Arc<str>>, i64);
 
+/// Further gaps are merged into the last one of `Out::gaps`.
+const GAPS_MAX: usize = 4096;
 /// The main output.
 pub(crate) const MAIN: usize = usize::MAX;
 /// The output and the port by which an item returns to its stage, when everything emitted before it has left the node.
@@ -412,6 +427,39 @@ impl Out {
     /// Drop an item that has just arrived. Its edge counts the reason.
     pub fn drop(&mut self, reason: DropReason, item: &Item) {
         self.note(Fate::Dropped(reason), item);
+    }
+
+    /// Record a gap for the caller.
+    pub(crate) fn found(&mut self, writer: WriterId, gap: &Gap) {
+        match self.gaps.get_mut(GAPS_MAX - 1) {
+            Some((_, last)) => {
+                last.include(gap);
+                (last.scope, last.is_filled) = (crate::gap::Scope::All, false);
+            }
+            None => self.gaps.push((writer, gap.clone())),
+        }
+    }
+
+    /// Record that an item is lost without anyone having asked for that, and return the gap for the later stages.
+    #[cold]
+    pub(crate) fn gap_of(&mut self, cause: Cause, (writer, key, time): &Position) -> Progress {
+        let writer = *writer;
+        let gap = Gap {
+            root: writer.producer,
+            ..Gap::at(cause, key, *time)
+        };
+        self.found(writer, &gap);
+        Progress {
+            origin: writer.origin(0),
+            epoch: 0,
+            news: News::Gap(gap),
+        }
+    }
+
+    /// Pass the gap of a lost item to the later stages. A stage with watermarks calls `Watermarks::lose` instead.
+    pub(crate) fn lose(&mut self, cause: Cause, item: &Record) {
+        let gap = self.gap_of(cause, &item.position());
+        self.progress(gap);
     }
 
     /// Keep an item that has just arrived. Its edge counts it as pending.

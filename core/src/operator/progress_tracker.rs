@@ -4,7 +4,7 @@
 
 use super::watermark::Beat;
 use super::{Batch, Chunk, Record};
-use crate::origin::{AHEAD, EXPLICIT, NONE, Origin, OriginId};
+use crate::origin::{AHEAD, BOUNDED, EXPLICIT, NONE, Origin, OriginId};
 use crate::progress::Progress;
 
 /// A chunk with more marks than one in so many rows is processed as single items.
@@ -41,16 +41,20 @@ impl ProgressTracker {
         if origin.has(NONE) || (origin.has(EXPLICIT) && origin.epoch == 0) {
             return false;
         }
-        let time = if origin.has(EXPLICIT | AHEAD) {
+        let time = if origin.has(EXPLICIT | AHEAD | BOUNDED) {
             i64::MIN
         } else {
             time
         };
-        let is_known = |(of, first, next)| of == origin.id && first <= time && time < next;
+        let is_known = |(of, first, next)| of == origin.counted() && first <= time && time < next;
         if self.told.is_some_and(is_known) {
             return false;
         }
-        self.told = Some((origin.id, self.beat.floor(time), self.beat.after(time)));
+        self.told = Some((
+            origin.counted(),
+            self.beat.floor(time),
+            self.beat.after(time),
+        ));
         true
     }
 

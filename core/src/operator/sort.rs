@@ -14,9 +14,10 @@ use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, Waiting, Waterm
 use super::window::ITEMS_DEFAULT;
 use super::{BuildError, Item, Lead, Operator, Out, Table, config, load, save};
 use crate::format_level::FormatLevel;
+use crate::gap::Cause;
 use crate::origin::Origin;
 use crate::progress::Progress;
-use crate::registry::{DropReason, STATE_PARTIAL};
+use crate::registry::{DropReason, STATE_EARLY, STATE_PARTIAL};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -43,8 +44,10 @@ struct Sort {
 }
 
 pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
+    let mut clock = Clock::compile(&config::<Settings>(with)?.clock)?;
+    (clock.waits_for_unread, clock.lookback) = (true, 0);
     Ok(Box::new(Sort {
-        watermarks: Watermarks::new(Clock::compile(&config::<Settings>(with)?.clock)?),
+        watermarks: Watermarks::new(clock),
         state: State::default(),
         at_savepoint: State::default(),
         keys: Keyed::new(keys_default()),
@@ -71,8 +74,10 @@ impl Sort {
         if time <= arrival.watermark.max(arrival.floor) {
             self.state.late += 1;
             self.watermarks.record_late(0, &key, &item, &arrival, out);
+            self.watermarks.lose(Cause::Late, &key, (time, time), out);
             out.drop(DropReason::Late, &item);
         } else {
+            self.watermarks.record_publication(&mut item, time, out);
             self.state.order += 1;
             let number = self.keys.touch_or(&key, || self.state.order).state;
             (item.time, item.origin) = (time, Origin::LOCAL);
@@ -94,6 +99,18 @@ impl Sort {
         while let Some((key, due)) = self.watermarks.take_due() {
             while let Some(place) = self.first_of(&key).filter(|place| place.1 <= due) {
                 self.release(place, None, now, out);
+            }
+            self.schedule(&key);
+        }
+        while let Some((key, due)) = self.watermarks.take_early(out) {
+            let first = self.first_of(&key).filter(|place| place.1 <= due);
+            if let Some(mut item) = first.and_then(|place| self.held.remove(&place)) {
+                out.release(&item);
+                item.origin = self.watermarks.fire_early(&key, due, out);
+                item.origin.set_ordered();
+                item.mark(STATE_EARLY);
+                item.ingest = now;
+                out.emit(item);
             }
             self.schedule(&key);
         }
@@ -199,8 +216,8 @@ impl Operator for Sort {
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
-        let [origins, keys] = self.watermarks.tables();
-        vec![origins, keys, &mut self.keys, &mut self.held]
+        self.watermarks
+            .with_tables([&mut self.keys, &mut self.held])
     }
 
     fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {

@@ -14,13 +14,14 @@ use serde_json::Value as Config;
 use super::keyed::{Key, Keyed, keys_default};
 use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, UNKNOWN, Waiting, Watermarks};
 use super::{
-    BuildError, Chunk, Column, FEEDBACK, Item, Lead, Operator, Out, RESUME, Ran, Record, Table,
-    config, load, save,
+    BuildError, Chunk, Column, FEEDBACK, Item, Lead, Operator, Out, RESUME, Ran, Record, StateGaps,
+    Table, config, load, save,
 };
 use crate::format_level::FormatLevel;
-use crate::origin::{EXPLICIT, ORDERED, Origin, SHARED};
+use crate::gap::Cause;
+use crate::origin::{BOUNDED, EXPLICIT, ORDERED, Origin, SHARED};
 use crate::progress::Progress;
-use crate::registry::DropReason;
+use crate::registry::{DropReason, STATE_EARLY, STATE_PARTIAL};
 use crate::value::Value;
 
 fn value_of(key: Key) -> Value {
@@ -51,25 +52,36 @@ impl Operator for WithKey {
 }
 
 /// The taints of each key that has some. The engine does not know what a state depends on, so every taint is kept.
-struct Carry(Keyed<u64>);
+struct Carry {
+    taints: Keyed<u64>,
+    gaps: StateGaps,
+}
 
 pub(super) fn carry() -> Box<dyn Operator> {
-    Box::new(Carry(Keyed::new(keys_default())))
+    Box::new(Carry {
+        taints: Keyed::new(keys_default()),
+        gaps: StateGaps::default(),
+    })
 }
 
 impl Operator for Carry {
+    fn state_gaps(&mut self, port: usize) -> Option<&mut StateGaps> {
+        (port == 0).then_some(&mut self.gaps)
+    }
+
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
+        self.gaps.check(&mut item);
         if item.taints != 0 {
-            self.0.touch(&item.key).state |= item.taints;
+            self.taints.touch(&item.key).state |= item.taints;
         }
-        if let Some(entry) = self.0.get(&item.key) {
+        if let Some(entry) = self.taints.get(&item.key) {
             item.mark(entry.state);
         }
         out.emit(item);
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
-        vec![&mut self.0]
+        self.gaps.with_tables(&mut self.taints)
     }
 }
 
@@ -77,17 +89,30 @@ impl Operator for Carry {
 #[serde(deny_unknown_fields)]
 struct Settings {
     clock: TimeSettings,
+    /// The state TTL of the callback, ns.
+    #[serde(default)]
+    expire: Option<i64>,
 }
 
 struct WithTime {
     watermarks: Watermarks,
     /// Whether an item will return on the port `RESUME`.
     will_resume: bool,
+    gaps: StateGaps,
 }
 
 pub(super) fn with_time(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
+    let Settings { clock, expire } = config(with)?;
+    let (watermarks, mut gaps) = (
+        Watermarks::new(Clock::compile(&clock)?),
+        StateGaps::default(),
+    );
+    // A missing item may have set a timer for any later time.
+    let reach = expire.filter(|_| !clock.early).unwrap_or(i64::MAX);
+    gaps.expire = reach;
     Ok(Box::new(WithTime {
-        watermarks: Watermarks::new(Clock::compile(&config::<Settings>(with)?.clock)?),
+        watermarks,
+        gaps,
         will_resume: false,
     }))
 }
@@ -122,10 +147,11 @@ impl WithTime {
         let Some(arrival) = self.watermarks.arrive(0, &item.key, &item, time, out) else {
             return out.drop(DropReason::Ahead, &item);
         };
-        if self.watermarks.has_clock_offset(&arrival) {
+        if self.watermarks.has_clock_offset(&arrival) || item.origin.has(BOUNDED) {
             // Its time advances no watermark, but the timers of its own key still come before it.
             item.origin.flags |= ORDERED;
         }
+        self.watermarks.record_publication(&mut item, time, out);
         self.watermarks.advance(&arrival, out);
         item.time = time;
         self.proceed(Some(item), out);
@@ -133,7 +159,9 @@ impl WithTime {
 
     /// Pass the next key that is due to the callback. If there is none, pass the item that waits, and the progress.
     fn proceed(&mut self, waiting: Option<Item>, out: &mut Out) {
-        let Some((key, due)) = self.watermarks.take_due() else {
+        let passed = self.watermarks.take_due();
+        let is_early = passed.is_none();
+        let Some((key, due)) = passed.or_else(|| self.watermarks.take_early(out)) else {
             if let Some(item) = waiting {
                 self.call_with(item, out);
             }
@@ -146,10 +174,18 @@ impl WithTime {
         );
         let arguments = [name, none(), none()].into_iter().chain(times);
         let now = waiting.as_ref().map_or(out.now, |item| item.ingest);
-        let origin = self.watermarks.result_origin(&key, due, out);
-        let mut call = blank(key, Value::List(arguments.collect()), now);
-        call.origin = origin;
-        call.origin.set_ordered();
+        let mut call = blank(key.clone(), Value::List(arguments.collect()), now);
+        if is_early {
+            call.origin = self.watermarks.fire_early(&key, due, out);
+            call.mark(STATE_EARLY);
+        } else {
+            call.origin = self.watermarks.result_origin(&key, due, out);
+            call.origin.set_ordered();
+        }
+        call.mark(
+            self.watermarks
+                .gap_taints(&key, self.watermarks.floor_of(&key), due),
+        );
         out.emit(call);
         // The item that waits returns with its value in a list.
         let resumed = match waiting {
@@ -166,13 +202,16 @@ impl WithTime {
     fn call_with(&mut self, mut item: Item, out: &mut Out) {
         let (key, time, behind) = (item.key.clone(), item.time, self.watermarks.clock.behind);
         let is_ordered = self.watermarks.is_ordered(&key, &item.origin);
+        self.gaps.check(&mut item);
+        // The timers of the key depend on the gaps after this item.
+        self.watermarks.finalize(&key, time.min(out.arrival()));
         // Without this, it would depend on the time of a progress report whether a timer comes before the value.
         let until = if is_ordered {
             time.saturating_sub(behind)
         } else {
             UNKNOWN
         };
-        let is_implicit = behind == 1 && !item.origin.has(EXPLICIT | SHARED);
+        let is_implicit = behind == 1 && !item.origin.has(EXPLICIT | SHARED | BOUNDED);
         let implies = if is_implicit {
             time.saturating_sub(1)
         } else {
@@ -209,6 +248,10 @@ impl Operator for WithTime {
 
     fn beat_of(&self, port: usize) -> Option<Beat> {
         self.watermarks.clock.beat_of(port)
+    }
+
+    fn state_gaps(&mut self, port: usize) -> Option<&mut StateGaps> {
+        (port == 0).then_some(&mut self.gaps)
     }
 
     fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {
@@ -268,7 +311,7 @@ impl Operator for WithTime {
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
-        self.watermarks.tables().into()
+        self.watermarks.with_tables(self.gaps.tables())
     }
 
     fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {
@@ -288,6 +331,7 @@ impl Operator for WithTime {
 
     fn roll_back(&mut self, _own: &[u8]) -> Result<(), BuildError> {
         self.watermarks.roll_back();
+        self.gaps.tables().into_iter().for_each(Table::roll_back);
         Ok(())
     }
 }
@@ -340,6 +384,7 @@ impl KeyResults {
             }
             (Kind::RESULT, _) => {
                 let mut result = self.latest.get(&key)?.state.clone()?;
+                result.mark(item.taints & (STATE_EARLY | STATE_PARTIAL));
                 result.time = *time;
                 result.ingest = item.ingest;
                 result.origin = item.origin.clone();
@@ -356,7 +401,17 @@ impl KeyResults {
             }
             (Kind::FORGOTTEN, _) => self.latest.remove(&key),
             (Kind::FAILED, Value::Str(why)) => out.fail(&**why),
-            (Kind::TIMER_FAILED, Value::Str(why)) => out.fail_result(&**why, (key, *time)),
+            (Kind::TIMER_FAILED, Value::Str(why)) => {
+                // In a local graph, the timer is retried.
+                if out.is_durable() {
+                    let gap = out.gap_of(
+                        Cause::DeadLetter,
+                        &(item.origin.id.writer(), key.clone(), *time),
+                    );
+                    out.progress(gap);
+                }
+                out.fail_result(&**why, (key, *time));
+            }
             _ => return None,
         }
         Some(())

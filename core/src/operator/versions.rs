@@ -10,6 +10,12 @@ use super::sorted::Sorted;
 use super::watermark::WAIT_MAX;
 use super::{Item, Out, Table};
 
+use crate::gap::{Cause, Gap, Scope};
+use crate::key::covering;
+
+/// Maximum number of keys for which it is remembered that they had no row.
+const MISSED_MAX: usize = 4096;
+
 /// The number of a key, and the time from which a version applies.
 type Place = (u64, i64);
 
@@ -23,6 +29,8 @@ pub(super) struct Row {
     number: u64,
     /// The versions for the times before this one are gone.
     floor: i64,
+    /// The latest time of an item that has found one of its versions.
+    used_until: i64,
 }
 
 /// What a table has for a key and a time.
@@ -39,6 +47,8 @@ pub(super) struct Versions {
     /// The earlier versions in the order in which they became that, each with its key and that time of storage.
     queue: Sorted<u64, (Key, Place, i64)>,
     earlier_max: usize,
+    /// The latest time of an item that has found no row, by each key under which it has looked.
+    missed: Keyed<i64>,
 }
 
 impl Versions {
@@ -48,6 +58,7 @@ impl Versions {
             earlier: Sorted::default(),
             queue: Sorted::default(),
             earlier_max: versions_max,
+            missed: Keyed::new(MISSED_MAX),
         }
     }
 
@@ -67,12 +78,16 @@ impl Versions {
         counter: &mut u64,
         out: &mut Out,
     ) {
+        if since != i64::MIN {
+            self.report_if_late(key, item, out);
+        }
         self.rows.charge(key, item, out);
         let fresh = || Row {
             item: item.clone(),
             since,
             number: 0,
             floor: i64::MIN,
+            used_until: i64::MIN,
         };
         let row = &mut self.rows.touch_keeping_common_or(key, fresh).state;
         if since == row.since || since == i64::MIN {
@@ -98,6 +113,53 @@ impl Versions {
             } else if oldest.is_some_and(|stored| stored < now.saturating_sub(WAIT_MAX)) {
                 self.remove_oldest(Some(now), counter);
             }
+        }
+    }
+
+    /// Record that an item with this time has found a version of a key.
+    pub(super) fn record_use(&mut self, key: &Key, time: i64) {
+        self.rows.touch_known(key);
+        if let Some(entry) = self
+            .rows
+            .get_mut(key)
+            .filter(|it| it.state.since != i64::MIN)
+        {
+            entry.state.used_until = entry.state.used_until.max(time);
+        }
+    }
+
+    /// Record that an item with this key and time has found none.
+    pub(super) fn record_miss(&mut self, key: &Key, time: i64, out: &Out) {
+        for key in covering(key).take_while(|_| out.is_durable()) {
+            let latest = &mut self.missed.touch_or(&key, || time).state;
+            *latest = time.max(*latest);
+        }
+    }
+
+    /// Report a version that applies to items which have passed, unless it has the value that they got.
+    fn report_if_late(&self, key: &Key, item: &Item, out: &mut Out) {
+        let used = covering(key).find_map(|key| match self.at(&key, item.time)? {
+            Version::Found(old) if old.value.same(&item.value) => Some(i64::MIN),
+            Version::Later(_) => None,
+            _ => Some(self.rows.get(&key)?.state.used_until),
+        });
+        let until = used.or_else(|| Some(self.missed.get(key)?.state));
+        if let Some(until) = until.filter(|until| item.time <= *until && item.time <= out.arrival())
+        {
+            let writer = item.origin.id.writer();
+            let gap = Gap::new(
+                Cause::LateVersion,
+                Scope::Key(key.clone()),
+                item.time,
+                until,
+            );
+            out.found(
+                writer,
+                &Gap {
+                    root: writer.producer,
+                    ..gap
+                },
+            );
         }
     }
 
@@ -150,6 +212,11 @@ impl Versions {
 
     /// See `Operator::tables`.
     pub(super) fn tables(&mut self) -> Vec<&mut dyn Table> {
-        vec![&mut self.rows, &mut self.earlier, &mut self.queue]
+        vec![
+            &mut self.rows,
+            &mut self.earlier,
+            &mut self.queue,
+            &mut self.missed,
+        ]
     }
 }

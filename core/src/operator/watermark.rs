@@ -5,6 +5,9 @@
 //! (`keys.rs`). A stage says at which watermark each key is due, and takes the keys that have become due. Afterwards it
 //! passes the progress on to the later stages (`passing.rs`).
 //!
+//! Origins belong to writers (`writers.rs`), whose clocks can fire timers early (`early.rs`), and whose gaps taint results
+//! (`coverage.rs`).
+//!
 //! Invariants
 //! - No clock decides what is late or final. Only the items, the progress reports and their times of storage do.
 //! - The work for an item does not grow with the number of origins or keys, but for the depth of a few trees.
@@ -12,29 +15,38 @@
 
 mod backlog;
 mod clock;
+mod coverage;
+mod early;
 mod keys;
 mod origins;
 mod passing;
+mod writers;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 pub use self::backlog::LateBacklog;
 pub use self::clock::{Beat, TimeSettings};
 pub(super) use self::clock::{Clock, PASS_STEP_MAX, SECOND};
+use self::coverage::Widen;
 use self::keys::{KeyTime, READY};
 use self::origins::OriginTime;
 pub(super) use self::origins::WAIT_MAX;
 pub use self::origins::Waiting;
+use self::writers::{Writer, WriterTime};
 use super::ahead::Fits;
+use super::gaps::Gaps;
 use super::keyed::{Key, Keyed, Undone, keys_default};
 use super::producers::ProducerFault;
 use super::sorted::Sorted;
 use super::wall_clock_monitor::WallClockMonitor;
 use super::{Item, Out, Table};
-use crate::origin::{AHEAD, BY_KEY, DERIVED, EXPLICIT, NONE, OriginId, SHARED};
-use crate::progress::{News, Progress, SKEW_MAX};
+use crate::gap::Cause;
+use crate::origin::{
+    AHEAD, BOUNDED, BY_DEVICE, BY_KEY, DERIVED, EXPLICIT, NONE, OriginId, SHARED, WriterId,
+};
+use crate::progress::{MaxAge, News, Progress, SKEW_MAX};
 
 /// Stands for no time at which something is due.
 pub(super) const NOTHING: i64 = i64::MAX;
@@ -68,6 +80,12 @@ pub(super) struct State {
     /// The value of `Out::watermark_max` that applies.
     watermark_max: Option<i64>,
     day: WallClockMonitor,
+    /// The longest wait of any writer, ns.
+    pub(super) wait_max: i64,
+    /// Whether it has had a key that any origin may write.
+    has_shared_keys: bool,
+    /// Whether a gap ends with the next event of its writer.
+    has_unfinished_gaps: bool,
 }
 
 impl Default for State {
@@ -85,6 +103,9 @@ impl Default for State {
             merged_told: None,
             watermark_max: None,
             day: WallClockMonitor::default(),
+            wait_max: WAIT_MAX,
+            has_shared_keys: false,
+            has_unfinished_gaps: false,
         }
     }
 }
@@ -92,6 +113,8 @@ impl Default for State {
 /// An item whose origins are registered, and whose time has not advanced them yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Arrival {
+    /// The number of its origin. 0 if it has none.
+    pub(super) origin: u64,
     /// The origin that its time advances.
     advances: Option<u64>,
     /// Its event time.
@@ -113,8 +136,24 @@ pub(super) struct Watermarks {
     at_savepoint: State,
     origins: Sorted<u64, OriginTime>,
     keys: Keyed<KeyTime>,
+    writers: Sorted<Writer, WriterTime>,
+    gaps: Gaps,
+    /// The gaps of whole producers, for their writers that are not known yet.
+    producer_gaps: Gaps,
+    /// What `after_watermark` has returned at the present time of storage.
+    gap_starts: BTreeMap<Writer, i64>,
+    pub(super) widen: Widen,
+    /// The keys that may be due early, by writer and the time of its clock.
+    early: BTreeSet<(WriterId, i64, Key)>,
+    /// The present `News::Clock`, unless it advances a watermark.
+    clock_report: Option<(WriterId, i64, MaxAge)>,
+    /// The origin, the time and a number of each item that the stage holds although its origin has advanced. Each is also
+    /// listed under the origin 0.
+    holds: BTreeSet<(u64, i64, u64)>,
+    /// The present time of storage.
+    now: i64,
     /// The number of each origin, by input.
-    numbers: HashMap<(usize, OriginId), u64>,
+    numbers: BTreeMap<(usize, OriginId), u64>,
     /// The last result of a lookup in it.
     last: Option<(usize, OriginId, u64)>,
     /// For each input, the origins that count, by a watermark that each has had.
@@ -145,7 +184,16 @@ impl Watermarks {
             at_savepoint: State::default(),
             origins: Sorted::default(),
             keys: Keyed::new(keys_default()),
-            numbers: HashMap::new(),
+            writers: Sorted::default(),
+            gaps: Gaps::default(),
+            producer_gaps: Gaps::default(),
+            gap_starts: BTreeMap::new(),
+            widen: Box::new(|since, until| (since, until)),
+            early: BTreeSet::new(),
+            clock_report: None,
+            holds: BTreeSet::new(),
+            now: 0,
+            numbers: BTreeMap::new(),
             last: None,
             slowest: Default::default(),
             waiting: BTreeSet::new(),
@@ -206,9 +254,10 @@ impl Watermarks {
         time: i64,
         out: &mut Out,
     ) -> Option<(Arrival, Option<u64>)> {
-        self.expire(out);
+        self.set_time(out);
         let (origin, has_own_time) = (&item.origin, self.clock.has_own_time());
         let mut arrival = Arrival {
+            origin: 0,
             advances: None,
             time,
             is_ahead: origin.has(AHEAD) && !has_own_time,
@@ -216,6 +265,9 @@ impl Watermarks {
             own_watermark: UNKNOWN,
             floor: UNKNOWN,
         };
+        if self.clock.watermark || origin.has(NONE) {
+            self.expire(out);
+        }
         if self.clock.watermark {
             let fits = self.clock.ahead_max.is_none_or(|max| {
                 let all = self.state.inputs[0].watermark.max(out.arrival());
@@ -226,12 +278,31 @@ impl Watermarks {
         if origin.has(NONE) {
             return Some((arrival, None));
         }
-        let number = self.number_of(port, origin.id, origin.epoch, out);
+        let id = if has_own_time {
+            origin.retimed(item.key.as_deref())
+        } else {
+            origin.counted()
+        };
+        let number = self.meet(port, id, origin.epoch, out);
+        if self.state.has_unfinished_gaps {
+            self.finish_gaps(id.writer(), time, out);
+        }
         let known = self.origins.get_mut(&number)?;
         known.is_derived |= origin.has(DERIVED);
-        if origin.has(BY_KEY) && known.key.is_none() {
+        if origin.has(BY_KEY | BY_DEVICE) && !origin.has(BOUNDED | SHARED) && known.key.is_none() {
             known.key.clone_from(&item.key);
         }
+        known.published = match origin.published {
+            0 if has_own_time && !id.is_local() => item.time,
+            _ if origin.has(BOUNDED) && !has_own_time => 0,
+            published => published,
+        };
+        if known.published != 0 && !has_own_time && !known.is_derived {
+            // A backlog is older than the events that follow it, so the maximum decays.
+            let age = known.published.saturating_sub(time);
+            known.age = Some(age.max(known.age.map_or(0, |age| age - age / 16)));
+        }
+        arrival.origin = number;
         (arrival.watermark, arrival.own_watermark) = (known.watermark, known.watermark);
         let fits = match self.clock.ahead_max {
             Some(max) => known.ahead.judge(max, time, out.arrival()),
@@ -240,9 +311,32 @@ impl Watermarks {
         if fits == Fits::No && !origin.id.is_local() {
             out.blame(item, ProducerFault::Ahead);
         }
-        let is_implicit = (has_own_time || !origin.has(EXPLICIT)) && !item.is_provisional;
+        let is_implicit = (has_own_time || !origin.has(EXPLICIT | BOUNDED)) && !item.is_provisional;
         arrival.advances = (is_implicit && fits == Fits::Yes).then_some(number);
         (fits != Fits::No).then_some((arrival, Some(number)))
+    }
+
+    #[inline]
+    fn set_time(&mut self, out: &Out) {
+        if std::mem::replace(&mut self.now, out.storage_time()) != self.now
+            && !self.gap_starts.is_empty()
+        {
+            self.gap_starts.clear();
+        }
+        self.keeps_origins = self.now < out.keeps_origins_until;
+        self.follow_limit(out);
+    }
+
+    /// Return the number of an origin that has sent an item. Its writer is heard before any is given up.
+    #[inline]
+    fn meet(&mut self, port: usize, id: OriginId, epoch: u16, out: &mut Out) -> u64 {
+        let number = self.number_of(port, id, epoch, out);
+        self.hear_origin(number, out);
+        if self.now < self.state.expires_at {
+            return number;
+        }
+        self.expire(out);
+        self.number_of(port, id, epoch, out)
     }
 
     /// Let the time of an item advance its origin. The stage has taken the item.
@@ -263,7 +357,8 @@ impl Watermarks {
     pub(super) fn is_steady(&self, item: &Item, until: i64, out: &Out) -> bool {
         let is_credible = until <= out.arrival().saturating_add(SKEW_MAX)
             || (item.origin.id.is_local() && !out.is_durable());
-        (self.clock.watermark || (is_credible && item.origin.flags == 0))
+        (self.clock.watermark
+            || (is_credible && item.origin.flags == 0 && item.origin.published == 0))
             && out.storage_time() < self.state.expires_at
     }
 
@@ -282,8 +377,8 @@ impl Watermarks {
 
     /// Take an event of the port for watermarks.
     pub(super) fn take_watermark(&mut self, item: &Item, out: &mut Out) {
-        self.expire(out);
-        let number = self.number_of(0, item.origin.id, 0, out);
+        self.set_time(out);
+        let number = self.meet(0, item.origin.id, 0, out);
         self.use_input(0);
         let time = clock::whole(&item.value).unwrap_or(item.time);
         self.reach(number, time, false, out);
@@ -291,20 +386,16 @@ impl Watermarks {
 
     /// Take the progress of an input.
     pub(super) fn take_progress(&mut self, port: usize, progress: Progress, out: &mut Out) {
-        self.expire(out);
+        self.set_time(out);
+        let writer = (port, progress.origin.writer());
         let Progress {
             origin,
             epoch,
             news,
         } = progress;
         match news {
-            News::Reached { .. } | News::Quiet(_) | News::Writes(_)
-                if self.clock.has_own_time() => {}
-            News::Quiet(time) => {
-                let number = self.number_of(port, origin, epoch, out);
-                self.pass_merged_for(number, out);
-                self.take_clock(number, time, out);
-            }
+            _ if self.clock.watermark && !matches!(news, News::Gap(_)) => {}
+            News::Reached { .. } | News::Writes(_) if self.clock.has_own_time() => {}
             News::Reached {
                 time,
                 is_derived,
@@ -322,6 +413,7 @@ impl Watermarks {
                 });
                 self.pass_merged_for(number, out);
                 if is_plausible && time != UNKNOWN {
+                    self.hear_origin(number, out);
                     self.reach(number, time, false, out);
                 }
             }
@@ -333,14 +425,23 @@ impl Watermarks {
                     self.add_writer(&key, number, out);
                 }
             }
-            News::Ended => {
-                if let Some(number) = self.numbers.get(&(port, origin)).copied() {
-                    self.end(&[number]);
-                }
-            }
+            News::Ended => self.end_origin(port, origin),
             News::Expects(producer) => self.expect(port, origin, producer, out),
             News::Complete => self.complete(port, origin, epoch, out),
+            News::Gap(gap) => self.take_gap(writer, gap, out),
+            News::Unread { since, is_shared } => self.take_unread(writer, since, is_shared, out),
+            News::Replayed(since) => {
+                let causes = [Cause::Retired, Cause::Offline];
+                self.end_gaps(
+                    writer.1,
+                    since.saturating_sub(1),
+                    |gap| causes.contains(&gap.cause),
+                    out,
+                );
+            }
+            other => self.take_statement(writer, other, out),
         }
+        self.expire(out);
         self.follow_storage(out);
     }
 
@@ -364,6 +465,9 @@ impl Watermarks {
     pub(super) fn reset(&mut self) {
         self.origins.clear();
         self.keys.clear();
+        self.writers.clear();
+        self.gaps.clear();
+        self.producer_gaps.clear();
         self.state = State {
             day: std::mem::take(&mut self.state.day),
             ..State::default()
@@ -381,12 +485,26 @@ impl Watermarks {
 
     /// The number of rows in its tables.
     pub(super) fn rows(&self) -> usize {
-        self.origins.len() + self.keys.len()
+        self.origins.len().max(self.writers.len()) + self.keys.len()
     }
 
     /// See `Operator::tables`.
-    pub(super) fn tables(&mut self) -> [&mut dyn Table; 2] {
-        [&mut self.origins, &mut self.keys]
+    pub(super) fn tables(&mut self) -> Vec<&mut dyn Table> {
+        vec![
+            &mut self.origins,
+            &mut self.keys,
+            &mut self.writers,
+            &mut self.gaps,
+            &mut self.producer_gaps,
+        ]
+    }
+
+    /// Return its tables, and those of its stage.
+    pub(super) fn with_tables<'a, const N: usize>(
+        &'a mut self,
+        others: [&'a mut dyn Table; N],
+    ) -> Vec<&'a mut dyn Table> {
+        self.tables().into_iter().chain(others).collect()
     }
 
     /// Restore the state, after the tables.
@@ -409,6 +527,9 @@ impl Watermarks {
         let due = self.keys.iter().map(|(key, entry)| entry.state.place(key));
         self.waiting.extend(due.flatten());
         self.has_ready = true;
+        let early = self.keys.iter().map(|(key, it)| it.state.early_place(key));
+        self.early = early.flatten().collect();
+        self.holds.clear();
     }
 
     /// See `Operator::savepoint`. The caller begins those of the tables.
@@ -436,7 +557,17 @@ impl Watermarks {
                 (Undone::Returns, Some(place)) => self.waiting.insert(place),
                 (_, None) => false,
             };
+            match (undone, entry.state.early_place(&entry.key)) {
+                (Undone::Leaves, Some(place)) => self.early.remove(&place),
+                (Undone::Returns, Some(place)) => self.early.insert(place),
+                (_, None) => false,
+            };
         });
+        self.writers.roll_back();
+        self.gaps.roll_back();
+        self.producer_gaps.roll_back();
+        self.gap_starts.clear();
+        self.clock_report = None;
         self.state.clone_from(&self.at_savepoint);
         self.untold.clear();
         self.ended.clear();

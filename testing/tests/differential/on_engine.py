@@ -17,6 +17,7 @@ from meshfold_mesh.log.supersessions import KEEP_ORIGINS_NS
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
 from meshfold_native import (
     Batch,
+    Report,
     batch_events,
     end_report,
     events_report,
@@ -24,7 +25,6 @@ from meshfold_native import (
     keep_origins,
     limit_report,
     progress_interval,
-    progress_report,
     push_events,
     push_progress,
     set_batch_origins,
@@ -132,7 +132,7 @@ class Device:
 
     def report_progress(self) -> None:
         if self._plan.clocks[self._name] == "stamped" and not self._is_retired:
-            report = progress_report(self._store.clock.wall_ns)
+            report = Report().clock(self._store.clock.wall_ns, 0).encode()
             self._outbox = [entry for entry in self._outbox if entry.events]
             self._outbox += [self._entry(side)._replace(report=report) for side in self._plan.sides]
 

@@ -146,11 +146,18 @@ def event_clock(
 
 
 def sort_stages(
-    event_time: Callable[[Any], Instant] | Expr | None, out_of_orderness: EventDuration, idle: Duration | None
+    event_time: Callable[[Any], Instant] | Expr | None,
+    out_of_orderness: EventDuration,
+    idle: Duration | None,
+    *,
+    early: bool = False,
 ) -> list[Stage]:
-    """Return the stages that set the event time and sort each key by it, or none if events are in order."""
+    """Return the stages that set the event time and sort each key by it, or none if events are in order.
+
+    :param early: whether timers follow, for which an event must not wait for the next one
+    """
     time, clock = event_clock(event_time, None, out_of_orderness, "0s", idle, None)
-    return [*time, Stage("sort", {"clock": clock})] if clock["out_of_orderness"] else []
+    return [*time, Stage("sort", {"clock": {**clock, "early": early}})] if clock["out_of_orderness"] else []
 
 
 def expiring(stage: Stage, expire: EventDuration | None) -> Stage:

@@ -27,7 +27,6 @@ class LookupOptions(LatestOptions, total=False):
     wait: Duration | None
     versioned: bool
     versions_max: int
-    waiting_max: int
 
 
 class IntervalOptions(TypedDict, total=False):

@@ -78,7 +78,6 @@ _CASES_MAX: Final = 16
 #: The defaults of the arguments with these names.
 _ITEMS_MAX: Final = 1 << 20
 _VERSIONS_MAX: Final = 1 << 16
-_WAITING_MAX: Final = 1024
 
 
 class Pipeline(Generic[T, End]):
@@ -668,9 +667,10 @@ class Pipeline(Generic[T, End]):
         """
         expire_ns = None if expire is None else event_ns(expire, "expire")
         process = computed("spread", Process(on_value, initial, on_timer, expire_ns), "process")
-        sort = sort_stages(event_time, out_of_orderness, idle)
+        sort = sort_stages(event_time, out_of_orderness, idle, early=on_timer is not None)
         time, clock = event_clock(None if sort else event_time, None, "0s", "0s", idle, None)
-        return self.stage(*sort, *time, Stage("with_time", {"clock": clock}), process, Stage("key_results"))
+        config = {"clock": {**clock, "early": on_timer is not None}, "expire": expire_ns}
+        return self.stage(*sort, *time, Stage("with_time", config), process, Stage("key_results"))
 
     @overload
     def reduce(
@@ -1182,14 +1182,13 @@ class Pipeline(Generic[T, End]):
         right: Route[Any],
         combine: Callable[[T, Any], Any] | Expr | None = None,
         *,
-        missing: Literal["drop", "wait", "none"] = "drop",
-        wait: Duration | None = None,
+        missing: Literal["drop", "wait", "none"] | None = None,
+        wait: EventDuration | None = None,
         partition_by: tuple[Expr, ...] | bool = True,
         keys_max: int | None = None,
         expire: EventDuration | None = None,
         versioned: bool = True,
         versions_max: int = _VERSIONS_MAX,
-        waiting_max: int = _WAITING_MAX,
     ) -> Pipeline[Any, End]:
         """Enrich each value with the value of `right` that has its key, as in a stream-table join.
 
@@ -1208,8 +1207,11 @@ class Pipeline(Generic[T, End]):
 
         :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. By default
             the values are emitted as a tuple
-        :param missing: what happens to a value while `right` has none for it. `drop` discards it and counts
-            it as `expired`. `wait` buffers it for at most `wait`. `none` joins it with None
+        :param missing: what happens to a value while `right` has none for it. By default it is dropped and
+            counted as `expired`, and later results that lack it are tainted STATE_PARTIAL. `drop` does the
+            same without the taint. `none` joins it with None. `wait` holds it until its row arrives
+        :param wait: a value that still has no row when its own input is this much later, in event time, is
+            dropped as by default. Later stages wait with it, and it counts towards `state_bytes`
         :param partition_by: a key expression for each side, or False to ignore keys. The default is the
             events' keys
         :param keys_max: the maximum number of keys; see `map`
@@ -1218,13 +1220,9 @@ class Pipeline(Generic[T, End]):
             DET_EXTERNAL_LOOKUP, because a replay may find another one
         :param versions_max: the maximum number of replaced versions of all keys. Each is kept for eight days
             at most. A value whose version is gone is dropped, and counted as `late`
-        :param waiting_max: the maximum number of buffered values
         :raises WiringError: for a limit that does not apply; when the pipeline is installed, if `missing` and
             `wait` contradict each other
         """
-        reject_unused(
-            "this join", 'missing="wait"', waiting_max=waiting_max != _WAITING_MAX and missing != "wait"
-        )
         reject_unused(
             "this join", "versioned=True", versions_max=versions_max != _VERSIONS_MAX and not versioned
         )
@@ -1232,11 +1230,10 @@ class Pipeline(Generic[T, End]):
             "missing": missing,
             "versioned": versioned,
             "versions_max": versions_max,
-            "waiting_max": waiting_max,
             **key_settings(partition_by, keys_max),
         }
         if wait is not None:
-            config["wait"] = positive_ns(wait, "wait")
+            config["wait"] = event_ns(wait, "wait")
         stage = expiring(Stage("lookup_join", config, (Port(1, right, replay=True),)), expire)
         return self.stage(stage, *combined(combine), label="join")
 

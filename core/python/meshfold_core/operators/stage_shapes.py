@@ -43,6 +43,9 @@ def _shape(kind: str, settings: dict[str, Any]) -> str:
         ways = (function.partition(" ")[0] for function in settings["functions"])
         return " ".join(f"{way} by a function" for way in ways if way not in _PLAIN)
     kept = {name: setting for name, setting in sorted(settings.items()) if _matters(name)}
+    if kind in ("with_time", "sort"):
+        # The timers and the expiry belong to the function.
+        kept = {"clock": {name: setting for name, setting in kept["clock"].items() if name != "early"}}
     return "" if kind in _PLAIN else f"{kind} {json.dumps(kept)}".removesuffix(" {}")
 
 

@@ -9,6 +9,8 @@ use crate::value::Value;
 pub(in crate::operator) const SECOND: i64 = 1_000_000_000;
 /// How long a window waits for an origin before it publishes a provisional result, ns.
 const IDLE_DEFAULT: i64 = 300 * SECOND;
+/// See `Clock::lookback`.
+const LOOKBACK_DEFAULT: i64 = 400 * 86_400 * SECOND;
 /// An origin that has advanced by this much is passed on, whatever the beat, so that it does not look silent, ns.
 pub(in crate::operator) const PASS_STEP_MAX: i64 = 60 * SECOND;
 
@@ -95,10 +97,13 @@ pub struct TimeSettings {
     pub ahead_max: Option<i64>,
     /// The least distance between two times that are passed on to later stages, ns. None: as they need it.
     pub pass_every: Option<i64>,
+    /// Whether it has timers, or delays the items of a stage that has, so that it may act early.
+    pub early: bool,
 }
 
 /// The compiled settings of an operator for event time.
 #[derive(Clone, Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "independent settings")]
 pub(in crate::operator) struct Clock {
     time: Option<Expr>,
     /// See `TimeSettings`.
@@ -119,6 +124,12 @@ pub(in crate::operator) struct Clock {
     pub(in crate::operator) delay: i64,
     /// The times of its results that are worth passing on. None: those that the later stages ask for.
     pub(in crate::operator) passes: Option<Beat>,
+    /// How much earlier than a result its items may be, as far as gaps are remembered, ns.
+    pub(in crate::operator) lookback: i64,
+    /// Whether the clock of a writer can make its keys due. See `early.rs`.
+    pub(in crate::operator) fires_early: bool,
+    /// Whether its results are the same however long it waits, so that a key can wait for unread writers in a replay.
+    pub(in crate::operator) waits_for_unread: bool,
 }
 
 impl Clock {
@@ -150,6 +161,9 @@ impl Clock {
             beat: Beat::within(SECOND).delayed(-1),
             is_exact: false,
             delay: 0,
+            lookback: LOOKBACK_DEFAULT,
+            fires_early: settings.early,
+            waits_for_unread: false,
             passes: settings.pass_every.map(|ns| Beat::exactly(ns, 0)),
         })
     }
@@ -161,9 +175,9 @@ impl Clock {
 
     /// See `Operator::beat_of`.
     pub(in crate::operator) fn beat_of(&self, port: usize) -> Option<Beat> {
-        if self.watermark || port >= self.ports {
+        if port >= self.ports {
             None
-        } else if self.time.is_some() {
+        } else if self.watermark || self.time.is_some() {
             Some(Beat::NEVER)
         } else {
             Some(self.beat.delayed(self.behind))

@@ -5,10 +5,11 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::early::Publication;
 use super::{NOTHING, PORTS, UNKNOWN, Watermarks};
 use crate::operator::Out;
 use crate::operator::keyed::Key;
-use crate::origin::{ORDERED, Origin, SHARED, SUCCESSOR, WRITERS_MAX};
+use crate::origin::{ORDERED, Origin, SHARED, STORE, SUCCESSOR, WRITERS_MAX, WriterId};
 
 /// Stands for the origin that a key waits for when it is due.
 pub(super) const READY: u64 = u64::MAX;
@@ -20,6 +21,10 @@ const RESTING_MIN: usize = 4096;
 pub(super) struct KeyTime {
     /// The numbers of the origins that have written it. Some may have ended.
     pub(super) writers: Vec<u64>,
+    /// The writers of those origins, whose gaps apply to it.
+    pub(super) sources: Vec<WriterId>,
+    /// Its last item, if its timers can fire early.
+    pub(super) last: Option<Box<Publication>>,
     /// See `Arrival::floor`.
     pub(super) floor: i64,
     /// The watermark at which something is due, and the origin that it waits for.
@@ -33,6 +38,8 @@ impl Default for KeyTime {
     fn default() -> Self {
         Self {
             writers: Vec::new(),
+            sources: Vec::new(),
+            last: None,
             floor: UNKNOWN,
             due: None,
             output: None,
@@ -41,6 +48,11 @@ impl Default for KeyTime {
 }
 
 impl KeyTime {
+    /// Return its element of `Watermarks::early`.
+    pub(super) fn early_place(&self, key: &Key) -> Option<(WriterId, i64, Key)> {
+        self.last.as_ref()?.place(key)
+    }
+
     /// Return its element of `Watermarks::waiting`.
     pub(super) fn place(&self, key: &Key) -> Option<(u64, i64, Key)> {
         self.due.map(|(due, origin)| (origin, due, key.clone()))
@@ -70,6 +82,15 @@ impl Watermarks {
         }
         let known = &mut self.keys.touch(key).state;
         (known.writers).retain(|other| *other < PORTS || origins.get(other).is_some());
+        let writer = origins.get(&number).map(|known| known.id.writer());
+        if let Some(writer) =
+            writer.filter(|it| it.producer != STORE && !known.sources.contains(it))
+        {
+            known
+                .sources
+                .drain(..known.sources.len().saturating_sub(WRITERS_MAX - 1));
+            known.sources.push(writer);
+        }
         if known.writers.len() + 2 >= WRITERS_MAX {
             // A key with so many writers waits for all origins.
             number = port;
@@ -79,6 +100,7 @@ impl Watermarks {
         let (floor, due) = (known.floor, known.due);
         if number < PORTS {
             self.use_input(number as usize);
+            self.share_gaps(out);
             self.pass_merged(out);
         } else {
             self.pass_origin(number, out);
@@ -89,6 +111,11 @@ impl Watermarks {
         }
         if let Some((due, _)) = due {
             self.place(key, due);
+        }
+        if let Some(writer) = writer.filter(|_| self.clock.waits_for_unread)
+            && let Some(unread) = self.unread_of(port as usize, writer.route)
+        {
+            self.add_writer(key, unread, out);
         }
         if is_new {
             self.trim(RESTING_MIN.max(self.waiting.len()), 2, key);
@@ -102,7 +129,7 @@ impl Watermarks {
             let oldest = self.keys.iter().next();
             let oldest = oldest.filter(|_| self.keys.len() > self.waiting.len() + most);
             match oldest.map(|(key, entry)| (key.clone(), entry.state.due)) {
-                Some((key, None)) if key != *kept => self.keys.remove(&key),
+                Some((key, None)) if key != *kept => self.forget(&key),
                 Some((key, _)) => drop(self.keys.touch(&key)),
                 None => return,
             }
@@ -112,10 +139,14 @@ impl Watermarks {
     /// Make room, if the watermarks have more rows than the stage has. Returns whether they had.
     pub(in crate::operator) fn shed(&mut self, stage_rows: usize, out: &mut Out) -> bool {
         let resting = self.keys.len() - self.waiting.len();
-        if resting.max(self.origins.len()) <= stage_rows.max(RESTING_MIN / 16) {
+        if resting.max(self.origins.len()).max(self.writers.len())
+            <= stage_rows.max(RESTING_MIN / 16)
+        {
             return false;
         }
-        if resting > self.origins.len() {
+        if self.writers.len() > resting.max(self.origins.len()) {
+            self.shed_writers(out);
+        } else if resting > self.origins.len() {
             self.trim(resting / 2, self.keys.len(), &None);
         } else {
             self.shed_origins(out);
@@ -161,7 +192,11 @@ impl Watermarks {
     /// Whether no later item of a key is earlier than one with this origin: it is `ORDERED`, and names all writers.
     pub(in crate::operator) fn is_ordered(&self, key: &Key, origin: &Origin) -> bool {
         let is_named = |number: &u64| match self.origins.get(number) {
-            Some(known) if origin.ids().any(|id| id == known.id) => true,
+            Some(known)
+                if origin.counted() == known.id || origin.ids().any(|id| id == known.id) =>
+            {
+                true
+            }
             Some(known) => {
                 origin.has(SUCCESSOR)
                     && (known.id.route, known.id.producer) == (origin.id.route, origin.id.producer)
@@ -180,6 +215,9 @@ impl Watermarks {
         if due < known.map_or(NOTHING, |(earlier, _)| earlier) {
             self.keys.touch(key);
             self.place(key, due);
+            if self.clock.fires_early {
+                self.schedule_early(key);
+            }
         }
     }
 
@@ -203,10 +241,20 @@ impl Watermarks {
         }
     }
 
+    /// Return the time that `finalize` has recorded.
+    pub(in crate::operator) fn floor_of(&self, key: &Key) -> i64 {
+        self.keys
+            .get(key)
+            .map_or(UNKNOWN, |entry| entry.state.floor)
+    }
+
     /// Forget a key, whose state was evicted.
     pub(in crate::operator) fn forget(&mut self, key: &Key) {
-        if let Some(place) = self.keys.take(key).and_then(|entry| entry.state.place(key)) {
-            self.waiting.remove(&place);
+        if let Some(known) = self.keys.take(key).map(|entry| entry.state) {
+            known.place(key).map(|place| self.waiting.remove(&place));
+            known
+                .early_place(key)
+                .map(|place| self.early.remove(&place));
         }
     }
 

@@ -1,30 +1,29 @@
 //! The origins of a stage: when each begins to count, how far it has advanced, and when it stops counting.
 //!
-//! An origin that is `WAIT_MAX` behind the most advanced one is **stale**: only keys without another writer wait for it.
-//! One that has not advanced for that long, by the time of storage, has ended.
+//! An origin that stays far behind the most advanced one is **stale**: only keys without another writer wait for it.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::keys::READY;
+use super::writers::{EXPECTED, UNREPORTED};
 use super::{Arrival, NOTHING, PORTS, SECOND, UNKNOWN, Watermarks};
 use crate::event::{EventId, Tag};
+use crate::gap::{Cause, Gap, OPEN};
 use crate::operator::Out;
 use crate::operator::ahead::Ahead;
 use crate::operator::keyed::Key;
 use crate::operator::producers::{ProducerFault, of_heaviest};
-use crate::origin::OriginId;
-use crate::progress::SKEW_MAX;
+use crate::origin::{ANY_SOURCE, OriginId, STORE, WriterId};
+use crate::progress::{MaxAge, SKEW_MAX};
 
 const MINUTE: i64 = 60 * SECOND;
-const DAY: i64 = 1440 * MINUTE;
-/// For how long an origin is waited for, ns.
+pub(super) const DAY: i64 = 1440 * MINUTE;
+/// For how long a writer is waited for unless it states more, ns.
 pub(in crate::operator) const WAIT_MAX: i64 = 8 * DAY;
-/// Maximum number of origins. Beyond that, the producer with the most loses half of them.
+/// Maximum number of origins, and of writers. Beyond that, the producer with the most loses half of them.
 const ORIGINS_MAX: usize = 1 << 16;
-/// The name of the origin that stands for a producer which has not reported its origins yet.
-const UNREPORTED: u64 = u64::MAX;
-/// Maximum number of origins that `waiting_for` returns.
-const NAMED_MAX: usize = 4096;
 
 /// How far an origin has advanced.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -34,7 +33,16 @@ pub(super) struct OriginTime {
     epoch: u16,
     pub(super) watermark: i64,
     /// The minute of storage in which it began, or last advanced.
-    advanced_at: i64,
+    pub(super) advanced_at: i64,
+    /// The one in which it last sent something.
+    heard_at: i64,
+    /// `Origin::published` of its last item, and about the greatest age of its recent ones, ns.
+    pub(super) published: i64,
+    pub(super) age: Option<i64>,
+    /// While its writer is paused: the time that it has reached.
+    pub(super) paused: Option<i64>,
+    /// Whether it has advanced although it is stale.
+    pub(super) is_behind: bool,
     /// Its watermark in `Watermarks::slowest`, which is a lower bound. None if it does not count.
     pub(super) indexed: Option<i64>,
     /// No key waits for it with an earlier due time.
@@ -45,30 +53,30 @@ pub(super) struct OriginTime {
     deferred: Option<i64>,
     pub(super) ahead: Ahead,
     pub(super) is_derived: bool,
-    /// See `News::Reached`. For an expected producer, the one that has named it.
+    /// See `News::Reached`.
     pub(super) root: Tag,
     /// The key that it is named after, if there is one.
     pub(super) key: Key,
 }
 
 impl OriginTime {
-    /// An earlier stage gets a day longer, so that it can close the windows of an origin that it has given up.
-    fn wait_max(&self) -> i64 {
-        WAIT_MAX + i64::from(self.is_derived) * DAY
+    /// Whether an earlier stage passes it on, and ends it.
+    pub(super) fn is_relayed(&self) -> bool {
+        self.is_derived || self.epoch != 0
+    }
+
+    /// Return for how long it counts without advancing. An earlier stage may wait for it, and then for its writer.
+    pub(super) fn idle_max(&self, wait: i64) -> i64 {
+        if self.is_relayed() {
+            wait.saturating_add(DAY).saturating_mul(2)
+        } else {
+            wait
+        }
     }
 
     pub(super) fn set_root(&mut self, root: Tag) {
         if root != Tag::default() {
             self.root = root;
-        }
-    }
-
-    /// The id of an event of this origin, as far as it is known.
-    fn source(&self) -> EventId {
-        EventId {
-            producer: self.id.producer,
-            route: self.id.route,
-            ..EventId::default()
         }
     }
 }
@@ -84,6 +92,8 @@ pub struct Waiting {
     pub key: Key,
     /// The time of storage at which it last advanced, ns.
     pub since: i64,
+    /// If a maximum age would end the wait: the age that its events have had, ns.
+    pub age: Option<i64>,
 }
 
 impl Watermarks {
@@ -123,9 +133,7 @@ impl Watermarks {
         }
         // An input that has sent nothing yet is waited for like an origin.
         let silent = OriginId::local(UNREPORTED);
-        if let Some(number) = self.numbers.get(&(port, silent)).copied() {
-            self.end(&[number]);
-        }
+        self.end_origin(port, silent);
         self.state.inputs[port].has_begun = true;
         for other in 0..self.clock.ports {
             if !std::mem::replace(&mut self.state.inputs[other].has_begun, true) {
@@ -135,7 +143,8 @@ impl Watermarks {
         number
     }
 
-    fn add(&mut self, port: usize, id: OriginId, out: &Out) -> u64 {
+    fn add(&mut self, port: usize, id: OriginId, out: &mut Out) -> u64 {
+        let is_paused = (self.writer((port, id.writer()), out)).is_some_and(|it| it.is_paused);
         let number = self.state.next_number;
         self.state.next_number += 1;
         let known = OriginTime {
@@ -144,6 +153,11 @@ impl Watermarks {
             epoch: 0,
             watermark: UNKNOWN,
             advanced_at: minute_of(out.storage_time()),
+            heard_at: UNKNOWN,
+            published: 0,
+            age: None,
+            paused: is_paused.then_some(UNKNOWN),
+            is_behind: false,
             indexed: Some(UNKNOWN),
             due: NOTHING,
             told: None,
@@ -153,9 +167,8 @@ impl Watermarks {
             root: id.producer,
             key: None,
         };
-        if may_end(&known, out) {
-            let ends_at = known.advanced_at.saturating_add(WAIT_MAX);
-            self.state.expires_at = self.state.expires_at.min(ends_at);
+        if may_end(id.writer(), out) {
+            self.check_at(known.advanced_at.saturating_add(WAIT_MAX));
         }
         self.origins.insert(number, known);
         self.numbers.insert((port, id), number);
@@ -163,35 +176,86 @@ impl Watermarks {
         number
     }
 
-    /// Wait for a producer that `by` has named until it has reported its origins, unless it has done so.
-    pub(super) fn expect(&mut self, port: usize, by: OriginId, producer: Tag, out: &mut Out) {
-        let id = OriginId::remote(by.route, producer, UNREPORTED);
-        if !self.numbers.contains_key(&(port, id)) {
-            let number = self.begin(port, id, 0, out);
-            if let Some(known) = self.origins.get_mut(&number) {
-                known.root = by.producer;
+    /// Record that an origin has sent something.
+    #[inline]
+    pub(super) fn hear_origin(&mut self, number: u64, out: &mut Out) {
+        let now = minute_of(self.now);
+        if let Some(known) = self.origins.get_mut(&number)
+            && known.heard_at != now
+        {
+            if known.heard_at <= known.advanced_at {
+                // It was silent, and not standing still.
+                known.advanced_at = known.advanced_at.max(now.saturating_sub(DAY));
             }
-            self.pass_merged(out);
+            known.heard_at = now;
+            let writer = (known.port, known.id.writer());
+            self.hear(writer, out);
+            self.end_backlog(writer, 0, out);
         }
+    }
+
+    /// Wait for a producer until it has reported its origins, unless it has done so. That wait belongs to `by`.
+    pub(super) fn expect(&mut self, port: usize, by: OriginId, producer: Tag, out: &mut Out) {
+        let own = OriginId::remote(by.route, producer, UNREPORTED);
+        if self.numbers.contains_key(&(port, own)) {
+            return;
+        }
+        if producer == by.producer {
+            self.begin_producer(port, own, out);
+        } else {
+            let writer = by.writer().with_source(source_of(producer));
+            self.number_of(port, writer.origin(EXPECTED), 0, out);
+        }
+        self.pass_merged(out);
+    }
+
+    /// Create the origin that stands for a producer, in place of those by which others have expected it.
+    fn begin_producer(&mut self, port: usize, id: OriginId, out: &mut Out) -> u64 {
+        let number = self.begin(port, id, 0, out);
+        let first = WriterId {
+            route: id.route,
+            ..WriterId::default()
+        };
+        let last = WriterId {
+            producer: [u8::MAX; 8],
+            ..first
+        };
+        let known = self
+            .writers
+            .range((port, first)..(port, last))
+            .map(|((_, it), _)| it);
+        let all = known.chain(self.gaps.of(first..last).map(|(writer, _)| writer));
+        let expecting = all.filter(|writer| writer.source == source_of(id.producer));
+        for writer in expecting.collect::<Vec<_>>() {
+            self.fill_own_gap((port, writer), Cause::Offline, out);
+            self.end_origin(port, writer.origin(EXPECTED));
+        }
+        number
     }
 
     /// See `News::Complete`. The producer is remembered as an origin that does not count.
     pub(super) fn complete(&mut self, port: usize, of: OriginId, epoch: u16, out: &mut Out) {
         let id = OriginId::remote(of.route, of.producer, UNREPORTED);
-        let number = self.number_of(port, id, 0, out);
+        let number = self.numbers.get(&(port, id)).copied();
+        let number = number.unwrap_or_else(|| self.begin_producer(port, id, out));
+        self.hear_origin(number, out);
         let Some(known) = self.origins.get_mut(&number) else {
             return;
         };
-        (known.advanced_at, known.root) = (minute_of(out.storage_time()), of.producer);
+        known.advanced_at = minute_of(out.storage_time());
         let has_changed = std::mem::replace(&mut known.epoch, epoch) != epoch;
         if let Some(time) = known.indexed.take() {
             self.slowest[port].remove(&(time, number));
         }
+        let all = id.writer().with_source(ANY_SOURCE);
+        if epoch == 0 {
+            self.end_gaps(all, self.now, Gap::is_open, out);
+        }
         if has_changed || epoch == 0 {
-            self.end_where(|known| {
-                (known.port, known.id.route, known.id.producer) == (port, id.route, id.producer)
-                    && (epoch == 0 || ![0, epoch].contains(&known.epoch))
+            let over = self.origins_of((port, all)).filter(|(_, known)| {
+                known.id.name != EXPECTED && (epoch == 0 || ![0, epoch].contains(&known.epoch))
             });
+            self.end(&over.map(|(number, _)| number).collect::<Vec<_>>());
         }
         self.refresh(port);
     }
@@ -207,8 +271,11 @@ impl Watermarks {
             // An actor may date its results by the clock.
             limit = limit.max(out.wall(out.now).saturating_add(SKEW_MAX));
         }
-        if is_ahead || (time > limit && may_end(known, out)) {
-            let source = known.source();
+        if is_ahead || (time > limit && may_end(known.id.writer(), out)) {
+            if known.published != 0 && !known.is_derived {
+                limit = limit.min(known.published.saturating_add(SKEW_MAX));
+            }
+            let source = event_of(known.id.writer());
             if !known.id.is_local() {
                 (out.producer_faults).record(&source, ProducerFault::Ahead, out.now);
             }
@@ -220,8 +287,12 @@ impl Watermarks {
         } else {
             known.deferred = None;
         }
-        let watermark = time.saturating_sub(self.clock.behind);
-        if watermark <= known.watermark {
+        if let Some(reached) = &mut known.paused {
+            *reached = time.max(*reached);
+            return;
+        }
+        let (before, watermark) = (known.watermark, time.saturating_sub(self.clock.behind));
+        if watermark <= before {
             return;
         }
         (known.watermark, known.advanced_at) = (watermark, minute_of(out.storage_time()));
@@ -229,11 +300,10 @@ impl Watermarks {
         let input = &mut self.state.inputs[port];
         input.newest = input.newest.max(watermark);
         let horizon = input.newest.saturating_sub(WAIT_MAX);
-        if known.indexed.is_none() && watermark >= horizon {
-            known.indexed = Some(watermark);
-            self.slowest[port].insert((watermark, number));
-        }
         let is_used = input.is_used;
+        if known.indexed.is_none() {
+            self.advance_stale(number, before, out);
+        }
         if let Some(&(least, slowest)) = self.slowest[port].first()
             && ((is_used && slowest == number) || least < horizon)
         {
@@ -247,11 +317,35 @@ impl Watermarks {
         }
     }
 
+    /// Let a stale origin that has advanced from a watermark count again. If it is still behind, its writer has a gap.
+    #[cold]
+    fn advance_stale(&mut self, number: u64, before: i64, out: &mut Out) {
+        let is_stale = self
+            .origins
+            .get(&number)
+            .is_some_and(|it| self.is_stale(it));
+        let Some(known) = self.origins.get_mut(&number) else {
+            return;
+        };
+        let writer = (known.port, known.id.writer());
+        if !is_stale {
+            known.indexed = Some(known.watermark);
+            self.slowest[known.port].insert((known.watermark, number));
+            if std::mem::take(&mut known.is_behind) {
+                // Another origin that is still behind opens it again when it advances.
+                self.fill_own_gap(writer, Cause::Behind, out);
+            }
+        } else if !known.id.is_local() {
+            known.is_behind = true;
+            self.add_own_gap(writer, Cause::Behind, before.saturating_add(1), OPEN, out);
+        }
+    }
+
     /// Take the time that the clock of a quiet origin shows.
     ///
     /// A clock that was ahead may have been corrected since, and its report may have been stored much later. So that
     /// only shows that the later events follow the storage of the report before it.
-    pub(super) fn take_clock(&mut self, number: u64, time: i64, out: &mut Out) {
+    pub(super) fn follow_clock(&mut self, number: u64, time: i64, out: &mut Out) {
         let (arrival, max) = (out.arrival(), self.clock.ahead_max);
         let Some(known) = self.origins.get_mut(&number) else {
             return;
@@ -262,7 +356,11 @@ impl Watermarks {
             _ => (!is_ahead).then_some(time),
         };
         if is_ahead {
-            (out.producer_faults).record(&known.source(), ProducerFault::Ahead, out.now);
+            (out.producer_faults).record(
+                &event_of(known.id.writer()),
+                ProducerFault::Ahead,
+                out.now,
+            );
         }
         let admits = |time: &i64| {
             *time <= arrival || max.is_none_or(|max| known.ahead.admits(max, *time, arrival))
@@ -295,10 +393,7 @@ impl Watermarks {
             let Some(known) = self.origins.get(&number) else {
                 return;
             };
-            let is_stale = !self.keeps_origins
-                && known.watermark != UNKNOWN
-                && known.watermark < input.newest.saturating_sub(known.wait_max())
-                && known.id != OriginId::default();
+            let is_stale = self.is_stale(known);
             let time = if self.clock.is_exact && !self.clock.watermark {
                 self.clock.beat.floor(known.watermark)
             } else {
@@ -346,29 +441,10 @@ impl Watermarks {
         }
     }
 
-    /// End the origins that have not advanced for too long.
-    #[inline]
-    pub(super) fn expire(&mut self, out: &Out) {
-        let now = out.storage_time();
-        self.keeps_origins = now < out.keeps_origins_until;
-        self.follow_limit(out);
-        if now >= self.state.expires_at && !self.keeps_origins {
-            let ends_at = |known: &OriginTime| {
-                may_end(known, out).then(|| known.advanced_at.saturating_add(known.wait_max()))
-            };
-            self.end_where(|known| ends_at(known).is_some_and(|at| at <= now));
-            let next = self
-                .origins
-                .range(..)
-                .filter_map(|(_, known)| ends_at(known));
-            self.state.expires_at = next.min().unwrap_or(NOTHING);
+    pub(super) fn end_origin(&mut self, port: usize, id: OriginId) {
+        if let Some(number) = self.numbers.get(&(port, id)).copied() {
+            self.end(&[number]);
         }
-    }
-
-    fn end_where(&mut self, is_over: impl Fn(&OriginTime) -> bool) {
-        let over = self.origins.range(..).filter(|(_, known)| is_over(known));
-        let over: Vec<u64> = over.map(|(number, _)| number).collect();
-        self.end(&over);
     }
 
     /// Let origins stop counting.
@@ -394,13 +470,47 @@ impl Watermarks {
     /// End the newer half of the origins of the producer that has the most.
     pub(in crate::operator) fn shed_origins(&mut self, out: &mut Out) {
         let all = self.origins.range(..);
-        let all = all.map(|(number, known)| (known.source(), number));
+        let all = all.map(|(number, known)| (event_of(known.id.writer()), number));
         let (mut numbers, culprit) = of_heaviest(all.collect());
         if let Some(culprit) = culprit {
             (out.producer_faults).record(&culprit, ProducerFault::Origins, out.now);
         }
         let newer = numbers.split_off(numbers.len() / 2);
+        let mut since = BTreeMap::new();
+        for known in newer.iter().filter_map(|number| self.origins.get(number)) {
+            let least = since
+                .entry((known.port, known.id.writer()))
+                .or_insert(NOTHING);
+            *least = known.watermark.saturating_add(1).min(*least);
+        }
+        for (writer, since) in since {
+            self.add_own_gap(writer, Cause::StateLimit, since, self.now, out);
+        }
         self.end(&newer);
+    }
+
+    /// At the limit, remove half of the writers of the producer that has the most.
+    pub(super) fn limit_writers(&mut self, out: &mut Out) {
+        if self.writers.len() >= ORIGINS_MAX {
+            self.shed_writers(out);
+        }
+    }
+
+    pub(super) fn shed_writers(&mut self, out: &mut Out) {
+        let all = self
+            .writers
+            .range(..)
+            .map(|(writer, _)| (event_of(writer.1), writer));
+        let (mut writers, culprit) = of_heaviest(all.collect());
+        if let Some(culprit) = culprit {
+            (out.producer_faults).record(&culprit, ProducerFault::Origins, out.now);
+        }
+        for writer in writers.split_off(writers.len() / 2) {
+            if let Some(since) = self.unproven_since(writer) {
+                self.add_own_gap(writer, Cause::StateLimit, since, self.now, out);
+            }
+            self.remove_writer(writer);
+        }
     }
 
     /// Return the origins that keys have waited for since more than `idle`, the slowest first.
@@ -416,22 +526,33 @@ impl Watermarks {
             let overtaken_at = self.state.inputs[known.port].newest.min(now);
             let is_slow = known.advanced_at < since
                 || due < overtaken_at.saturating_sub(self.clock.patience());
-            if known.watermark < due && due < since && is_slow && !known.id.is_local() {
+            if known.watermark < due
+                && due < since
+                && is_slow
+                && !known.id.is_local()
+                && known.id.producer != STORE
+            {
                 found.push(known);
             }
         }
         found.sort_by_key(|known| known.watermark);
-        let named = |known: &OriginTime| Waiting {
-            id: known.id,
-            root: if known.id.name == UNREPORTED {
-                known.id.producer
-            } else {
-                known.root
-            },
-            key: known.key.clone(),
-            since: known.advanced_at,
+        // Each writer is named once, so that one with many origins hides no other.
+        let mut writers = BTreeSet::new();
+        found.retain(|known| writers.insert(known.id.writer()));
+        let named = |known: &OriginTime| {
+            let writer = self.writers.get(&(known.port, known.id.writer()));
+            let is_idle = writer.is_some_and(|it| {
+                it.heard_at > known.advanced_at && matches!(it.clock, Some((_, MaxAge::Undeclared)))
+            });
+            Waiting {
+                id: known.id,
+                root: known.root,
+                key: known.key.clone(),
+                since: known.advanced_at,
+                age: known.age.filter(|_| is_idle),
+            }
         };
-        found.into_iter().take(NAMED_MAX).map(named).collect()
+        found.into_iter().map(named).collect()
     }
 
     /// Return the earliest time of storage at which an origin that counts last advanced.
@@ -442,13 +563,27 @@ impl Watermarks {
     }
 }
 
-/// Whether the time of storage applies to an origin. It does not to the events that are published in a local graph.
+/// Whether the time of storage applies to a writer. It does not to the events that are published in a local graph.
 #[inline]
-fn may_end(known: &OriginTime, out: &Out) -> bool {
-    out.is_durable() || !known.id.is_local()
+pub(super) fn may_end(writer: WriterId, out: &Out) -> bool {
+    out.is_durable() || !writer.is_local()
+}
+
+/// Return the source under which another producer expects this one.
+fn source_of(producer: Tag) -> u64 {
+    u64::from_be_bytes(producer).clamp(1, ANY_SOURCE - 1)
+}
+
+/// Return the id of an event of a writer, as far as it is known.
+fn event_of(writer: WriterId) -> EventId {
+    EventId {
+        producer: writer.producer,
+        route: writer.route,
+        ..EventId::default()
+    }
 }
 
 #[inline]
-fn minute_of(time: i64) -> i64 {
+pub(super) fn minute_of(time: i64) -> i64 {
     time - time.rem_euclid(MINUTE)
 }

@@ -59,6 +59,7 @@ impl Watermarks {
         let writers = entry.map_or(&[][..], |known| &known.writers);
         if let Some(origin) = entry.and_then(|known| known.output.as_ref())
             && implies == NOTHING
+            && origin.published == 0
             && self.ended.is_empty()
             && writers.iter().all(|own| self.origins.get(own).is_some())
         {
@@ -72,7 +73,7 @@ impl Watermarks {
         let id = self.output_of(first).unwrap_or_else(|| self.merged_id());
         let others = writers.iter().filter_map(|own| self.output_of(*own));
         let others: Vec<_> = others.filter(|other| *other != id).collect();
-        let is_implicit = implies != NOTHING && watermark >= implies;
+        let is_implicit = implies != NOTHING && watermark.min(self.held_at(first)) >= implies;
         let has_ended = writers.iter().any(|own| self.output_of(*own).is_none());
         let origin = Origin {
             id,
@@ -81,6 +82,7 @@ impl Watermarks {
                 | if is_implicit { 0 } else { EXPLICIT }
                 | if has_ended { SUCCESSOR } else { 0 },
             epoch: 0,
+            published: self.origins.get(&first).map_or(0, |known| known.published),
         };
         if id == self.merged_id() {
             self.pass_merged(out);
@@ -111,7 +113,7 @@ impl Watermarks {
         next.saturating_sub(1).saturating_add(self.clock.delay)
     }
 
-    fn tell(&self, origin: OriginId, news: News, out: &mut Out) {
+    pub(super) fn tell(&self, origin: OriginId, news: News, out: &mut Out) {
         if self.lead.is_some() {
             out.progress(Progress {
                 origin,
@@ -130,13 +132,41 @@ impl Watermarks {
     }
 
     fn tell_origin(&mut self, number: u64, out: &mut Out) {
-        if let Some(known) = self.origins.get_mut(&number) {
-            known.told = Some(known.watermark);
-            let (port, id, watermark) = (known.port, known.id, known.watermark);
+        let held_at = self.held_at(number);
+        if let Some(known) = self
+            .origins
+            .get_mut(&number)
+            .filter(|it| it.told.is_some_and(|told| told < held_at))
+        {
+            let (port, id, watermark) = (known.port, known.id, known.watermark.min(held_at));
+            known.told = Some(watermark);
             let (root, is_derived) = (known.root, known.is_derived);
             let news = self.news(watermark, root, is_derived);
             self.tell(self.output_id(port, id), news, out);
         }
+    }
+
+    /// Keep the progress that is passed on for an origin before the time of an item, which has this number.
+    pub(in crate::operator) fn hold(&mut self, origin: u64, time: i64, number: u64) {
+        self.holds.extend([origin, 0].map(|of| (of, time, number)));
+    }
+
+    /// Undo `hold`.
+    pub(in crate::operator) fn release(&mut self, origin: u64, time: i64, number: u64) {
+        for of in [origin, 0] {
+            self.holds.remove(&(of, time, number));
+        }
+        if self.untold.last() != Some(&origin) {
+            self.untold.push(origin);
+        }
+    }
+
+    /// Return the highest watermark that may be passed on for an origin, or with 0 for the merged one.
+    #[inline]
+    fn held_at(&self, origin: u64) -> i64 {
+        let first = self.holds.range((origin, UNKNOWN, 0)..).next();
+        let own = first.filter(|(of, ..)| *of == origin);
+        own.map_or(NOTHING, |(_, time, _)| time.saturating_sub(1))
     }
 
     /// Pass the progress of an origin on from now on.
@@ -164,7 +194,7 @@ impl Watermarks {
     }
 
     /// Pass the progress of the merged origin on from now on.
-    pub(super) fn pass_merged(&mut self, out: &mut Out) {
+    pub(in crate::operator) fn pass_merged(&mut self, out: &mut Out) {
         if self.merged_told().is_none() && self.lead.is_some() {
             self.state.merged_told = Some(UNKNOWN);
             (0..self.clock.ports).for_each(|port| self.use_input(port));
@@ -200,6 +230,7 @@ impl Watermarks {
         let inputs = self.state.inputs[..self.clock.ports].iter();
         let least = inputs.map(|input| input.watermark).zip(0..).min();
         let (watermark, port) = least.unwrap_or((UNKNOWN, 0));
+        let watermark = watermark.min(self.held_at(0));
         let slowest = self.slowest[port].first();
         let slowest = slowest.and_then(|(_, number)| self.origins.get(number));
         // Which origin is the slowest can change without news. Only an announcer repeats its own.
@@ -219,7 +250,12 @@ impl Watermarks {
         }
         if let Some(told) = self.merged_told() {
             let inputs = self.state.inputs[..self.clock.ports].iter();
-            if inputs.map(|input| input.watermark).min() >= Some(self.next_told(told)) {
+            if inputs
+                .map(|input| input.watermark)
+                .chain([self.held_at(0)])
+                .min()
+                >= Some(self.next_told(told))
+            {
                 let (watermark, news) = self.merged();
                 self.state.merged_told = Some(watermark);
                 self.tell(self.merged_id(), news, out);
@@ -232,6 +268,9 @@ impl Watermarks {
         while let Some((_, id)) = self.ended.pop_first() {
             self.tell(id, News::Ended, out);
         }
+        if let Some((writer, time, max_age)) = self.clock_report.take() {
+            self.tell(writer.origin(0), News::Clock { time, max_age }, out);
+        }
     }
 
     /// Register an item that keeps its origin, and so tells the later stages of its time itself.
@@ -239,7 +278,8 @@ impl Watermarks {
         let Some((arrival, Some(own))) = self.register(0, item, item.time, out) else {
             return;
         };
-        for id in item.origin.ids() {
+        self.pass_origin(own, out);
+        for id in item.origin.ids().skip(1) {
             let number = self.number_of(0, id, item.origin.epoch, out);
             self.pass_origin(number, out);
         }

@@ -8,7 +8,9 @@ use serde_json::Value as Config;
 use super::content::Content;
 use crate::format_level::FormatLevel;
 use crate::operator::keyed::{Entry, Key, Keyed, keys_default};
-use crate::operator::{BuildError, Fold, Item, Operator, Out, Table, Trail, config, load, save};
+use crate::operator::{
+    BuildError, Fold, Item, Operator, Out, StateGaps, Table, Trail, config, load, save,
+};
 use crate::value::Value;
 
 #[derive(Deserialize)]
@@ -49,6 +51,7 @@ struct CountWindow {
     content: Content,
     keys: Keyed<Partition>,
     arrived: u64,
+    gaps: StateGaps,
 }
 
 pub(in crate::operator) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
@@ -68,6 +71,7 @@ pub(in crate::operator) fn build(with: &Config) -> Result<Box<dyn Operator>, Bui
         keys: Keyed::new(settings.keys_max),
         settings,
         arrived: 0,
+        gaps: StateGaps::default(),
     }))
 }
 
@@ -139,12 +143,17 @@ impl Operator for CountWindow {
         }
     }
 
-    fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
+    fn state_gaps(&mut self, port: usize) -> Option<&mut StateGaps> {
+        (port == 0).then_some(&mut self.gaps)
+    }
+
+    fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {
         let now = item.ingest;
         self.expire(now);
         if port == 1 {
             return self.pulse(&item.key, now, out);
         }
+        self.gaps.check(&mut item);
         let input = match self.content.input(&item) {
             Ok(input) => input,
             Err(fault) => return out.fail(fault),
@@ -187,7 +196,7 @@ impl Operator for CountWindow {
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
-        vec![&mut self.keys]
+        self.gaps.with_tables(&mut self.keys)
     }
 
     fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {

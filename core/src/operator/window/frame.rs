@@ -22,6 +22,7 @@ const QUARTER_HOUR: i64 = 900_000_000_000;
 const EPOCH: Date = date(1970, 1, 1);
 
 /// The positions of an operator's windows.
+#[derive(Clone)]
 pub(super) enum Frame {
     /// Windows of equal width, ns. They end 1 ns before the multiples of `slide`.
     Even { width: i64, slide: i64 },
@@ -97,6 +98,19 @@ impl Frame {
         }
     }
 
+    /// Return the first and the last end of the windows that contain any time from `since` to `until`.
+    pub(super) fn ends_between(&self, since: i64, until: i64) -> (i64, i64) {
+        // A calendar does not reach the limits of the type.
+        let is_date = |time: &i64| time.unsigned_abs() < i64::MAX.unsigned_abs() / 2;
+        let first = Some(since)
+            .filter(is_date)
+            .and_then(|time| self.end_after(time - 1));
+        let last = Some(until)
+            .filter(is_date)
+            .and_then(|time| self.ends(time).last());
+        (first.unwrap_or(since), last.unwrap_or(until))
+    }
+
     /// Return about how far the ends of windows are apart.
     pub(super) fn step(&self) -> i64 {
         match self {
@@ -153,6 +167,7 @@ enum Unit {
 }
 
 /// Windows of whole days, weeks or months in a time zone. Their length varies: a day may have 23 or 25 hours.
+#[derive(Clone)]
 pub(super) struct Calendar {
     unit: Unit,
     count: i32,

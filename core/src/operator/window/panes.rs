@@ -19,6 +19,7 @@ use super::content::{Before, Content};
 use super::slice::{Fit, Pane, Place, Shape, Slices};
 use super::summary::Summary;
 use crate::format_level::FormatLevel;
+use crate::gap::Cause;
 use crate::operator::chunk::{Chunk, Ran};
 use crate::operator::keyed::{Key, Keyed, Undone};
 use crate::operator::producers::{Usage, party_of};
@@ -29,7 +30,7 @@ use crate::operator::watermark::{
 use crate::operator::{BuildError, Item, Lead, Operator, Out, Table, load, save};
 use crate::origin::{Origin, digest};
 use crate::progress::Progress;
-use crate::registry::DropReason;
+use crate::registry::{DropReason, STATE_EARLY};
 use crate::value::Value;
 
 /// A key that has slices, or is known.
@@ -99,13 +100,25 @@ impl<S: Shape> Windowed<S> {
     ) -> Self {
         clock.beat = clock.beat.with(clock.beat.delayed(clock.grace));
         clock.delay = clock.grace;
+        let (frame, gap) = (shape.frame().cloned(), shape.gap());
+        (clock.waits_for_unread, clock.fires_early) = (true, frame.is_none());
+        if let Some(frame) = frame.as_ref().filter(|_| !content.has_meters()) {
+            // Twice a length, because those of calendar windows vary.
+            let end = frame.end_after(0).unwrap_or(0);
+            clock.lookback = end.saturating_sub(frame.begin(end)).saturating_mul(2);
+        }
+        let mut watermarks = Watermarks::new(clock);
+        watermarks.widen = Box::new(move |since, until| match &frame {
+            Some(frame) => frame.ends_between(since, until),
+            None => (since, until.saturating_add(gap)),
+        });
         Self {
             shape,
             content,
             shows_bounds,
             items_max: limits.items.max(1),
             memory,
-            watermarks: Watermarks::new(clock),
+            watermarks,
             state: State::default(),
             at_savepoint: State::default(),
             keys: Keyed::new(limits.keys),
@@ -142,9 +155,13 @@ impl<S: Shape> Windowed<S> {
             Fit::Late => {
                 self.state.late += u64::from(!item.is_provisional);
                 self.watermarks.record_late(0, &key, &item, &arrival, out);
+                if !item.is_provisional {
+                    self.watermarks.lose(Cause::Late, &key, (time, time), out);
+                }
                 reject(item, DropReason::Late, out);
             }
             Fit::Window if self.has_room(&key, &item, time, &arrival, out) => {
+                self.watermarks.record_publication(&mut item, time, out);
                 (item.value, item.time) = (value, time);
                 self.insert(&key, item, &arrival, out);
             }
@@ -252,7 +269,54 @@ impl<S: Shape> Windowed<S> {
             }
             self.schedule(&key);
         }
+        while let Some((key, due)) = self.watermarks.take_early(out) {
+            self.close_early(&key, due, now, out);
+            self.schedule(&key);
+        }
         self.watermarks.pass_on(out);
+    }
+
+    /// Emit the first session of a key if it is due at a watermark. A later item in its time begins another one.
+    fn close_early(&mut self, key: &Key, due: i64, now: i64, out: &mut Out) {
+        let closed = due.saturating_sub(self.watermarks.clock.grace);
+        let Some(open) = self.keys.get(key).map(|entry| &entry.state) else {
+            return;
+        };
+        let Some(pane) = self.next_final(open).filter(|pane| pane.end <= closed) else {
+            return;
+        };
+        let (number, before) = (open.number, self.before(open, pane));
+        let mut taints = self.gap_taints(key, open, pane) | STATE_EARLY;
+        let summary = self.summary(number, pane, true);
+        let known =
+            (summary.as_ref()).and_then(|own| self.known_after(open, pane, own, before.clone()));
+        if let Some(entry) = self.keys.get_mut(key) {
+            taints |= std::mem::take(&mut entry.mark);
+            entry.state.known = known;
+        }
+        self.forget(number, pane.end);
+        if let Some(mut item) = self.result(key, pane, (summary, &before), NOTHING, out) {
+            // The next session may have the same end.
+            let last = [item.result, item.id.seq].map(u64::to_be_bytes);
+            item.result = digest(&[&last[0], &last[1]]);
+            item.origin = self.watermarks.fire_early(key, pane.end, out);
+            item.mark(taints);
+            item.ingest = now;
+            out.emit(item);
+        }
+    }
+
+    /// Return the taints of a window for the gaps in the items that it depends on.
+    fn gap_taints(&self, key: &Key, open: &Open, pane: Pane) -> u64 {
+        let mut first = pane.start.saturating_sub(self.shape.gap());
+        if self.content.has_meters() {
+            first = first.min(
+                open.known
+                    .as_ref()
+                    .map_or(UNKNOWN, |known| known.before_time),
+            );
+        }
+        self.watermarks.gap_taints(key, first, pane.end)
     }
 
     /// Emit the final result of the first window of a key, if that ends at or before `until`. Returns whether it does.
@@ -273,9 +337,10 @@ impl<S: Shape> Windowed<S> {
             return false;
         };
         let (number, before) = (open.number, self.before(open, pane));
+        let gap_taints = self.gap_taints(key, open, pane);
         let mut summary = self.summary(number, pane, forced.is_some());
         let known =
-            (summary.as_ref()).and_then(|own| self.known_after(number, pane, own, before.clone()));
+            (summary.as_ref()).and_then(|own| self.known_after(open, pane, own, before.clone()));
         if let (None, Some(known), true) = (&summary, &open.known, self.memory.has_empty) {
             // Without a watermark, only the windows between those with items are known to be empty.
             if forced.is_some() && self.shape.next(&self.slices, number, open.done).is_none() {
@@ -292,10 +357,14 @@ impl<S: Shape> Windowed<S> {
         open.known = known.or(open.known.take());
         self.forget(number, self.shape.needless(pane.end));
         self.watermarks.finalize(key, pane.end);
+        if forced.is_some_and(|taints| taints != 0) {
+            self.watermarks
+                .lose_result(Cause::StateLimit, key, (pane.start, pane.end), out);
+        }
         let implies = forced.map_or(pane.end, |_| NOTHING);
         if let Some(mut item) = self.result(key, pane, (summary, &before), implies, out) {
             item.origin.set_ordered();
-            item.mark(taints | forced.unwrap_or(0));
+            item.mark(taints | gap_taints | forced.unwrap_or(0));
             item.ingest = now;
             out.emit(item);
         }
@@ -320,7 +389,11 @@ impl<S: Shape> Windowed<S> {
         out: &mut Out,
     ) -> Option<Item> {
         let result = summary?.result(&self.content, (pane.start, pane.end), before);
-        let failed = |fault| out.fail_result(fault, (key.clone(), pane.end));
+        let failed = |fault| {
+            out.fail_result(fault, (key.clone(), pane.end));
+            self.watermarks
+                .lose_result(Cause::DeadLetter, key, (pane.start, pane.end), out);
+        };
         let mut item = result.map_err(failed).ok()?;
         let (stage, end) = (
             self.watermarks.stage().to_be_bytes(),
@@ -466,14 +539,8 @@ impl<S: Shape> Operator for Windowed<S> {
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
-        let [origins, keys] = self.watermarks.tables();
-        vec![
-            origins,
-            keys,
-            &mut self.keys,
-            &mut self.slices,
-            &mut self.updates,
-        ]
+        self.watermarks
+            .with_tables([&mut self.keys, &mut self.slices, &mut self.updates])
     }
 
     fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Container, Iterable
+from operator import itemgetter
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -14,8 +15,15 @@ from meshfold_core.graph import Graph
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.presence.discovery import Discovery
+from meshfold_mesh.presence.member_subscriber import Membership
 from meshfold_mesh.protocol.problem import Problem
-from meshfold_mesh.protocol.waiting import ORIGINS_SHOWN_MAX, SINCE_MS_MAX, WaitingOrigin, waiting_problem
+from meshfold_mesh.protocol.waiting import (
+    ORIGINS_NAMED_MAX,
+    ORIGINS_SHOWN_MAX,
+    SINCE_MS_MAX,
+    WaitingOrigin,
+    waiting_problem,
+)
 from meshfold_native import known_routes, waiting_origins
 
 __all__ = ("WaitingOrigins",)
@@ -28,8 +36,8 @@ LOOKUP_S: Final = 0.5
 NAMES_MAX: Final = 4096
 KEY_CHARS_MAX: Final = 128
 
-#: The route, the producer at the start of the chain, the key, and the time of the last advance in ns.
-_Origin = tuple[str, bytes, str | None, int]
+#: The route, the producer at the start of the chain, the key, and the last advance and the age in ns.
+_Origin = tuple[str, bytes, str | None, int, int | None]
 
 
 class WaitingOrigins:
@@ -44,23 +52,29 @@ class WaitingOrigins:
         self._names: dict[bytes, str] = {}
 
     async def of(self, graphs: Iterable[Graph], except_of: Container[str] = ()) -> list[WaitingOrigin]:
-        """Return the origins that any of the graphs waits for, the longest wait first.
+        """Return the origins that any of the graphs waits for, one for each producer and route.
+
+        The longest wait is first. If there are many, the nodes that are online precede the others.
 
         :param except_of: the names of producers to omit
         """
-        times: dict[tuple[str, bytes, str | None], int] = {}
-        for route, producer, key, since_ns in (origin for graph in graphs for origin in self._list(graph)):
-            times[route, producer, key] = min(since_ns, times.get((route, producer, key), since_ns))
-        slowest = sorted(times.items(), key=lambda item: item[1])
+        earliest: dict[tuple[str, bytes], _Origin] = {}
+        for origin in sorted((origin for graph in graphs for origin in self._list(graph)), key=itemgetter(3)):
+            earliest.setdefault(origin[:2], origin)
+        slowest = [
+            origin for origin in earliest.values() if (self._name_of(origin[1]) or "") not in except_of
+        ]
+        # Offline nodes wait longest, and would hide one that is online and stuck.
+        if len(slowest) > ORIGINS_NAMED_MAX:
+            online = {member.tag for member in (await self._members()).living}
+            slowest.sort(key=lambda origin: origin[1] not in online)
         for start in range(0, len(slowest), ORIGINS_SHOWN_MAX):
             if named := await self._named(slowest[start : start + ORIGINS_SHOWN_MAX], except_of):
                 return named
         return []
 
-    async def _named(
-        self, slowest: list[tuple[tuple[str, bytes, str | None], int]], except_of: Container[str]
-    ) -> list[WaitingOrigin]:
-        producers = dict.fromkeys(producer for (_, producer, _), _ in slowest)
+    async def _named(self, slowest: list[_Origin], except_of: Container[str]) -> list[WaitingOrigin]:
+        producers = dict.fromkeys(producer for _, producer, *_ in slowest)
         if unknown := [producer for producer in producers if self._name_of(producer) is None]:
             await all_of(map(self._look_up, unknown))
         return [
@@ -69,8 +83,9 @@ class WaitingOrigins:
                 route,
                 key and key[:KEY_CHARS_MAX],
                 max(0, min(since_ns // 10**6, SINCE_MS_MAX)),
+                None if age_ns is None else max(0, min(age_ns // 10**6, SINCE_MS_MAX)),
             )
-            for (route, producer, key), since_ns in slowest
+            for route, producer, key, since_ns, age_ns in slowest
             if (self._name_of(producer) or "") not in except_of
         ]
 
@@ -94,15 +109,18 @@ class WaitingOrigins:
 
     async def offline(self) -> set[str]:
         """Return the nodes that are offline within their `offline_max`; none if no voter responds."""
+        return set((await self._members()).offline)
+
+    async def _members(self) -> Membership:
         with contextlib.suppress(MeshfoldError, TimeoutError):
             async with asyncio.timeout(LOOKUP_S):
-                return set((await self._discovery.everyone()).offline)
-        return set()
+                return await self._discovery.everyone()
+        return Membership([], [], complete=False)
 
     def _list(self, graph: Graph) -> list[_Origin]:
         now_ms = self._me.clock.mono_ms()
         if graph not in self._listed or now_ms - self._listed[graph][0] >= REUSED_MS:
-            self._listed[graph] = (now_ms, _origins_of(graph))
+            self._listed[graph] = (now_ms, _origins_of(graph, self._me.clock.physical.now()[0]))
         return self._listed[graph][1]
 
     def _name_of(self, producer: bytes) -> str | None:
@@ -123,12 +141,12 @@ class WaitingOrigins:
                         del self._names[next(iter(self._names))]
 
 
-def _origins_of(graph: Graph) -> list[_Origin]:
-    if not (origins := waiting_origins(graph)):
+def _origins_of(graph: Graph, now_ns: int) -> list[_Origin]:
+    if not (origins := waiting_origins(graph, now_ns)):
         return []
     routes = known_routes(graph)
     texts = {route.addr.tag: route.text for route in routes}
     # After a restart, a graph knows a route of a fleet only once that has had an event.
     fleets = [route.text for route in routes if route.placeholders]
     other = fleets[0] if len(fleets) == 1 else "one of its inputs"
-    return [(texts.get(tag, other), first, key, since_ns) for tag, _, first, key, since_ns in origins]
+    return [(texts.get(tag, other), first, key, since, age) for tag, _, first, key, since, age in origins]

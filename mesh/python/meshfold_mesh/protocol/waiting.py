@@ -12,11 +12,13 @@ from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.field_types import Name
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
 
-__all__ = ("ORIGINS_SHOWN_MAX", "SINCE_MS_MAX", "WaitingOrigin", "waiting_problem")
+__all__ = ("ORIGINS_NAMED_MAX", "ORIGINS_SHOWN_MAX", "SINCE_MS_MAX", "WaitingOrigin", "waiting_problem")
 
 #: The maximum origins that a task reports, and that a warning names.
 ORIGINS_SHOWN_MAX: Final = 16
 ORIGINS_NAMED_MAX: Final = 5
+#: The suggested `max_age` is twice the observed age plus this.
+AGE_MARGIN_S: Final = 5
 #: The start of the year 9000, which every platform can format.
 SINCE_MS_MAX: Final = 221_845_392_000_000
 
@@ -32,6 +34,8 @@ class WaitingOrigin(Record, frozen=True):
     key: Name | None
     #: the minute of storage in which its watermark last advanced, as Unix time in milliseconds
     since_ms: Annotated[int, msgspec.Meta(ge=0, le=SINCE_MS_MAX)]
+    #: if its producer is running, and a `max_age` would end the wait: the age of its recent events
+    age_ms: Annotated[int, msgspec.Meta(ge=0, le=SINCE_MS_MAX)] | None = None
 
     @property
     def text(self) -> str:
@@ -51,7 +55,16 @@ def waiting_problem(node: str, consumer: str | None, origins: Sequence[WaitingOr
     text += ", ".join(origin.text for origin in origins[:ORIGINS_NAMED_MAX])
     text += " and others" if len(origins) > ORIGINS_NAMED_MAX else ""
     fix = (
-        "if the producer is offline, wait: its events still count for eight days. If it is publishing,"
-        " correct its clock. If it is gone for good, run `meshfold node retire NAME`"
+        "if the producer is offline, wait: its events still count for eight days, or for its `offline_max`."
+        " If it is publishing, correct its clock. If it is gone for good, run `meshfold node retire NAME`"
     )
+    if idle := [origin for origin in origins if origin.age_ms is not None]:
+        age_ms = max(origin.age_ms or 0 for origin in idle if origin.route == idle[0].route)
+        limit_s = 2 * age_ms // 1000 + AGE_MARGIN_S
+        advice = (
+            f"{idle[0].producer} is running, and its recent readings were up to {age_ms / 1000:.1f} s old"
+            f" when it published them. If none is ever older than {limit_s} s, declare"
+            f' max_age="{limit_s}s" for {idle[0].route} or its source'
+        )
+        fix = advice if len(idle) == len(origins) else f"{advice}. For the others: {fix}"
     return Problem(ProblemKind.NODE, node, f"{consumer or ''} waiting", text, fix, "warning")

@@ -27,6 +27,8 @@ pub(super) struct Known {
     /// An item of the key without a value or taints. Its parents are the last events of the key.
     pub(super) blank: Item,
     pub(super) before: Before,
+    /// The time of the item that `before` is from.
+    pub(super) before_time: i64,
 }
 
 impl<S: Shape> Windowed<S> {
@@ -65,7 +67,7 @@ impl<S: Shape> Windowed<S> {
     /// Return what a key keeps after a final window with items, whose slices are still there.
     pub(super) fn known_after(
         &self,
-        number: u64,
+        open: &Open,
         pane: Pane,
         summary: &Summary,
         mut before: Before,
@@ -73,9 +75,15 @@ impl<S: Shape> Windowed<S> {
         if !(self.memory.has_empty || self.content.has_meters()) {
             return None;
         }
+        let number = open.number;
+        let mut before_time = open
+            .known
+            .as_ref()
+            .map_or(i64::MIN, |known| known.before_time);
         let passed = (number, i64::MIN)..=(number, self.shape.needless(pane.end));
         for (_, slice) in self.slices.range(passed) {
             if let Some(summary) = &slice.summary {
+                before_time = summary.latest().time;
                 summary.carry(&mut before);
             }
         }
@@ -88,6 +96,7 @@ impl<S: Shape> Windowed<S> {
             until,
             blank,
             before,
+            before_time,
         }))
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Before, Fit, Pane, Shape, Windowed};
+use crate::gap::Cause;
 use crate::operator::keyed::Key;
 use crate::operator::producers::{ProducerFault, of_heaviest, party_of};
 use crate::operator::watermark::{Arrival, NOTHING};
@@ -28,7 +29,7 @@ impl<S: Shape> Windowed<S> {
                 out.blame(item, ProducerFault::Items);
             }
             if !item.is_provisional {
-                self.keys.lose(key);
+                self.watermarks.lose(Cause::Dropped, key, (time, time), out);
                 out.drop(DropReason::OverflowNewest, item);
             }
             return false;
@@ -36,7 +37,7 @@ impl<S: Shape> Windowed<S> {
         self.keys.charge(key, item, out);
         if let Some(gone) = self.keys.victim_for(key) {
             // Its open windows fire now.
-            while self.finalize_next(&gone, i64::MAX, Some(0), item.ingest, out) {}
+            while self.finalize_next(&gone, i64::MAX, Some(STATE_PARTIAL), item.ingest, out) {}
             if let Some(entry) = self.keys.evict(&gone) {
                 self.timers.remove(&(entry.state.timer, gone.clone()));
             }

@@ -107,6 +107,7 @@ impl<S: Shape> Windowed<S> {
             return;
         };
         let (summary, taints) = (self.summary(entry.state.number, pane, true), entry.mark);
+        let taints = taints | self.gap_taints(key, &entry.state, pane);
         let before = self.before(&entry.state, pane);
         if let Some(mut item) = self.result(key, pane, (summary, &before), NOTHING, out) {
             (item.ingest, item.is_provisional) = (now, true);

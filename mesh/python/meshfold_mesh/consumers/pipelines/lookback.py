@@ -27,7 +27,7 @@ __all__ = (
 
 #: Stages that use event time on durable inputs, and otherwise the clock.
 _PACING: Final = frozenset(["coalesce", "debounce", "sample", "throttle"])
-#: Stages that act on the clock. So do `lookup_join` with `wait`, and `resequence` with `ns`.
+#: Stages that act on the clock. So does `resequence` with `ns`.
 _CLOCKED: Final = frozenset(["await_ack", "fan_in", "inbox", "quorum", "shadow", "silent_for", "watchdog"])
 #: The behaviors of templates that act on the clock, or that give other results in a replay.
 _CLOCKED_TEMPLATES: Final = frozenset(
@@ -73,7 +73,6 @@ def is_clocked(stage: StageInfo) -> bool:
     return (
         stage.kind in _CLOCKED
         or (stage.kind == "template" and stage.config["behavior"] in _CLOCKED_TEMPLATES)
-        or (stage.kind == "lookup_join" and "wait" in stage.config)
         or (stage.kind == "resequence" and "ns" in stage.config)
     )
 

@@ -312,7 +312,7 @@ class OperatorsTask(Task):
         )
         kinds = {stage.kind for info in self._graph.operators() for stage in info.stages}
         self.has_windows = not kinds.isdisjoint(
-            ("interval_join", "left_join", "sort", "window_session", "window_time")
+            ("interval_join", "left_join", "lookup_join", "sort", "window_session", "window_time")
         )
         self.progress = OutputProgress(self._graph, wiring.reported_outputs, siblings, context.epoch_seed)
         savepoints = Savepoints(self._graph, hooks, actors.exempt, actors.templates)

@@ -24,7 +24,7 @@ from meshfold_mesh.log.disk.committer import Committer
 from meshfold_mesh.log.disk.local_store import REMOVED
 from meshfold_mesh.log.writing.writer import RouteWriter
 from meshfold_mesh.protocol.store import Retention
-from meshfold_native import progress_report
+from meshfold_native import Report
 
 __all__ = ("INTERVAL_S", "QUIET_SHARE", "SPARSE_S_MAX", "ProgressReporter", "fills_route")
 
@@ -132,9 +132,9 @@ class ProgressReporter:
         is_due = not self._is_sparse or self._now() >= self._stored_at + pause_s
         if was_idle and writer.can_seal and is_due:
             self._stored_at = self._now()
-            writer.add_report(progress_report(time_ns))
+            writer.add_report(Report().clock(time_ns, 0).encode())
         else:
-            writer.hold_report(progress_report(time_ns))
+            writer.hold_report(Report().clock(time_ns, 0).encode())
         last = outbox.last
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(self._interval_s, min(pause_s, INTERVAL_S_MAX))):

@@ -1,0 +1,310 @@
+//! The gaps of a stage on event time: how it finds them, which results they taint, and how it passes them on.
+//!
+//! Invariant: a gap is passed on before any result or progress that follows it.
+
+use std::collections::BTreeSet;
+
+use super::writers::{Writer, range_of};
+use super::{NOTHING, PORTS, UNKNOWN, Watermarks};
+use crate::event::mix;
+use crate::gap::{AT_NEXT_EVENT, AT_WATERMARK, Cause, Gap, Scope, TIMES};
+use crate::operator::Out;
+use crate::operator::gaps::Source;
+use crate::operator::keyed::Key;
+use crate::origin::{ANY_SOURCE, WriterId};
+use crate::progress::News;
+use crate::registry::STATE_PARTIAL;
+
+/// Returns the first and the last time of the results that may be missing if items between two times are.
+pub(in crate::operator) type Widen = Box<dyn Fn(i64, i64) -> (i64, i64) + Send>;
+
+impl Watermarks {
+    /// Return the taints of a result of a key that depends on its items from `first` to `last`.
+    #[inline]
+    pub(in crate::operator) fn gap_taints(&self, key: &Key, first: i64, last: i64) -> u64 {
+        if self.gaps.is_empty() || !self.has_gap(key, first, last) {
+            return 0;
+        }
+        STATE_PARTIAL
+    }
+
+    fn has_gap(&self, key: &Key, first: i64, last: i64) -> bool {
+        let known = self.keys.get(key).map(|entry| &entry.state);
+        let writers: Vec<_> = (known.iter().flat_map(|it| &it.sources))
+            .map(WriterId::hash)
+            .collect();
+        let source = Source {
+            key,
+            writers: &writers,
+            is_shared: known.is_some_and(|it| it.writers.iter().any(|own| *own < PORTS)),
+        };
+        // A key waits for its only writer, however far behind that is.
+        let has_one_writer = writers.len() == 1 && !source.is_shared;
+        let applies = |gap: &Gap| {
+            !(has_one_writer && gap.cause == Cause::Behind && gap.scope == Scope::Writer)
+        };
+        (self.gaps.find(source)).any(|(_, gap)| gap.overlaps(first, last) && applies(gap))
+    }
+
+    /// Record that this stage has lost items of a key, or has stopped waiting for them.
+    #[cold]
+    pub(in crate::operator) fn lose(
+        &mut self,
+        cause: Cause,
+        key: &Key,
+        times: (i64, i64),
+        out: &mut Out,
+    ) {
+        let (writer, gap) = self.find_gap(cause, key, times, out);
+        self.set_gap(writer, &gap, out);
+    }
+
+    /// Like `lose`, for the result of one window, which has the last of the times. It affects no other window.
+    #[cold]
+    pub(in crate::operator) fn lose_result(
+        &self,
+        cause: Cause,
+        key: &Key,
+        times: (i64, i64),
+        out: &mut Out,
+    ) {
+        let (writer, gap) = self.find_gap(cause, key, times, out);
+        self.tell(
+            writer.origin(0),
+            News::Gap(Gap {
+                since: gap.until,
+                ..gap
+            }),
+            out,
+        );
+    }
+
+    fn find_gap(
+        &self,
+        cause: Cause,
+        key: &Key,
+        times: (i64, i64),
+        out: &mut Out,
+    ) -> (WriterId, Gap) {
+        let known = self.keys.get(key).and_then(|it| it.state.sources.last());
+        let writer = known.copied().unwrap_or_default();
+        let [since, until] = [times.0, times.1].map(|time| time.clamp(TIMES.0, TIMES.1));
+        let mut gap = Gap::new(cause, Scope::Key(key.clone()), since, until);
+        gap.root = writer.producer;
+        out.found(writer, &gap);
+        (writer, gap)
+    }
+
+    /// Return the earliest time that the next event of a writer may have.
+    pub(super) fn after_watermark(&self, writer: Writer) -> i64 {
+        let counting = self
+            .origins_of(writer)
+            .filter(|(_, it)| it.indexed.is_some());
+        let known = counting
+            .map(|(_, it)| it.watermark)
+            .filter(|at| *at != UNKNOWN);
+        let least = known.min().unwrap_or(UNKNOWN);
+        least.saturating_sub(self.clock.grace).saturating_add(1)
+    }
+
+    /// Take a gap of an input.
+    pub(super) fn take_gap(&mut self, writer: Writer, mut gap: Gap, out: &mut Out) {
+        if self.clock.has_own_time() {
+            gap.retime();
+        }
+        gap.id = gap.id.wrapping_add(writer.0 as u64);
+        if writer.1.source != ANY_SOURCE {
+            return self.resolve_gap(writer, gap, out);
+        }
+        if self.writers_in(writer).is_empty() {
+            self.writer((writer.0, writer.1.with_source(0)), out);
+        }
+        for known in self.writers_in(writer) {
+            self.resolve_gap(known, gap.clone(), out);
+        }
+        if gap.scope == Scope::Writer && !gap.is_open() {
+            self.producer_gaps.set(writer.1, &gap);
+        }
+    }
+
+    /// Give a new writer the gaps of its whole producer.
+    pub(super) fn inherit_gaps(&mut self, writer: Writer, out: &mut Out) {
+        let all = writer.1.with_source(ANY_SOURCE);
+        let gaps = self.producer_gaps.of(all..=all).map(|(_, gap)| gap.clone());
+        for gap in gaps.collect::<Vec<_>>() {
+            self.resolve_gap(writer, gap, out);
+        }
+    }
+
+    fn resolve_gap(&mut self, writer: Writer, mut gap: Gap, out: &mut Out) {
+        if gap.since == AT_WATERMARK {
+            // One report may have many gaps of a writer with many origins.
+            let known = self.gap_starts.get(&writer).copied();
+            gap.since = known.unwrap_or_else(|| self.after_watermark(writer));
+            self.gap_starts.insert(writer, gap.since);
+        }
+        if gap.until == AT_NEXT_EVENT {
+            self.state.has_unfinished_gaps = true;
+        }
+        if gap.since <= gap.until || gap.is_filled {
+            self.set_gap(writer.1, &gap, out);
+        }
+    }
+
+    /// End the gaps that wait for the next event of a writer, which has this time.
+    #[cold]
+    pub(super) fn finish_gaps(&mut self, writer: WriterId, time: i64, out: &mut Out) {
+        let is_unfinished = |gap: &Gap| gap.until == AT_NEXT_EVENT;
+        if self
+            .gaps
+            .of(writer..=writer)
+            .any(|(_, gap)| is_unfinished(gap))
+        {
+            let until = time.saturating_add(self.clock.behind - 1).min(TIMES.1);
+            self.end_gaps(
+                writer,
+                until,
+                |gap| is_unfinished(gap) && gap.since <= until,
+                out,
+            );
+            self.state.has_unfinished_gaps = self.gaps.of(..).any(|(_, gap)| is_unfinished(gap));
+        }
+    }
+
+    /// Return the id of the gap that this stage finds in a writer for a cause.
+    fn own_id(&self, port: usize, cause: Cause) -> u64 {
+        mix(mix(self.stage ^ port as u64) ^ cause as u64)
+    }
+
+    fn own_gap(&self, (port, writer): Writer, cause: Cause) -> Option<&Gap> {
+        let mut gaps = self.gaps.of(writer..=writer).map(|(_, gap)| gap);
+        gaps.find(|gap| gap.id == self.own_id(port, cause))
+    }
+
+    /// Record that the stage has stopped waiting for a writer.
+    pub(super) fn add_own_gap(
+        &mut self,
+        writer: Writer,
+        cause: Cause,
+        since: i64,
+        until: i64,
+        out: &mut Out,
+    ) {
+        let earlier = self.own_gap(writer, cause);
+        if since > until || earlier.is_some_and(Gap::is_open) {
+            return;
+        }
+        let root = self.origins_of(writer).next().map(|(_, known)| known.root);
+        let gap = Gap {
+            id: self.own_id(writer.0, cause),
+            root: root.unwrap_or(writer.1.producer),
+            ..Gap::new(
+                cause,
+                Scope::Writer,
+                earlier.map_or(since, |gap| gap.since.min(since)),
+                until,
+            )
+        };
+        out.found(writer.1, &gap);
+        self.set_gap(writer.1, &gap, out);
+    }
+
+    /// Undo `add_own_gap`, because the stage waits for the writer again.
+    pub(super) fn fill_own_gap(&mut self, writer: Writer, cause: Cause, out: &mut Out) {
+        if let Some(mut gap) = self
+            .own_gap(writer, cause)
+            .filter(|it| it.is_open())
+            .cloned()
+        {
+            (gap.is_filled, gap.until) = (true, self.now.max(gap.since));
+            out.found(writer.1, &gap);
+            self.set_gap(writer.1, &gap, out);
+        }
+    }
+
+    /// Let some gaps of the writers in `range_of` end at a time, unless they end earlier.
+    pub(super) fn end_gaps(
+        &mut self,
+        all: WriterId,
+        until: i64,
+        which: impl Fn(&Gap) -> bool,
+        out: &mut Out,
+    ) {
+        let found = self.gaps.of(range_of(all));
+        let found = found.filter(|(_, gap)| gap.until > until && which(gap));
+        for (writer, mut gap) in found.map(|(of, gap)| (of, gap.clone())).collect::<Vec<_>>() {
+            (gap.until, gap.is_filled) = (until, until < gap.since);
+            if (0..self.clock.ports).any(|port| gap.id == self.own_id(port, gap.cause)) {
+                out.found(writer, &gap);
+            }
+            self.set_gap(writer, &gap, out);
+        }
+    }
+
+    fn set_gap(&mut self, writer: WriterId, gap: &Gap, out: &mut Out) {
+        if self.gaps.set(writer, gap) {
+            self.pass_gap(writer, gap, out);
+        }
+    }
+
+    fn pass_gap(&self, writer: WriterId, gap: &Gap, out: &mut Out) {
+        let mut gap = gap.clone();
+        if self.state.has_shared_keys && gap.scope == Scope::Writer {
+            // Their results have the merged origin.
+            gap.scope = Scope::All;
+        }
+        let (since, until) = (self.widen)(gap.since.max(TIMES.0), gap.until.min(TIMES.1));
+        gap.since = since.max(TIMES.0);
+        gap.until = if gap.is_open() {
+            NOTHING
+        } else {
+            until.min(TIMES.1)
+        };
+        gap.id ^= self.stage;
+        if gap.since <= gap.until || gap.is_filled {
+            self.tell(writer.origin(0), News::Gap(gap), out);
+        }
+    }
+
+    /// Record that any origin may write some key.
+    pub(super) fn share_gaps(&mut self, out: &mut Out) {
+        if !std::mem::replace(&mut self.state.has_shared_keys, true) {
+            for (writer, gap) in self.gaps.of(..) {
+                self.pass_gap(writer, gap, out);
+            }
+        }
+    }
+
+    /// Iterate over all gaps.
+    pub(in crate::operator) fn gaps(&self) -> impl Iterator<Item = (WriterId, &Gap)> {
+        self.gaps.of(..)
+    }
+
+    /// Remove the gaps that no further result can overlap, and end those of origins that were behind and have ended.
+    pub(super) fn forget_passed_gaps(&mut self, out: &mut Out) {
+        if self.gaps.is_empty() && self.producer_gaps.is_empty() {
+            return;
+        }
+        let is_own = |gap: &Gap| {
+            (0..self.clock.ports).any(|port| gap.id == self.own_id(port, Cause::Behind))
+        };
+        let behind = self.gaps.of(..).filter(|(_, gap)| is_own(gap));
+        for writer in behind.map(|(writer, _)| writer).collect::<BTreeSet<_>>() {
+            let mut origins =
+                (0..self.clock.ports).flat_map(|port| self.origins_of((port, writer)));
+            let is_behind = origins.any(|(_, known)| known.is_behind);
+            drop(origins);
+            if !is_behind {
+                self.end_gaps(writer, self.now, |gap| gap.cause == Cause::Behind, out);
+            }
+        }
+        let due = self.waiting.iter().map(|(_, due, _)| *due);
+        let origins = self.origins.range(..).map(|(_, known)| known);
+        let origins = origins.filter(|it| it.indexed.is_some() || it.is_behind);
+        let least = origins.map(|it| it.watermark).chain(due).min();
+        let reach = self.clock.lookback.saturating_add(self.clock.grace);
+        let passed = least.unwrap_or(UNKNOWN).saturating_sub(reach);
+        self.gaps.forget(passed);
+        self.producer_gaps.forget(passed);
+    }
+}
